@@ -54,7 +54,7 @@ class AdapterJob:
     def swarm(self, cell: AdapterCell, spec: RunSpec) -> dict[str, Any]:
         names = [f"m{i}" for i in range(len(cell.speeds))]
         spec, trainers = self.trainers(spec, names)
-        facts, anchors = play(cell, spec, trainers, self._scale)
+        facts, anchors = play(cell, spec, trainers, self.payload_scale)
         install(trainers[0], anchors)
         is_charged = not (cell.has_free_merges or spec.sync.gossips)
         return {"loss": self.loss(trainers[0]), **facts, "is_charged": is_charged}
@@ -97,7 +97,7 @@ class AdapterJob:
         return CompiledPass(self._adapted(self.spec(1, 0, "0.3", {})), LENGTH)
 
     @cached_property
-    def _scale(self) -> float:
+    def payload_scale(self) -> float:
         """The weight of a payload's byte. It follows from rank 8, so a higher rank costs more."""
         model = self._adapted(self.spec(1, 0, "0.3", {}))
         return REAL_VALUES / sum(p.numel() for p in model.parameters() if p.requires_grad)

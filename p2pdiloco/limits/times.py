@@ -1,4 +1,4 @@
-"""Parses times of day, daily hours and the length of a pause, as people type them.
+"""Parses times of day, daily hours, deadlines and the length of a pause, as people type them.
 
 Instants are Unix timestamps. A `zone` of None is the machine's own, as in `datetime`.
 """
@@ -84,6 +84,26 @@ def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
         raise UserError(
             f"a pause lasts from a second to {PAUSE_DAYS_MAX} days, got {text!r:.60}; "
             "without a length it lasts until you resume"
+        )
+    return now + length_s
+
+
+def read_deadline(text: str, now: float, zone: tzinfo | None) -> float:
+    """Returns the instant that a time such as "07:00", or a length such as "8h", names."""
+    words = " ".join(text.lower().split())
+    if re.fullmatch(NUMBER, words):
+        raise UserError(
+            f"{words} can mean a time or a length; write a time as in 07:00 or 7am, or a length as "
+            "in 8h or 90min"
+        )
+    minute = _read_clock(words)
+    if minute is not None:
+        return _next_time(minute, now, zone)
+    length_s = _read_length_s(words)
+    if length_s is None or length_s > PAUSE_DAYS_MAX * 86400:
+        raise UserError(
+            "expected a time such as 07:00 or 7am, or a length of up to a year, such as 8h or "
+            f"1h30m, got {text!r:.60}"
         )
     return now + length_s
 

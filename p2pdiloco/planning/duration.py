@@ -40,6 +40,7 @@ class Work:
     """An evaluation on the standard sample, or 0 if the run carries no held-out data."""
     held_out: HeldOutSize = UNKNOWN_SIZE
     num_members: int = 1
+    num_exports: int = 1
     waits_for_members: bool = False
     """Whether the owner's learner waits for the start, and so evaluates the base first."""
     shares_cores: bool = False
@@ -78,6 +79,9 @@ def forecast_duration(work: Work) -> Duration:
 
     before_s = work.elapsed_s + CONNECTING_S + slowdown * (work.load_s + work.warm_up_s)
     answers_s = 2 * slowdown * work.answers_s  # The base and the final model answer.
-    export_s = EXPORT_LOADS * work.load_s
-    after_s = work.merge_s + evaluations.after_s + answers_s + CLOSING_S + export_s
+    after_s = work.merge_s + evaluations.after_s + answers_s + CLOSING_S + export_s(work)
     return Duration(work.num_members, before_s, training_s, after_s)
+
+
+def export_s(work: Work) -> float:
+    return work.num_exports * EXPORT_LOADS * work.load_s

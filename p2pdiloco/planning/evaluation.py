@@ -296,11 +296,16 @@ def result_share(run_s: float, standard_sample_s: float, held_out: HeldOutSize) 
     return max(held_out.least_result_share, held_out.rounded(budget_s / standard_sample_s))
 
 
+def own_result_budget_s(run_s: float) -> float:
+    """Returns the time for each model of a member's result on its own data."""
+    return min(OWN_RESULT_S_MAX, max(OWN_RESULT_S_MIN, TIME_SHARE * run_s))
+
+
 def own_result_share(costs: Costs, held_out: HeldOutSize) -> float:
     """Returns the sample for a member's result on its own data."""
     if not costs.standard_sample_s:
         return held_out.least_result_share
-    budget_s = min(OWN_RESULT_S_MAX, max(OWN_RESULT_S_MIN, TIME_SHARE * costs.elapsed_s))
+    budget_s = own_result_budget_s(costs.elapsed_s)
     return max(held_out.least_result_share, held_out.rounded(budget_s / costs.standard_sample_s))
 
 

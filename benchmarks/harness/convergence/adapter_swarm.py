@@ -2,8 +2,8 @@
 
 import asyncio
 import tempfile
-from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -28,9 +28,26 @@ def play(
     cell: AdapterCell, spec: RunSpec, trainers: Sequence[InnerLoop], payload_scale: float
 ) -> tuple[dict[str, Any], list[Vector]]:
     """Runs the cell from the first trainer's weights. Returns its figures and its final model."""
+    with swarm_of(cell, spec, trainers, payload_scale) as (nodes, members):
+
+        async def scenario() -> tuple[dict[str, Any], list[Vector]]:
+            nodes.start(*members)
+            async with asyncio.TaskGroup() as absences:
+                for member, share in zip(members, cell.away, strict=False):
+                    absences.create_task(_stay_away(nodes, member, share, cell.run_s))
+            facts = await until_the_end(nodes, members[0].name, cell.run_s)
+            return facts, [each.copy() for each in nodes.anchors(members[0].name)]
+
+        return nodes.play(scenario)
+
+
+@contextmanager
+def swarm_of(
+    cell: AdapterCell, spec: RunSpec, trainers: Sequence[InnerLoop], payload_scale: float
+) -> Iterator[tuple[VirtualSwarm, list[Member]]]:
+    """Yields the cell's swarm, and the members to start in it. The bootstrap peer is the last."""
     members = [_member(cell, spec, i, trainer) for i, trainer in enumerate(trainers)]
     names = [member.name for member in members]
-    run_s = cell.run_s
     no_grace = patch.object(timing.AdaptiveTiming, "grace_until", lambda own, *_: own.node.now)
     with (
         tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory,
@@ -40,20 +57,11 @@ def play(
         shared_decoding(),
     ):
         nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), spec.seed)
-        nodes.save_period_s = SAVE_PERIOD_S if cell.away else run_s
+        nodes.save_period_s = SAVE_PERIOD_S if cell.away else cell.run_s
         nodes.charges_merges = True
         nodes.network.payload_scale = payload_scale
         nodes.network.relay = nodes.peer(BOOTSTRAP_PEER) if cell.is_relayed else None
-
-        async def scenario() -> tuple[dict[str, Any], list[Vector]]:
-            nodes.start(*members, _bootstrap_peer(cell, spec, names))
-            async with asyncio.TaskGroup() as absences:
-                for member, share in zip(members, cell.away, strict=False):
-                    absences.create_task(_stay_away(nodes, member, share, run_s))
-            facts = await until_the_end(nodes, names[0], run_s)
-            return facts, [each.copy() for each in nodes.anchors(names[0])]
-
-        return nodes.play(scenario)
+        yield nodes, [*members, _bootstrap_peer(cell, spec, names)]
 
 
 def merges_of(cell: AdapterCell) -> AbstractContextManager[object]:

@@ -10,6 +10,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import read_deadline_file
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
 from p2pdiloco_daemon.system.number_arguments import positive_number_of, token_count
 
@@ -72,6 +73,8 @@ def run(arguments: argparse.Namespace) -> int:
         print(*_describe_rates(before, after, owned.spec), sep="\n")
     if end_tokens is not None:
         print(_describe_end(end_tokens, known))
+        if read_deadline_file(owned.files.directory).deadline:
+            print("`train` still ends it by the time of --until; `--forget until` takes that back")
     owned.spread(order)
     return 0
 

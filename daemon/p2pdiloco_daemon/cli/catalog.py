@@ -77,6 +77,7 @@ COMMANDS = {
         operands="[FILE]",
         usual={
             **_DRAFT,
+            "--until TIME": "have the model by this time, such as 07:00, or in 8h",
             "--invite NAME ...": "print an invite for each of these people",
             **_PEER,
             **_DEVICE,

@@ -229,6 +229,7 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
         if not status.get("remaining"):
             yield "export with", completion["export_command"]
         yield "progress", completion["words"]
+    yield "deadline", (status.get("deadline") or {}).get("words")
     for row in status.get("results", ()):
         yield "result", f"{row['member']}: {row['words']}"
         yield "warning", row["warning"]

@@ -49,6 +49,13 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "needs beside this machine)",
     )
     parser.add_argument(
+        "--until",
+        metavar="TIME",
+        help="have the model exported by this time, such as 07:00, or after this long, such as 8h. "
+        "The run is shortened to what the members can train by then, and its learning rate decays "
+        "towards that end. A restart keeps the deadline",
+    )
+    parser.add_argument(
         "--out",
         type=directory_path,
         metavar="DIR",
@@ -89,7 +96,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     add_verbose_option(parser)
     add_draft_options(parser, default_adapter_help="lora, with --model")
-    bootstrap.add_peer_options(parser, also_remembered=["ollama"])
+    bootstrap.add_peer_options(parser, also_remembered=["ollama", "until"])
     _add_node_options(parser)
     add_supervisor_option(parser)
     parser.set_defaults(run=run)

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -116,12 +116,13 @@ def opened_run(
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
     get_forkserver: GetForkserver | None = None,
+    time_row: Callable[[Report], str] | None = None,
 ) -> Iterator["BootstrapPeerOptions"]:
     """Locks the run's directory, and yields the options with which to run its bootstrap peer.
 
     A run that has not started yet is checked and signed first. The check forecasts the costs for a
     group of `num_members`. Without `get_forkserver`, the check starts a forkserver of its own,
-    which ends with the check.
+    which ends with the check. `time_row` replaces what the summary says about the run's time.
     """
     directory = options.directory
     # While no peer runs, an owner's command may lock the directory to deliver an order itself. This
@@ -144,7 +145,7 @@ def opened_run(
         with ExitStack() as stack:
             if get_forkserver is None:
                 get_forkserver = stack.enter_context(forkserver_on_demand("torch", preloaded=()))
-            show = partial(_show, resolved_draft, hardware)
+            show = partial(_show, resolved_draft, hardware, time_row)
             signed = prepare_run(
                 resolved_draft,
                 file.owner,
@@ -260,15 +261,21 @@ def _keep_length(file: Path, length: int) -> None:
     )
 
 
-def _show(draft: RunSpec, hardware: Hardware, report: AnyReport) -> None:
+def _show(
+    draft: RunSpec, hardware: Hardware, time_row: Callable[[Report], str] | None, report: AnyReport
+) -> None:
     """Prints the report of the preflight check, or only its summary if the output is brief."""
+    lines = report.lines()
     brief = []
     # The report of a script's run has no summary, but such a run's output is never brief.
     if isinstance(report, Report):
         rows = summary_rows(report, draft, trains_here=hardware.node is not None)
+        if time_row:
+            rows["time"] = time_row(report)
+            lines.append(rows["time"])
         brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
         brief += map(warning_line, summary_warnings(report))
-    say("\n".join([*report.lines(), ""]), brief="\n".join(brief), file=sys.stderr)
+    say("\n".join([*lines, ""]), brief="\n".join(brief), file=sys.stderr)
 
 
 def _show_code(spec: RunSpec, base: Path) -> None:

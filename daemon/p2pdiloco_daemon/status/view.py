@@ -344,6 +344,8 @@ class Status:
     """The pause and the limits. The bootstrap peer has none."""
     own_control: Control | None = None
     """On the page of `train`: the pause and the limits of the node that it runs."""
+    deadline: whole_run.Deadline | None = None
+    """The deadline of `train --until`, which only the bootstrap peer knows."""
     directory: str | None = None
     page_url: str | None = None
     progress: Sequence[Progress] = ()

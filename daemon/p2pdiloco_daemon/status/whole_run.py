@@ -36,6 +36,16 @@ class Completion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Deadline:
+    """The time by which the model is to be exported."""
+
+    due_at: float
+    """The deadline in Unix seconds."""
+    words: str
+    """The deadline in words, with the part of the run that it leaves."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Access:
     """Who may use the run, and which requests this node has refused."""
 

@@ -241,11 +241,14 @@ class OrderLog:
         self._invites: dict[str, list[tuple[Order, frozenset[bytes]]]] = {}
         """For each revoked invite, its revocations, each with the fingerprints that it exempts."""
 
+    @property
+    def next_number(self) -> int:
+        return self.orders[-1].number + 1 if self.orders else 1
+
     def issue(self, body: OrderBody, now: float, sign: Callable[[bytes], bytes]) -> Order:
         """Numbers, signs and adds an order. Raises PeerError for a wrong key or value."""
-        number = self.orders[-1].number + 1 if self.orders else 1
         # Packing and unpacking checks the bounds of the fields, as every receiver will.
-        order = unpack_order(Order(number, int(now), body).pack())
+        order = unpack_order(Order(self.next_number, int(now), body).pack())
         order = replace(order, signature=sign(order.bytes_to_sign(self._run_id)))
         self.add(order)
         return order

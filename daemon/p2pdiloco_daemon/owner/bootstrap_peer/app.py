@@ -84,6 +84,11 @@ async def _serve(
         reason = _why_not_following(options)
         observer = None
         peer = await stack.enter_async_context(_bootstrap_peer(options, ended))
+        if reason and options.time_limit:
+            raise UserError(
+                f"--until needs a peer that follows the run, and this one cannot: {reason}; "
+                "--forget until takes the deadline back"
+            )
         if reason:
             duties = messages.not_following(reason)
             if options.signed.spec.keeps_roster:

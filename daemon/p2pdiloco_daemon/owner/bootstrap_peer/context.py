@@ -8,6 +8,7 @@ from p2pdiloco.protocol.signed.orders import OrderBody
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, OwnerFiles
 from p2pdiloco_daemon.owner.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
@@ -60,6 +61,8 @@ class BootstrapPeerOptions:
     """The directory of the owner's own node. While that node runs, its learner evaluates."""
     invitees: tuple[str, ...] = (DEFAULT_INVITE,)
     """The names of the invites that the peer prints."""
+    time_limit: TimeLimit | None = None
+    """The deadline of `train --until`, for which the peer moves the run's end."""
 
     @property
     def starts_node(self) -> bool:

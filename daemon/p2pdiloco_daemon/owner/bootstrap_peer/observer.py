@@ -5,11 +5,12 @@ bootstrap peer does with that model: it evaluates it, keeps states for a rollbac
 member's tokens, writes the curves, and tells the owner the result.
 
 It also acts on the owner's amendments of the learning rates or the run's length, and on rollbacks.
-With early stopping, the observer itself orders the run to finish.
+With early stopping or a deadline, the observer gives orders itself.
 """
 
 import asyncio
 import logging
+import math
 import shutil
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,8 @@ from p2pdiloco.learn.member_result import model_tag
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import own_result_budget_s
+from p2pdiloco.protocol.deadline import is_move
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Finish, Order
 from p2pdiloco.spec.files import RunFiles
@@ -33,6 +36,8 @@ from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.transport.serving import Body
 from p2pdiloco_daemon.owner.bootstrap_peer.absences import AbsenceWatcher
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.owner.bootstrap_peer.deadline.keeper import DeadlineKeeper
+from p2pdiloco_daemon.owner.bootstrap_peer.deadline.signer import DeadlineSigner
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     why_no_room,
     why_not_evaluated,
@@ -43,6 +48,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLear
 from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, scalars_of
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import read_deadline_file
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
@@ -190,7 +196,9 @@ class Observer:
             spec, options.directory, options.node_directory, threads, options.device
         )
         forecast = read_forecast(options.directory)
-        self._evaluations = EvaluationLoop(shell.node, self._evaluator, self._learner, forecast)
+        self._evaluations = EvaluationLoop(
+            shell.node, self._evaluator, self._learner, forecast, self._time_left_s
+        )
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
         self.results = None
@@ -200,6 +208,11 @@ class Observer:
             peer.status.results = self.results.rows
         peer.status.remaining = self.remaining
         peer.status.meters = self._meters
+        self._deadline = None
+        if options.time_limit:
+            signer = DeadlineSigner(options, shell)
+            self._deadline = DeadlineKeeper(options.time_limit, spec, shell, signer, self)
+            peer.status.deadline = self._deadline.status
 
     @property
     def is_skipping(self) -> bool:
@@ -214,6 +227,18 @@ class Observer:
         self._evaluations.wake_up()
         if self.results:
             self.results.end_wait()
+
+    def expected_result_s(self) -> float:
+        """Estimates the time from the final model until its export, in a run with a deadline."""
+        limit = self._peer.options.time_limit
+        assert limit
+        if self.results:  # Each member evaluates the base and the final model.
+            return 2 * own_result_budget_s(limit.deadline.due_at - limit.deadline.set_at)
+        return 0.0 if self.why_not_evaluated else self._evaluations.expected_result_s(limit.work)
+
+    def _time_left_s(self) -> float:
+        limit = self._peer.options.time_limit
+        return max(0.0, limit.deadline.due_at - self.shell.wall_clock()) if limit else math.inf
 
     async def until_skipping(self) -> None:
         await self._evaluations.skipping.wait()
@@ -271,9 +296,13 @@ class Observer:
         await discover(host, run_id, self.shell, self.shell.storage, self._node.rediscover, roles)
 
     async def keep_state_before(self, orders: Sequence[Order]) -> None:
-        """Keeps the current model for a rollback, if one of these new orders is an amendment."""
-        if self._retention:
-            await self._retention.keep_before(orders)
+        """Keeps the current model for a rollback, if one of these new orders is an amendment.
+
+        The many amendments for a deadline do not count, since they would displace all other states.
+        """
+        if self._retention and orders:
+            stored = await asyncio.to_thread(read_deadline_file, self._peer.options.directory)
+            await self._retention.keep_before(o for o in orders if not is_move(o, stored.moves))
 
     async def update_registry(self) -> None:
         """Updates the registry of members from the core's view, and logs who has come or gone.
@@ -315,6 +344,8 @@ class Observer:
             background["uplink"] = report_uplink_capacity(
                 shell, peer.exchange, peer.traffic, peer.network
             )
+        if self._deadline:
+            background["deadline"] = self._deadline.run()
         if self._retention:
             background["kept states"] = self._retention.run()
         if self._absences:

@@ -33,6 +33,8 @@ class DraftOptions:
     """Whether `train` has `--gguf`, `--ollama` or `--rollouts`, which take no pictures."""
     expects_friends: bool = field(default=False, compare=False)
     """Whether `train` expects friends, because of `--invite` or `--wait-for`."""
+    has_deadline: bool = field(default=False, compare=False)
+    """Whether `train` has `--until`, which ends any run."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The keys of the spec that `--set` and the flags of `settings.py` set, as `table.key`."""
 
@@ -58,6 +60,7 @@ class DraftOptions:
             epochs=values["epochs"],
             needs_text_model=any(values.get(name) for name in ("gguf", "ollama", "rollouts")),
             expects_friends=awaits_invites or (values.get("wait_for") or 0) > 1,
+            has_deadline=values.get("until") is not None,
             settings=MappingProxyType(settings),
         )
 

@@ -82,9 +82,9 @@ def draft_run(
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
     needs_end = options.model and not options.is_rl and not has_end
-    if needs_end and not options.allows_default_end:
+    if needs_end and not (options.allows_default_end or options.has_deadline):
         notes.append(_NO_END)
-    elif needs_end:
+    if needs_end and options.allows_default_end:
         # The owner's sample says nothing about the size of the members' own data.
         fitted_epochs = None if options.own_data else draft.end.epochs
         epochs = fitted_epochs or FINE_TUNING_EPOCHS
@@ -273,4 +273,6 @@ def _rl_draft(options: DraftOptions, file: Path) -> RunSpec:
     name = name_from(file)
     base = file.parent
     adapter = AdapterSpec() if options.adapter == "lora" else None
-    return rl_draft(name, options.model, adapter, options.code, options.prompts, base)
+    draft = rl_draft(name, options.model, adapter, options.code, options.prompts, base)
+    # RL's rate is otherwise constant, since most of its runs have no end to decay towards.
+    return with_settings(draft, {"inner.schedule": "linear"}) if options.has_deadline else draft

@@ -33,6 +33,7 @@ class Tried:
     logit_difference: float
     step: report.StepFacts
     balancing_weight: float
+    load_s: float
     timings: Timings | None
     """None if the run's duration cannot be forecast."""
 

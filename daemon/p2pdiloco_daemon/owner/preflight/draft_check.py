@@ -62,7 +62,7 @@ from p2pdiloco_daemon.owner.preflight.assessment import (
     step_tokens_of,
 )
 from p2pdiloco_daemon.owner.preflight.build import build_run
-from p2pdiloco_daemon.owner.preflight.durations import is_evaluated, time_forecast
+from p2pdiloco_daemon.owner.preflight.durations import forecast_run, is_evaluated
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import keep_forecast
 from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -88,6 +88,7 @@ from p2pdiloco_daemon.owner.preflight.step_placement import (
 )
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import keep_unsigned_keys
+from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -163,22 +164,24 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
         shutil.rmtree(segments, ignore_errors=True)
     if spec.data.source == "own":  # the owner's data was only a private sample
         shutil.rmtree(files.data, ignore_errors=True)
-    forecast = _forecast(task, built, request, tried.timings) if tried and tried.timings else None
+    forecast = _forecast(task, built, request, tried) if tried else None
     found = assess(spec, built, inputs, tried=tried, time=forecast, code=code, gguf=gguf)
     assert spec.genesis
     return report.Checked(genesis=spec.genesis, report=found)
 
 
-def _forecast(
-    task: Task, built: Built, request: CheckRequest, timings: timing.Timings
-) -> TimeForecast:
-    """Returns the forecast of the run's duration, and stores that of its evaluations."""
+def _forecast(task: Task, built: Built, request: CheckRequest, tried: Tried) -> TimeForecast | None:
+    """Returns the forecast of the run's duration, if it has one, and stores that of its parts."""
+    timings = tried.timings
+    if timings is None:
+        keep_work_forecast(request.directory, WorkForecast.of_loading(tried.load_s))
+        return None
     spec = task.spec
     step_tokens = step_tokens_of(spec, built)
     if is_evaluated(spec):
         token_s = timings.batch.step_s / step_tokens
         keep_forecast(spec, request.directory, token_s, task.score_tokens(), task.held_out_size())
-    return time_forecast(
+    work, forecast = forecast_run(
         task,
         built.data,
         timings,
@@ -186,6 +189,8 @@ def _forecast(
         num_members=request.num_members,
         elapsed_s=max(0.0, time.time() - request.began_at),
     )
+    keep_work_forecast(request.directory, work)
+    return forecast
 
 
 def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckRequest) -> Tried | None:
@@ -316,7 +321,7 @@ def _try_with_placement(
                 model = task.policy(held, placement.device)
         with timer("generating a test answer"):
             workload.try_generating(spec, model, placement.device)
-    return Tried(difference, step, balancing_weight, timings)
+    return Tried(difference, step, balancing_weight, load_s, timings)
 
 
 def _segments_folder(request: CheckRequest) -> Path | None:

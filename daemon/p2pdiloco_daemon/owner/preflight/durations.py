@@ -1,7 +1,7 @@
 """Gathers what `planning.duration` needs to forecast a run, from the timings of the check."""
 
 from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens, answers_budget_s
-from p2pdiloco.planning.duration import Duration, Work, forecast_duration
+from p2pdiloco.planning.duration import Work, forecast_duration
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
 from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.planning.merge_work import MergeWork
@@ -12,11 +12,12 @@ from p2pdiloco_daemon.owner.preflight.outlook import least_uplink_mbit
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.owner.preflight.timing import Timings
+from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.learner.answers import TIMED_TOKENS, sample_prompts
 
 
-def time_forecast(
+def forecast_run(
     task: Task,
     data: DataFacts | None,
     timings: Timings,
@@ -24,8 +25,8 @@ def time_forecast(
     step_tokens: float,
     num_members: int,
     elapsed_s: float,
-) -> TimeForecast:
-    """Forecasts the run on this machine alone, and with `num_members` like it."""
+) -> tuple[WorkForecast, TimeForecast]:
+    """Forecasts the run's parts and their sum, alone and with `num_members` like this machine."""
     spec = task.spec
     group = Group(
         step_tokens=step_tokens,
@@ -36,12 +37,12 @@ def time_forecast(
     evaluates = is_evaluated(spec)
     targets_per_token = data.num_targets / data.num_tokens if data else 1.0
 
-    def duration_with(size: int) -> Duration:
+    def work_with(size: int) -> Work:
         expected = forecast(spec, group.of(size))
         pace = expected.pace
         target_s = FORWARD_SHARE * pace.step_s / step_tokens
         reading_s = target_s * targets_per_token
-        work = Work(
+        return Work(
             elapsed_s=elapsed_s,
             load_s=timings.load_s,
             warm_up_s=timings.warm_up_s,
@@ -57,11 +58,11 @@ def time_forecast(
             waits_for_members=size > 1 and spec.sync.wait_for > 1,
             shares_cores=group.shares_cores,
         )
-        return forecast_duration(work)
 
-    return TimeForecast(
-        alone=duration_with(1),
-        together=duration_with(num_members),
+    work = WorkForecast(alone=work_with(1), together=work_with(num_members))
+    return work, TimeForecast(
+        alone=forecast_duration(work.alone),
+        together=forecast_duration(work.together),
         num_threads=timings.num_threads,
         uplink_mbit_min=least_uplink_mbit(spec, group.of(num_members)),
     )

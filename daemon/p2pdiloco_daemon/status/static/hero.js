@@ -64,10 +64,11 @@ function obstacles(status) {
   ].slice(0, OBSTACLES_MAX);
 }
 
-function drawProgress({ progress, completion, state }) {
+function drawProgress({ progress, completion, deadline, state }) {
   const isKnown = completion && state !== "fetching";
   const run = isKnown ? [{ ...completion, what: "Progress of the run", hasBar: completion.percent !== null }] : [];
-  fill(byId("progress"), [...progress, ...run].map(({ what, words, percent, hasBar = true }) => el("li", "",
+  const due = deadline ? [{ what: "Deadline", words: deadline.words, hasBar: false }] : [];
+  fill(byId("progress"), [...progress, ...run, ...due].map(({ what, words, percent, hasBar = true }) => el("li", "",
     el("span", "", what), el("span", "", words),
     hasBar && withAttributes(el("progress", ""), { "max": 100, "aria-label": what, ...(percent === null ? {} : { value: percent }) }))));
 }

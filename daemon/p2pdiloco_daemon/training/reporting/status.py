@@ -126,6 +126,7 @@ class StatusBuilder:
     pause: Callable[[], Pause | None] = lambda: None
     """Returns why a bootstrap peer is offline. A member's pause is added by its `Controller`."""
     own_control: Callable[[], Control | None] = lambda: None
+    deadline: Callable[[], whole_run.Deadline | None] = lambda: None
     results: Callable[[], Sequence[ResultRow]] = lambda: ()
     final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
     """Returns what a member tells the owner once the run is finished."""
@@ -216,6 +217,7 @@ class StatusBuilder:
             sentence=diagnosis.sentence,
             findings=diagnosis.findings,
             own_control=self.own_control(),
+            deadline=self.deadline(),
             directory=facts.directory,
             page_url=self.page_url,
             remaining=facts.remaining,

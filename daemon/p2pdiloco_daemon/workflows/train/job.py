@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -51,6 +52,7 @@ from p2pdiloco_daemon.workflows.train.export import FinalExport
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 from p2pdiloco_daemon.workflows.train.spec import changed_data, leaves_length_open, spec_file_for
+from p2pdiloco_daemon.workflows.train.until import Until
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
@@ -144,7 +146,10 @@ def _serve(
     num_members = num_own + num_friends
     precision = fit_preferences(options.node).precision
     hardware = Hardware(device=_device_in(options.node), precision=precision, node=node)
-    with opened_run(file, options.peer, num_members, hardware, get_forkserver) as peer:
+    until = Until.wanted(export.directory, options.until, options.peer.forget, _num_exports(export))
+    time_row = partial(until.time_row, trains_here=node is not None) if until.deadline else None
+    with opened_run(file, options.peer, num_members, hardware, get_forkserver, time_row) as peer:
+        time_limit = until.settle(peer)
         forkserver = get_forkserver()
         if export.ollama:
             has_finished = _has_finished(peer.directory)
@@ -177,7 +182,7 @@ def _serve(
             trains=node is not None,
             node_stays=options.stay and generates_text,
         )
-        if not (spec.end.tokens or spec.end.epochs):
+        if not (spec.end.tokens or spec.end.epochs or time_limit):
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         prints_invites = _prints_invites(options, peer.directory)
         invitees = _invitees(options.invitees, peer, num_own) if prints_invites else ()
@@ -187,8 +192,14 @@ def _serve(
             only_shows_result=_only_shows_result(options, peer.directory),
             omits_node=node is None,
             invitees=invitees,
+            time_limit=time_limit,
         )
         serve(peer, part.run)
+
+
+def _num_exports(export: FinalExport) -> int:
+    """Returns how often the model is written: for itself, as GGUF, and into Ollama."""
+    return 1 + bool(export.gguf or export.ollama) + bool(export.ollama)
 
 
 def _own_node(options: TrainOptions, *, chooses_length: bool) -> OwnNode | None:

@@ -1,11 +1,15 @@
 """The options of `train`. Their flags and help texts are in `cli/train.py`."""
 
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.times import read_deadline
 from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 
@@ -22,6 +26,7 @@ class TrainOptions:
 
     file: Path | None
     invitees: tuple[str, ...]
+    until: Deadline | None
     out: Path | None
     gguf: str | None
     ollama: str | None
@@ -38,6 +43,7 @@ class TrainOptions:
         return cls(
             file=values["file"],
             invitees=tuple(values["invite"]),
+            until=None if values["until"] is None else _deadline_of(values["until"]),
             out=values["out"],
             gguf=values["gguf"],
             ollama=values["ollama"],
@@ -53,3 +59,13 @@ class TrainOptions:
     def must_train_here(self) -> bool:
         """Whether the owner gave options for the node, so that a node that fails is an error."""
         return bool(self.node.given)
+
+
+def _deadline_of(text: str) -> Deadline:
+    """Reads the value of `--until`, counted from now. Raises UserError."""
+    now = time.time()
+    try:
+        due_at = read_deadline(text, now, None)
+    except UserError as error:
+        raise UserError(f"--until: {error}") from error
+    return Deadline(text="".join(text.lower().split()), set_at=now, due_at=due_at)

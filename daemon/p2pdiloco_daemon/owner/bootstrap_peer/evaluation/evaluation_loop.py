@@ -12,12 +12,13 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.duration import Work
 from p2pdiloco.planning.evaluation import (
     RESULT_S_MAX,
     STANDARD_SAMPLE,
@@ -80,7 +81,10 @@ class _Check(NamedTuple):
 
 
 class EvaluationLoop:
-    """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses."""
+    """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses.
+
+    `time_left_s` returns the time until the run's deadline.
+    """
 
     def __init__(
         self,
@@ -88,6 +92,7 @@ class EvaluationLoop:
         evaluator: Evaluator,
         executors: Executors,
         forecast: EvaluationForecast | None = None,
+        time_left_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self.reason: str | None = None
         """The reason for the schedule's last decision."""
@@ -99,6 +104,7 @@ class EvaluationLoop:
         self._evaluator = evaluator
         self._executors = executors
         self._forecast = forecast
+        self._time_left_s = time_left_s
         self._checks: deque[_Check] = deque()
         self._prepared = _UNPREPARED
         """The last preparation that was tried."""
@@ -110,6 +116,8 @@ class EvaluationLoop:
         self._child_elapsed_s = 0.0
         """The time in which a child was the executor. Its evaluations may take a share of that."""
         self._child_spent_s = 0.0
+        self._last_child_s = 0.0
+        """The time of the last point that a child has evaluated, with its load of the model."""
         self._was_interrupted = False
         self._standard_sample_s = 0.0
         """The executor's time for the standard sample, or 0 if that is unknown."""
@@ -126,6 +134,18 @@ class EvaluationLoop:
     def has_check(self) -> bool:
         """Whether unwitnessed work is being checked, or waits for that."""
         return bool(self._checks)
+
+    def expected_result_s(self, work: Work) -> float:
+        """Estimates how long the evaluation at the end of a run with a deadline will take."""
+        left_s = min(self._node.read.speed().left_s or math.inf, self._time_left_s())
+        run_s = self._evaluator.trained_s + left_s
+        standard_sample_s = self._standard_sample_s or work.standard_sample_s
+        share = result_share(run_s, standard_sample_s, self._executors.held_out)
+        scores = self._evaluator.scores
+        base_done = max(self._prepared.sample_share, scores.sample_share if scores.base else 0.0)
+        losses_s = standard_sample_s * (share + max(0.0, share - base_done))
+        loading_s = (self._last_child_s or work.load_s) if self._executors.uses_child else 0.0
+        return loading_s + losses_s + 2 * work.answers_s
 
     def wake_up(self) -> None:
         """Makes the loop consult the schedule now, instead of at the next poll."""
@@ -247,7 +267,10 @@ class EvaluationLoop:
             estimates = [UNATTENDED_RUN_S]
         elif tokens_per_s:
             estimates.append(end_tokens / tokens_per_s)
-        return max(min(estimates), self._evaluator.trained_s) if estimates else None
+        if not estimates:
+            return None
+        trained_s = self._evaluator.trained_s
+        return max(min(*estimates, trained_s + self._time_left_s()), trained_s)
 
     def _result_share(self) -> float:
         """Returns the result's sample, which before the start is only the expected one."""
@@ -359,7 +382,8 @@ class EvaluationLoop:
         uses_child = self._executors.uses_child
         await self._evaluator.evaluate_model(self._evaluate_interruptibly, sample_share)
         if uses_child:  # a learner keeps its own account
-            self._child_spent_s += _now() - began_at
+            self._last_child_s = _now() - began_at
+            self._child_spent_s += self._last_child_s
         self._last_point_at = _now()
         self._last_point_tokens = before.tokens_merged
         self._last_point_epoch = before.epoch

@@ -11,6 +11,7 @@ DIR/first-peer/exported.json  where `train` has exported the final model
 DIR/first-peer/exporting.json the progress of that export, while it runs
 DIR/first-peer/skip-evaluation    the request of `finish --skip-evaluation`, until the peer takes it
 DIR/first-peer/ollama.json    the request of `train --ollama`, until the model is in Ollama
+DIR/first-peer/deadline.json  the deadline of `train --until`, and the amendments made for it
 DIR/first-peer/best.model     the weights with the best evaluation result
 DIR/first-peer/kept/          the states for a rollback, see `kept_states`
 DIR/first-peer/tensorboard/   event files
@@ -31,6 +32,7 @@ EXPORTED_FILE = f"{FOLDER}/exported.json"
 EXPORT_COUNT_FILE = f"{FOLDER}/exporting.json"
 SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"
+DEADLINE_FILE = f"{FOLDER}/deadline.json"
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 

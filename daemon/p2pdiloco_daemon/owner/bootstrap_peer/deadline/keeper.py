@@ -1,0 +1,145 @@
+"""Gives the orders that end a run by its deadline. `protocol/deadline.py` decides on them."""
+
+import asyncio
+import logging
+import statistics
+from collections.abc import Mapping
+from typing import Protocol
+
+from p2pdiloco.limits.times import instant_text
+from p2pdiloco.node import Node
+from p2pdiloco.planning.duration import export_s
+from p2pdiloco.protocol.deadline import Countdown, Facts, MoveEnd, amount_of_run, planned_end
+from p2pdiloco.protocol.signed.orders import Finish, Start
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
+from p2pdiloco_daemon.status import whole_run
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+
+POLL_S = 2.0
+NEWS_SHARE = 0.15
+"""The owner is told again how much fits once that has changed by this share."""
+
+logger = logging.getLogger(__name__)
+
+
+class Signer(Protocol):
+    """Signs the owner's orders, and hands them to the core."""
+
+    @property
+    def moves(self) -> Mapping[int, int | None]:
+        """See `DeadlineFile.moves`."""
+
+    async def give(self, order: Start | MoveEnd | Finish) -> bool:
+        """Returns whether a new order was given."""
+
+
+class Result(Protocol):
+    """The evaluation at the end of the run."""
+
+    def expected_result_s(self) -> float: ...
+
+    def skip_evaluation(self) -> None: ...
+
+
+class DeadlineKeeper:
+    """Follows the members' speeds, amends the end, and tells the owner how much of the run fits."""
+
+    def __init__(
+        self, limit: TimeLimit, spec: RunSpec, shell: NodeShell, signer: Signer, result: Result
+    ) -> None:
+        deadline = limit.deadline
+        self._countdown = Countdown(deadline.set_at, deadline.due_at, export_s(limit.work))
+        self._due_at = deadline.due_at
+        self._spec = spec
+        self._shell = shell
+        self._signer = signer
+        self._result = result
+        self._told_end: int | None = None
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            now = self._shell.wall_clock()
+            facts = self._facts()
+            order = self._countdown.next_order(facts, now)
+            if order and await self._signer.give(order):
+                self._tell(order, facts)
+            if self._countdown.must_export(now):
+                self._result.skip_evaluation()
+
+    def status(self) -> whole_run.Deadline:
+        """Returns the deadline and what it leaves of the run, for the status page."""
+        words = self._due_text()
+        end = self._shell.node.read.progress().end_tokens
+        planned = self._planned_end()
+        if end and end != planned:
+            words += f", which leaves time for {self._amount(end, planned)}"
+        return whole_run.Deadline(due_at=self._due_at, words=words)
+
+    def _facts(self) -> Facts:
+        node = self._shell.node
+        progress = node.read.progress()
+        speed = node.read.speed()
+        return Facts(
+            planned_end=self._planned_end(),
+            end_tokens=progress.end_tokens,
+            tokens_merged=progress.tokens_merged,
+            newest_tokens=_newest_tokens(node),
+            tokens_per_s=speed.tokens_per_s,
+            is_speed_measured=speed.is_measured,
+            awaits_start=progress.awaits_start,
+            is_ending=progress.is_ending,
+            awaits_partners=progress.awaits_partners,
+            merging_s=node.read.rounds().period_s,
+            result_s=self._result.expected_result_s(),
+        )
+
+    def _planned_end(self) -> int | None:
+        log = self._shell.node.read.orders()
+        assert log
+        return planned_end(log.orders, self._signer.moves, log.roster, self._spec.end_tokens)
+
+    def _tell(self, order: Start | MoveEnd | Finish, facts: Facts) -> None:
+        due = self._due_text()
+        match order:
+            case Start():
+                news = f"to be done by {due}, the run starts without those who are missing"
+            case Finish():
+                news = f"to be done by {due}, the run ends without those who are missing"
+            case MoveEnd(None):
+                self._told_end = None
+                news = f"at the members' present speed, the whole run is done by {due}"
+            case MoveEnd(int(end)):
+                if self._told_end and abs(end - self._told_end) < NEWS_SHARE * self._told_end:
+                    return
+                self._told_end = end
+                amount = self._amount(end, facts.planned_end)
+                news = f"at the members' present speed, {due} leaves time for {amount}"
+                if end <= max(1, facts.tokens_merged):
+                    news = (
+                        f"no more training fits before {due}, so the run ends after {amount}, "
+                        "before its learning rate has decayed"
+                    )
+        self._shell.tell(news, logger, is_essential=True)
+
+    def _amount(self, tokens: int, planned: int | None) -> str:
+        log = self._shell.node.read.orders()
+        assert log and self._spec.genesis
+        epoch_tokens = log.roster.epoch_tokens or self._spec.genesis.epoch_tokens
+        return amount_of_run(tokens, planned, epoch_tokens, self._spec.traits.unit)
+
+    def _due_text(self) -> str:
+        return instant_text(self._due_at, self._shell.wall_clock(), None)
+
+
+def _newest_tokens(node: Node) -> int:
+    """Returns the tokens of the fragment that was merged last.
+
+    A peer that has been away takes a while to catch up, so the typical member's count stands in.
+    """
+    own = max(node.read.progress().tokens_merged, *(h.tokens_total for h in node.read.heads()))
+    heartbeats = node.read.ready_heartbeats().values()
+    heard = [max(head.tokens_total for head in each.heads) for each in heartbeats]
+    return max(own, statistics.median_low(heard or [0]))

@@ -1,0 +1,45 @@
+"""Stores the times of a run's parts as the check has measured them, for `train --until`."""
+
+from pathlib import Path
+
+from pydantic import BaseModel, ValidationError
+
+from p2pdiloco.planning.duration import Work
+from p2pdiloco.planning.evaluation import CHILD_START_S
+from p2pdiloco_daemon.storage.files import read_small, warn_skipped, write_whole
+
+_FILE = "genesis/work-forecast.json"
+
+
+class WorkForecast(BaseModel, frozen=True):
+    """The run on this machine alone, and in the expected group."""
+
+    alone: Work
+    together: Work
+
+    @classmethod
+    def of_loading(cls, load_s: float) -> "WorkForecast":
+        """Returns the forecast for a run whose steps cannot be timed beforehand, as in RL."""
+        work = Work(
+            elapsed_s=0.0, load_s=load_s, warm_up_s=0.0, steps_s=0.0, period_s=0.0, merge_s=0.0
+        )
+        return cls(alone=work, together=work)
+
+
+def keep_work_forecast(directory: Path, forecast: WorkForecast) -> None:
+    write_whole(directory / _FILE, forecast.model_dump_json().encode(), ())
+
+
+def read_work_forecast(directory: Path) -> WorkForecast:
+    """Returns the stored forecast, or one without any steps if there is none.
+
+    There is none if this machine could not hold the model, or an earlier release built the run.
+    """
+    path = directory / _FILE
+    content = read_small(path) if path.exists() else None
+    if content is not None:
+        try:
+            return WorkForecast.model_validate_json(content)
+        except ValidationError:
+            warn_skipped(path, "is damaged")
+    return WorkForecast.of_loading(CHILD_START_S)

@@ -1,0 +1,160 @@
+"""Does the part of `train --until` that comes before the training.
+
+It finds the deadline, says how much of the run fits, and refuses a time that cannot be met. The
+bootstrap peer then keeps the deadline; see `deadline/keeper.py`.
+
+The same text means the same deadline, so `--until 8h` does not start anew with a repeated command.
+"""
+
+import math
+import sys
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Self
+
+from p2pdiloco.display import rough_duration
+from p2pdiloco.errors import UserError
+from p2pdiloco.limits.times import instant_text
+from p2pdiloco.planning.duration import Work, forecast_duration
+from p2pdiloco.protocol.deadline import amount_of_run, least_total_s, share_that_fits
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.member.saved_progress import SavedProgress
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import (
+    Deadline,
+    TimeLimit,
+    keep_deadline,
+    move_end,
+    read_deadline_file,
+)
+from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.owner.preflight.work_forecast import read_work_forecast
+from p2pdiloco_daemon.storage.local_runs import run_of
+from p2pdiloco_daemon.system.terminal import say, warn
+from p2pdiloco_daemon.workflows.export.freshness import saved_progress
+
+if TYPE_CHECKING:
+    from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+
+
+@dataclass(frozen=True, slots=True)
+class Until:
+    """The deadline, if any, of the run whose bootstrap peer uses `directory`."""
+
+    directory: Path
+    deadline: Deadline | None
+    num_exports: int
+
+    @classmethod
+    def wanted(
+        cls, directory: Path, given: Deadline | None, forget: Collection[str], num_exports: int
+    ) -> Self:
+        """Returns the deadline of the last start, unless another is given or it is forgotten."""
+        kept = read_deadline_file(directory).deadline
+        if kept is None or "until" in forget or "all" in forget:
+            return cls(directory, given, num_exports)
+        progress = _progress(directory)
+        was_unused = kept.due_at < time.time() and not progress.tokens
+        if given and (given.text != kept.text or was_unused):
+            return cls(directory, given, num_exports)
+        if not progress.has_finished:
+            say(
+                f"as at the last start: the deadline is {_text_of(kept.due_at)} (another --until "
+                "moves it, and --forget until takes it back)",
+                file=sys.stderr,
+            )
+        return cls(directory, kept, num_exports)
+
+    def time_row(self, report: Report, trains_here: bool) -> str:
+        """Returns the summary's row on the deadline, and on how much of the run fits."""
+        assert self.deadline
+        due = f"the model is saved by {_text_of(self.deadline.due_at)}"
+        forecast = read_work_forecast(self.directory)
+        if not (trains_here and report.end.tokens and forecast.alone.steps_s):
+            return f"{due}; how much of the run fits shows once the members train"
+        fits = [f"{self._what_fits(forecast.alone, report)} alone"]
+        num_members = forecast.together.num_members
+        if num_members > 1:
+            together = self._what_fits(forecast.together, report)
+            fits.append(f"{together} with {num_members} such members")
+        return f"{due}, which leaves time for {', or '.join(fits)}"
+
+    def settle(self, peer: "BootstrapPeerOptions") -> TimeLimit | None:
+        """Checks and stores the deadline, and returns it for the peer. Raises UserError.
+
+        An end that an earlier deadline has set is lifted if it would outlast that deadline.
+        """
+        earlier = read_deadline_file(self.directory).deadline
+        is_new = self.deadline != earlier
+        progress = _progress(self.directory)
+        work = self._from_now(read_work_forecast(self.directory).together)
+        if self.deadline:
+            _require_amendments(peer)
+            if is_new or not progress.tokens:
+                self._require_time(work)
+            _warn_unless_decaying(peer.signed.spec)
+        if is_new and earlier and (progress.is_at_end or not self.deadline):
+            move_end(peer.owner_files, peer.owner, None)
+        if is_new:
+            keep_deadline(self.directory, self.deadline)
+        return TimeLimit(self.deadline, work) if self.deadline else None
+
+    def _from_now(self, work: Work) -> Work:
+        return replace(work, elapsed_s=0.0, num_exports=self.num_exports)
+
+    def _what_fits(self, work: Work, report: Report) -> str:
+        assert self.deadline and report.end.tokens
+        work = self._from_now(work)
+        share = share_that_fits(work, self.deadline.due_at - time.time())
+        if share == 1:
+            return f"the whole run (about {rough_duration(forecast_duration(work).total_s)})"
+        tokens = report.end.tokens
+        return f"about {amount_of_run(share * tokens, tokens, report.end.epoch_tokens)}"
+
+    def _require_time(self, work: Work) -> None:
+        """Raises UserError, with the earliest deadline that can be met, if this one cannot."""
+        assert self.deadline
+        needed_s = least_total_s(work)
+        now = time.time()
+        if now + needed_s <= self.deadline.due_at:
+            return
+        # The owner has a minute to type the command again, and the check is not repeated.
+        minutes = math.ceil(needed_s / 60) + 1
+        earliest = instant_text(math.ceil(now / 60 + minutes) * 60, now, None)
+        raise UserError(
+            f"the model cannot be saved by {_text_of(self.deadline.due_at)}, because loading it, a "
+            f"first merge, the evaluation and the export take about {rough_duration(needed_s)}; "
+            f"the earliest is {earliest}, or --until {minutes}min"
+        )
+
+
+def _require_amendments(peer: "BootstrapPeerOptions") -> None:
+    """Raises UserError unless the bootstrap peer can measure the run and move its end."""
+    if not peer.signed.spec.takes_orders:
+        raise UserError("--until cannot move the end of a run that 0.1.0 can join; leave it out")
+    if not peer.follows:
+        raise UserError(
+            "--until needs the members' speeds, which --no-follow hides; leave one out, or take it "
+            "back with --forget"
+        )
+
+
+def _warn_unless_decaying(spec: RunSpec) -> None:
+    if spec.inner.schedule != "linear":
+        warn(
+            f'this run has inner.schedule = "{spec.inner.schedule}", so its learning rate does not '
+            'decay towards the deadline; "linear" would, in a new run'
+        )
+
+
+def _progress(directory: Path) -> SavedProgress:
+    run = run_of(directory)
+    with suppress(UserError):  # The peer reports the damage in its directory when it starts.
+        return saved_progress(run.peers[0], run)
+    return SavedProgress(peer=run.peers[0])
+
+
+def _text_of(instant: float) -> str:
+    return instant_text(instant, time.time(), None)

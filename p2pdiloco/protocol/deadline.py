@@ -1,0 +1,197 @@
+"""Moves the end of a run, so that its model is exported by a deadline (`train --until`).
+
+Members know no deadline. Their run ends after a number of tokens, towards which the learning rates
+decay. The bootstrap peer keeps amending that number to what the members can train at their measured
+speed, so the last amendment holds while that peer is away.
+
+    command         training stops                                                     deadline
+       |── training ──────|── last merges ──|── evaluation ──|── export ──|── margin ──|
+
+If a step is late nevertheless, the waits and the evaluation give way to the export.
+"""
+
+import math
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+
+from p2pdiloco.planning.duration import CLOSING_S, Work, forecast_duration
+from p2pdiloco.planning.evaluation import RESULT_SHARE
+from p2pdiloco.protocol.learning.speed import ROUGH_S
+from p2pdiloco.protocol.signed.orders import Amendment, Finish, Order, Roster, Start
+
+MARGIN_SHARE = 0.015
+"""The share of the time until the deadline that is left over, for errors in the forecasts."""
+MARGIN_S_MIN = 10.0
+WAIT_SHARE = 0.1
+"""A run waits for its members, and for their speeds, for at most this share of its time."""
+RESULT_SHARE_MAX = 2 * RESULT_SHARE
+"""Training leaves at most this share of the time to the evaluation of the base and the model."""
+TOLERANCE = 0.04
+"""The end stays while the training that it leaves is right within this share."""
+AMENDMENT_SPACING = 0.005
+"""Amendments lie at least this share of the remaining time apart. However the speeds jump, a night
+then uses less than a quarter of the orders that a run can have."""
+
+
+@dataclass(frozen=True, slots=True)
+class MoveEnd:
+    """Amend the run to end after these tokens, or at its planned end if they are None."""
+
+    tokens: int | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """What the bootstrap peer knows of the run."""
+
+    planned_end: int | None
+    """The end that the run would have without the deadline."""
+    end_tokens: int | None
+    """The end that is in force."""
+    tokens_merged: int = 0
+    newest_tokens: int = 0
+    """The tokens in the fragment that was merged last, which the other fragments still lack."""
+    tokens_per_s: float = 0.0
+    is_speed_measured: bool = True
+    awaits_start: bool = False
+    is_ending: bool = False
+    awaits_partners: bool = False
+    merging_s: float = 0.0
+    """The time from the last step until the final model is merged."""
+    result_s: float = 0.0
+    """The time that the evaluation of the final model will take."""
+
+
+class Countdown:
+    """Decides on the owner's orders for one deadline. Times are Unix timestamps.
+
+    `set_at` is when the owner gave the deadline, and `export_s` the time that the export takes.
+    """
+
+    def __init__(self, set_at: float, due_at: float, export_s: float) -> None:
+        self._set_at = set_at
+        self._due_at = due_at
+        self._export_s = export_s
+        self._total_s = due_at - set_at
+        self._margin_s = margin_s(self._total_s)
+        self._newest_tokens: int | None = None
+        self._merged_at = set_at
+        """Since when the members have trained beyond `Facts.newest_tokens`."""
+        self._amended_at = -math.inf
+        self._hurries = False
+        """Whether the time for training ran out while the deadline could still be met.
+
+        A peer that returns after the deadline gains little by exporting without the others' model,
+        or without an evaluation.
+        """
+
+    def next_order(self, facts: Facts, now: float) -> Start | MoveEnd | Finish | None:
+        """Returns the order to give now, if any. It must be called every few seconds."""
+        if facts.newest_tokens != self._newest_tokens or not facts.tokens_per_s:
+            self._newest_tokens = facts.newest_tokens
+            self._merged_at = now
+        result_s = min(facts.result_s, RESULT_SHARE_MAX * self._total_s)
+        finishing_s = facts.merging_s + CLOSING_S + result_s + self._export_s
+        training_s = self._due_at - self._margin_s - finishing_s - now
+        self._hurries |= training_s <= 0 and now < self._due_at
+        if facts.is_ending:
+            return Finish() if facts.awaits_partners and self._hurries else None
+        if facts.awaits_start:
+            is_wait_over = now >= self._set_at + WAIT_SHARE * self._total_s
+            return Start() if is_wait_over or training_s <= 0 else None
+        end = self._end_that_fits(facts, training_s, now)
+        if end is None:
+            return None
+        tokens = end if end < (facts.planned_end or math.inf) else None
+        if (tokens or facts.planned_end) == facts.end_tokens:
+            return None
+        self._amended_at = now
+        return MoveEnd(tokens)
+
+    def must_export(self, now: float) -> bool:
+        """Returns whether the export has to begin, however far the evaluation is."""
+        return self._hurries and now >= self._due_at - self._export_s - self._margin_s / 3
+
+    def _end_that_fits(self, facts: Facts, training_s: float, now: float) -> int | None:
+        """Returns the end that leaves `training_s`, or None if the end in force is to stay."""
+        slack_s = self._margin_s / 3
+        earliest = max(1, facts.tokens_merged)
+        if training_s + facts.merging_s + slack_s < 0:  # The last merges should be over by now.
+            return earliest
+        can_wait_for_speeds = WAIT_SHARE * training_s > ROUGH_S
+        if not facts.tokens_per_s or (can_wait_for_speeds and not facts.is_speed_measured):
+            return None
+        if now < self._amended_at + AMENDMENT_SPACING * (self._due_at - now):
+            return None
+        end = facts.newest_tokens + facts.tokens_per_s * (now - self._merged_at + training_s)
+        if facts.planned_end and facts.planned_end <= end:
+            return facts.planned_end
+        error_s = abs(end - (facts.end_tokens or math.inf)) / facts.tokens_per_s
+        if error_s <= max(slack_s, TOLERANCE * training_s):
+            return None
+        return max(earliest, round(end))
+
+
+def margin_s(total_s: float) -> float:
+    """Returns how long before a deadline, which is `total_s` ahead, the export is meant to end."""
+    return max(MARGIN_S_MIN, MARGIN_SHARE * total_s)
+
+
+def owners_end(orders: Iterable[Order], moves: Mapping[int, int | None]) -> int | None:
+    """Returns `Amendment.end_tokens` as it would be without the amendments for a deadline.
+
+    `moves` has the ends of those amendments by their numbers. An amendment repeats what earlier
+    ones have set, so the owner has set an end only where one of the others changes it.
+    """
+    wanted = in_force = None
+    for order in orders:
+        if isinstance(order.body, Amendment):
+            if order.body.end_tokens != in_force and not is_move(order, moves):
+                wanted = order.body.end_tokens
+            in_force = order.body.end_tokens
+    return wanted
+
+
+def planned_end(
+    orders: Iterable[Order], moves: Mapping[int, int | None], roster: Roster, spec_end: int | None
+) -> int | None:
+    """Returns the tokens after which the run would end without any deadline, if it has an end."""
+    amendment = Amendment(end_tokens=owners_end(orders, moves))
+    return amendment.end_instead_of(roster.end_tokens or spec_end)
+
+
+def is_move(order: Order, moves: Mapping[int, int | None]) -> bool:
+    """Returns whether the order is one of the amendments for a deadline."""
+    if not isinstance(order.body, Amendment):
+        return False
+    return (order.number, order.body.end_tokens) in moves.items()
+
+
+def least_total_s(work: Work) -> float:
+    """Forecasts the time for the shortest run that is worth starting, which has one merge."""
+    needed_s = forecast_duration(replace(work, steps_s=min(work.steps_s, work.period_s))).total_s
+    return max(needed_s + MARGIN_S_MIN, needed_s / (1 - MARGIN_SHARE))
+
+
+def share_that_fits(work: Work, total_s: float) -> float:
+    """Forecasts the share of the run's steps that a deadline leaves, in whole thousandths."""
+    allowed_s = total_s - margin_s(total_s)
+
+    def is_too_long(thousandths: int) -> bool:
+        shortened = replace(work, steps_s=work.steps_s * thousandths / 1000)
+        return forecast_duration(shortened).total_s > allowed_s
+
+    return bisect_left(range(1, 1001), True, key=is_too_long) / 1000
+
+
+def amount_of_run(
+    tokens: float, planned: int | None, epoch_tokens: int | None, unit: str = "token"
+) -> str:
+    """Describes a part of a run, as in "1.4 of the 3 epochs" or "40 % of the data"."""
+    if not epoch_tokens:
+        return f"{tokens:,.0f}{f' of the {planned:,}' if planned else ''} {unit}s"
+    epochs = tokens / epoch_tokens
+    if epochs < 0.995:
+        return f"{100 * epochs:.2g} % of the data"
+    return f"{epochs:.1f}{f' of the {planned / epoch_tokens:.3g}' if planned else ''} epochs"

@@ -1,0 +1,123 @@
+"""`train --until` keeps its deadline across restarts, and refuses one that cannot be met."""
+
+import re
+import time
+from pathlib import Path
+
+import pytest
+from saved_runs import END_TOKENS, SavedRun
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.protocol.signed.orders import Amendment, Finish
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, move_end
+from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
+from p2pdiloco_daemon.workflows.train.until import Until
+
+MERGED = 100
+
+
+def peer_of(run: SavedRun, directory: Path) -> BootstrapPeerOptions:
+    (directory / "genesis").mkdir(exist_ok=True)
+    keep_work_forecast(directory, WorkForecast.of_loading(100.0))
+    return BootstrapPeerOptions(
+        directory=directory, signed=run.signed, owner=run.owner, say=print, listen=("127.0.0.1", 0)
+    )
+
+
+@pytest.fixture
+def peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> BootstrapPeerOptions:
+    """The bootstrap peer of a run that has merged `MERGED` tokens."""
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    run = SavedRun.named("a", inner={"schedule": "linear"})
+    return peer_of(run, run.bootstrap_peer(at=tmp_path / "peer"))
+
+
+def deadline(text: str, in_s: float) -> Deadline:
+    return Deadline(text=text, set_at=time.time(), due_at=time.time() + in_s)
+
+
+def start(peer: BootstrapPeerOptions, given: Deadline | None, *forget: str) -> Deadline | None:
+    limit = Until.wanted(peer.directory, given, forget, num_exports=1).settle(peer)
+    return limit.deadline if limit else None
+
+
+def end_of(peer: BootstrapPeerOptions) -> int | None:
+    return peer.owner_files.orders().end_instead_of(END_TOKENS)
+
+
+def test_a_restart_keeps_the_deadline_until_another_is_given(peer: BootstrapPeerOptions) -> None:
+    first = deadline("8h", 8 * 3600)
+    other = deadline("9h", 9 * 3600)
+    assert start(peer, first) == first
+    assert start(peer, deadline("8h", 9 * 3600)) == start(peer, None) == first
+    assert start(peer, other) == start(peer, None) == other
+    assert start(peer, None, "until") is start(peer, None) is None
+
+
+def test_a_deadline_that_has_passed_does_not_keep_the_owner_from_the_model(
+    peer: BootstrapPeerOptions, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = start(peer, deadline("07:00", 3600))
+    later = time.time() + 7200
+    monkeypatch.setattr(time, "time", lambda: later)
+    assert start(peer, deadline("07:00", 23 * 3600)) == first
+
+
+def test_a_refusal_names_a_length_that_is_accepted(peer: BootstrapPeerOptions) -> None:
+    with pytest.raises(UserError, match=r"the earliest is \d\d:\d\d") as refusal:
+        start(peer, deadline("5min", 300))
+    assert start(peer, None) is None, "a refused deadline is not remembered"
+    minutes = int(re.findall(r"--until (\d+)min", str(refusal.value))[0])
+    assert minutes <= 7 and start(peer, deadline("later", 60 * (minutes - 1)))
+
+
+@pytest.mark.parametrize(
+    ("moved_to", "given", "forget", "expected"),
+    [
+        (MERGED, "8h", (), MERGED),
+        (MERGED, "9h", (), END_TOKENS),
+        (2 * MERGED, "9h", (), 2 * MERGED),
+        (2 * MERGED, None, ("until",), END_TOKENS),
+    ],
+)
+def test_a_run_that_its_deadline_has_cut_continues_under_another_or_none(
+    peer: BootstrapPeerOptions,
+    moved_to: int,
+    given: str | None,
+    forget: tuple[str, ...],
+    expected: int,
+) -> None:
+    start(peer, deadline("8h", 8 * 3600))
+    assert move_end(peer.owner_files, peer.owner, moved_to)
+    start(peer, deadline(given, 9 * 3600) if given else None, *forget)
+    assert end_of(peer) == expected
+
+
+def test_a_move_keeps_the_owners_rate_and_earlier_end(peer: BootstrapPeerOptions) -> None:
+    files = peer.owner_files
+    peer.issue(Amendment(inner_learning_rate=0.5, end_tokens=500))
+    assert not move_end(files, peer.owner, 700)
+    assert move_end(files, peer.owner, 300) and end_of(peer) == 300
+    assert move_end(files, peer.owner, 700)
+    assert files.orders().amendment == Amendment(inner_learning_rate=0.5, end_tokens=500)
+    peer.issue(Finish())
+    assert not move_end(files, peer.owner, 300)
+
+
+def test_a_constant_rate_gets_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    run = SavedRun.named("a")
+    start(peer_of(run, run.bootstrap_peer(at=tmp_path / "peer")), deadline("8h", 8 * 3600))
+    assert "does not decay" in capsys.readouterr().err
+
+
+def test_an_unclear_time_is_refused_before_anything_is_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["train", "--model=base", "--data=chats.jsonl", "--until=7"]) == 2
+    assert "07:00 or 7am" in capsys.readouterr().err and not list(tmp_path.iterdir())
