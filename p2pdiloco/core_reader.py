@@ -12,6 +12,7 @@ from types import MappingProxyType
 
 from p2pdiloco import views
 from p2pdiloco.pacing.pauses import PauseAllowance
+from p2pdiloco.protocol.finish import seal
 from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning.speed import speed_in
@@ -24,7 +25,7 @@ from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import Roster, RosterEntry, targets_of
 from p2pdiloco.protocol.state import Lease
-from p2pdiloco.protocol.wire import Head, Heartbeat
+from p2pdiloco.protocol.wire import Head, Heartbeat, Seal
 from p2pdiloco.strategies.base import Strategy
 
 
@@ -60,9 +61,18 @@ class CoreReader:
             is_drained=state.end.is_drained,
             is_agreed=state.is_agreed,
             is_final=state.is_ending and self._ending.is_final,
+            lacks_final_model=seal.lacks_model(state),
+            was_here_before_end=state.end.was_here_before,
             awaits_partners=bool(self._ending.awaited),
             end_explanation=self._ending.explanation,
         )
+
+    def own_seal(self) -> Seal | None:
+        """Returns None unless this node is the bootstrap peer, and has sealed its model."""
+        state = self._state
+        if state.orders is None or state.end.sealed_by != state.me:
+            return None
+        return Seal(state.heads, len(state.orders.orders))
 
     def speed(self) -> views.SpeedView:
         """Returns the sum of the members' speeds, and the time left that follows from it."""

@@ -41,7 +41,7 @@ from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.protocol.trust import invites, verdicts
-from p2pdiloco.protocol.wire import Heartbeat, Left, Message, Ordered
+from p2pdiloco.protocol.wire import SEAL, Heartbeat, Left, Message, Ordered
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.strategy import GossipStrategy
 from p2pdiloco.strategies.hybrid import HybridStrategy
@@ -200,6 +200,7 @@ class Node:
             "confirmed": state.end.confirmed,
             "tally": [list(count) for count in state.tally.counts.items()],
             "agreed": state.end.agreed,
+            "seal": SEAL.dump_python(state.end.seal, mode="json"),
             "partners": self.ending.partners_to_save(),
             "waits": self.attendance.save(),
             "several_invites": state.has_several_invites,
@@ -231,6 +232,7 @@ class Node:
         self.state.end.confirmed = list(saved.get("confirmed", ()))
         # Earlier releases saved only the confirmation.
         self.state.end.agreed = list(saved.get("agreed", self.state.end.confirmed))
+        self.state.end.seal = SEAL.validate_python(saved.get("seal"))
         self.ending.partners.resume(saved.get("partners", ()))
         self.attendance.resume(saved.get("waits", {}))
         self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
@@ -308,6 +310,8 @@ class Node:
                 self.attendance.invite_names = event.invite_names
             case events.DataCounted(size):
                 state.data_size = size
+            case events.SealFound(seal):
+                self.ending.take_seal(seal)
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.SettleAsked():

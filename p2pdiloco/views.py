@@ -50,6 +50,10 @@ class ProgressView:
     """Whether another node was seen to end with our model."""
     is_final: bool
     """Whether the model is agreed, and nobody is missing who may hold another."""
+    lacks_final_model: bool
+    """Whether the bootstrap peer has sealed a model that is better than ours."""
+    was_here_before_end: bool
+    """Whether this node, since its start, has heard the bootstrap peer of a run that went on."""
     awaits_partners: bool
     """Whether the end waits for silent members that may hold the final model."""
     end_explanation: str

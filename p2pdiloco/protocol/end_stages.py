@@ -26,7 +26,7 @@ class EndCause(Enum):
     """The reason for a transition from one `EndStage` to another."""
 
     REACHED = auto()
-    """The model has the run's tokens, or the owner has ordered the end."""
+    """The model has the run's tokens, the owner has ordered the end, or a model is sealed."""
     REOPENED = auto()
     """The run is no longer at its end, as after an amendment or a rollback."""
     WORK_LEFT = auto()

@@ -17,7 +17,7 @@ from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import DataSize, Order
 from p2pdiloco.protocol.spans import Span
 from p2pdiloco.protocol.suspicion import Finding
-from p2pdiloco.protocol.wire import Message
+from p2pdiloco.protocol.wire import Message, Seal
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,6 +310,13 @@ class DataCounted:
 
 
 @dataclass(frozen=True, slots=True)
+class SealFound:
+    """Tells a member the seal of which it has heard before its core started."""
+
+    seal: Seal
+
+
+@dataclass(frozen=True, slots=True)
 class MergeFailed:
     """Answers MergeRound or MergeGroup: the merge could not be made."""
 
@@ -513,6 +520,8 @@ QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | Rollout
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent
 PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | InvitesListed
-SensorEvent = ClockRead | MachineMeasured | UplinkMeasured | RoundTripsMeasured | DataCounted
+SensorEvent = (
+    ClockRead | MachineMeasured | UplinkMeasured | RoundTripsMeasured | DataCounted | SealFound
+)
 LocalEvent = Woke | SensorEvent | OrdersFound | TwinSeen | SettleAsked | LeaveAsked
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

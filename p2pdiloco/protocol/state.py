@@ -43,7 +43,7 @@ from p2pdiloco.protocol.state_parts import (
     Wait,
 )
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
-from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, Speed, head_of
+from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, Seal, Speed, head_of
 
 ROUNDS_KEPT = 20
 """The number of recent rounds that the status page shows."""
@@ -237,6 +237,12 @@ class CoreState:
     def is_confirmed(self) -> bool:
         """Whether a node of another machine was seen to end with the model that we hold."""
         return self.is_ending and self.end.confirmed == [head.digest for head in self.heads]
+
+    @property
+    def seal_in_force(self) -> Seal | None:
+        """The seal that this node has accepted, unless the owner has resumed the run since."""
+        seal = self.end.seal
+        return seal if seal and self.orders and seal.holds_under(self.orders) else None
 
     @property
     def is_ending(self) -> bool:

@@ -13,7 +13,7 @@ from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import Amendment
-from p2pdiloco.protocol.wire import Head
+from p2pdiloco.protocol.wire import Head, Seal
 
 NET_STEP_SMOOTHING = 1 / 16
 """The weight of a new step time in `net_step_s`, so that a few long examples change no batch."""
@@ -130,6 +130,10 @@ class RunEnd:
     """The digests of the heads that a node on another machine was last seen to end with."""
     sealed_by: PeerId | None = None
     """The bootstrap peer, once it holds the final model. No other peer is followed then."""
+    seal: Seal | None = None
+    """The last seal that this node has accepted. It outlasts the bootstrap peer's presence."""
+    was_here_before: bool = False
+    """Whether this node has heard the bootstrap peer before the run's end."""
 
     @property
     def is_drained(self) -> bool:

@@ -14,6 +14,7 @@ The type `Seconds` also serves for rates, as any bounded number that is not nega
 """
 
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Annotated, Literal, NamedTuple
 
 import msgpack
@@ -35,7 +36,15 @@ from p2pdiloco.protocol.ids import (
 )
 from p2pdiloco.protocol.signed.group_record import GROUP_MAX, GroupRecord
 from p2pdiloco.protocol.signed.lineage import Attestation, Chain, Record, Weight
-from p2pdiloco.protocol.signed.orders import ROSTER_MAX, DataSize, Order, fingerprint
+from p2pdiloco.protocol.signed.orders import (
+    ROSTER_MAX,
+    Amendment,
+    DataSize,
+    Order,
+    OrderLog,
+    Rollback,
+    fingerprint,
+)
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
 PROTOCOL_VERSION_MIN = 1
@@ -93,6 +102,23 @@ def head_of(chain: Chain | None) -> Head:
         return NO_HEAD
     epoch, tokens_witnessed, tokens_total, _ = chain.weight
     return Head(chain.version, chain.digest, tokens_total, tokens_witnessed, epoch)
+
+
+class Seal(NamedTuple):
+    """The bootstrap peer's word that the run has ended with a model; see `finish/seal.py`."""
+
+    heads: Annotated[tuple[Head, ...], Field(max_length=FRAGMENTS_MAX)]
+    num_orders: Count
+    """The number of orders that the owner had given by then."""
+
+    def holds_under(self, log: OrderLog) -> bool:
+        """Returns whether the log has no later order that may have resumed the run."""
+        later = takewhile(lambda order: order.number > self.num_orders, reversed(log.orders))
+        return not any(isinstance(order.body, Amendment | Rollback) for order in later)
+
+
+SEAL: TypeAdapter[Seal | None] = TypeAdapter(Seal | None)
+"""Checks and encodes a seal or its absence, for a file or for a member that has no core yet."""
 
 
 class Sighting(NamedTuple):

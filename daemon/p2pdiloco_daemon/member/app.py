@@ -12,7 +12,7 @@ builds the rest.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from dataclasses import dataclass
@@ -20,6 +20,7 @@ from functools import partial
 from typing import TypeVar
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.protocol.events import SealFound
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.peer_api import add_files
@@ -27,6 +28,7 @@ from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.context import NodeContext, bootstrap_peers, find_spec, node_context
 from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
+from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.member.provision.donors import Donors
@@ -46,6 +48,7 @@ from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.waiting import in_background
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.learner import messages
@@ -212,13 +215,22 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
         directory = context.node_dir.directory
         writes = control.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
-        provisioning = _provision(context, signed.spec, storage, workload)
-        provisioner = await _until_stopped(provisioning, context.stop)
+        peer = bootstrap_peers(context.node_dir)[0]
+        watch = EndWatch(context.exchange, storage, peer, partial(context.is_connected_to, peer))
+        async with (
+            in_background(watch.ask(), "asking for the seal"),
+            in_background(_leave_if_too_late(context, watch.is_stranded), "too late"),
+        ):
+            provisioning = _provision(context, signed.spec, storage, workload)
+            provisioner = await _until_stopped(provisioning, context.stop)
         if provisioner is None:
             return
+        seal = await watch.seal()
         opening = open_node(context, signed, storage, context.options.wants_credit)
         node = await stack.enter_async_context(opening)
         shell = node.shell
+        if seal:
+            shell.post(SealFound(seal))
         report = LearnerReport()
         await stack.enter_async_context(workload.opened(shell, report))
         run = RunContext(signed, node, storage, shell, report, workload, provisioner, cache)
@@ -271,6 +283,7 @@ def _background_tasks(
         "settling": drain_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),
         "the end": _until_finished(context, run, result),
+        "too late": _leave_if_too_late(context, partial(is_core_stranded, run.shell.node)),
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
     # A supervised node, such as that of `train`, sends its losses to its supervisor instead.
@@ -332,6 +345,17 @@ async def _until_finished(context: NodeContext, run: RunContext, result: OwnResu
     until_evaluated = result.until_evaluated if result else None
     await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit, until_evaluated)
     context.control.note_finished()
+
+
+async def _leave_if_too_late(context: NodeContext, is_stranded: Callable[[], bool]) -> None:
+    """Stops a node that cannot get the model of a finished run, unless it is meant to stay."""
+    if context.options.stays or context.options.attaches:
+        return
+    await until_too_late(is_stranded)
+    with suppress(OSError):  # The terminal may be gone.
+        context.options.say(TOO_LATE)
+    context.control.note_finished()
+    context.stop.set()
 
 
 def _say_with_loss(context: NodeContext, words: str) -> None:

@@ -14,6 +14,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
+from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
@@ -70,6 +71,10 @@ class NodeContext(PeerContext):
     script attaches."""
     stop: asyncio.Event
     """Set when the node is to save and say goodbye, for whatever reason."""
+
+    def is_connected_to(self, peer: str) -> bool:
+        path = self.network.paths().get(peer)
+        return path is not None and path.kind is not PathKind.NONE
 
 
 @asynccontextmanager

@@ -32,6 +32,7 @@ from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 RESULT_FILE = "result.json"
 BASELINE_FILE = "baseline.json"
 _EVALUATING = "evaluating the final model on this machine's data"
+_NOT_LOADED = "no result: the run ended during the load; `p2pdiloco join` computes it"
 
 _M = TypeVar("_M", bound=BaseModel)
 
@@ -98,11 +99,13 @@ class OwnResult:
         if not self._shell.finished.is_set():
             return []
         outcome = _EVALUATING if self._is_due else self._outcome
+        if self._has_missed_the_run and not self._is_current:
+            outcome = _NOT_LOADED
         return result_rows({"this node": outcome}, self._spec.traits.accuracy_name)
 
     def report(self) -> StageReport:
         """Returns what the owner is told once the run is finished."""
-        if self._is_hidden:
+        if self._is_hidden or (self._has_missed_the_run and not self._is_current):
             return StageReport(stage=MemberStage.FINISHED)
         if not self._is_current:
             return StageReport(stage=MemberStage.EVALUATING)
@@ -115,7 +118,14 @@ class OwnResult:
 
     @property
     def _is_due(self) -> bool:
-        return self._shell.finished.is_set() and not self._is_current
+        return self._shell.finished.is_set() and not (self._is_current or self._has_missed_the_run)
+
+    @property
+    def _has_missed_the_run(self) -> bool:
+        """Whether the node came to train, and is still in its first load. Nobody waits for that."""
+        node = self._shell.node
+        has_begun = self._learner.is_up or node.tokens.processed > 0
+        return node.read.progress().was_here_before_end and not has_begun
 
     @property
     def _can_evaluate(self) -> bool:

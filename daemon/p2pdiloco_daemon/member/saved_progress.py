@@ -11,6 +11,7 @@ from typing import Any
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.finish.finality import is_saved_model_final
 from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.protocol.wire import SEAL
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.status.figures import plural
@@ -19,6 +20,9 @@ from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.replay import SavedHead, saved_heads
+
+SEAL_FILE = "seal.json"
+"""The file in which `end_watch.py` keeps the seal."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +83,8 @@ def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool
     if spec.sync.gossips:
         tokens = _tallied(directory) // spec.sync.num_fragments
     end = log.end_instead_of(spec.end_tokens)
-    is_at_end = log.has_finish or (end is not None and tokens >= end)
+    has_its_tokens = end is not None and tokens >= end
+    is_at_end = log.has_finish or has_its_tokens or _knows_of_seal(directory, log)
     has_finished = is_at_end and has_ended
     return SavedProgress(
         peer=peer,
@@ -107,6 +112,16 @@ def _is_final(directory: Path, heads: Sequence[SavedHead]) -> bool:
     with suppress(*DAMAGE):
         return is_saved_model_final(dict(_saved_core(directory)), [head.digest for head in heads])
     return False
+
+
+def _knows_of_seal(directory: Path, log: OrderLog) -> bool:
+    """Returns whether the node has heard of a seal, through its core or before it had one."""
+    seals = []
+    with suppress(*DAMAGE):
+        seals.append(SEAL.validate_python(_saved_core(directory)["seal"]))
+    with suppress(*DAMAGE):
+        seals.append(SEAL.validate_python(json.loads((directory / SEAL_FILE).read_bytes())["seal"]))
+    return any(seal.holds_under(log) for seal in seals if seal)
 
 
 def _saved_core(directory: Path) -> Any:

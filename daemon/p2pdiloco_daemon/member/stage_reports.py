@@ -9,11 +9,11 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from math import inf
 
 from p2pdiloco.errors import StoreError, TooLittleMemoryError, UnsupportedRunError
 from p2pdiloco.learn.member_result import MemberResult
-from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind
 from p2pdiloco_daemon.member.context import NodeContext, bootstrap_peers
 from p2pdiloco_daemon.member.provision.own_data import OwnDataError
 from p2pdiloco_daemon.member.provision.peers import TooLargeForRelay
@@ -203,12 +203,7 @@ def obstacle_of(error: Exception) -> MemberObstacle:
 
 def _sender_of(context: NodeContext) -> StageSender:
     peer = bootstrap_peers(context.node_dir)[0]
-
-    def is_connected() -> bool:
-        path = context.network.paths().get(peer)
-        return path is not None and path.kind is not PathKind.NONE
-
-    return StageSender(context.exchange, peer, is_connected)
+    return StageSender(context.exchange, peer, partial(context.is_connected_to, peer))
 
 
 def _last_report(context: NodeContext) -> StageReport:

@@ -46,6 +46,7 @@ from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.periodic import save_periodically, tell_of_sleep
 from p2pdiloco_daemon.training.shell.restore import restore_node
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
+from p2pdiloco_daemon.training.shell.seal_route import add_seal_route
 from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.training.shell.strategies.gossip.handlers import GossipHandlers
 from p2pdiloco_daemon.training.shell.strategies.gossip.vectors import MixSettings
@@ -109,6 +110,8 @@ class OpenNode:
         app = exchange_application(content, traffic, shell.take_message, shell.strategy.served)
         if self._spec.sync.adaptive:
             add_probe(app, self._may_probe, traffic)
+        if shell.node.config.is_observer:
+            add_seal_route(app, shell.node)
         return app
 
     def _may_probe(self, peer: str) -> bool:

@@ -1,7 +1,8 @@
 """Ends a run: stops the learner, lets the last work be merged, and waits until the nodes agree.
 
-A run is at its end once enough tokens are merged, or once the owner has signed the order `finish`.
-Without that order, the owner can resume the run by amending its length or by rolling it back.
+A run is at its end once enough tokens are merged, the owner has signed the order `finish`, or the
+bootstrap peer has sealed a model. Without that order, the owner can resume the run by amending its
+length or by rolling it back.
 `end_stages.py` lists the stages. Once a node has drained its merges and fetches, it compares the
 heads of its fragments with those of the other nodes.
 
@@ -25,7 +26,7 @@ from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.presence.common_start import name_list
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import Heartbeat
+from p2pdiloco.protocol.wire import Heartbeat, Seal
 
 RECENT_PEERS_MAX = 16
 """A node compares its final model with those of this many members, the most recently heard."""
@@ -132,12 +133,32 @@ class Ending:
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Accepts the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
         node = self.node
+        if sender == node.config.bootstrap_peer:
+            self._hear_bootstrap_peer(sender, heartbeat)
         if not node.is_ending:
             return
         had_sealed = node.end.sealed_by == node.me
         node.end.sealed_by = seal.sealer_after(node, sender, heartbeat)
         if had_sealed and node.end.sealed_by is None:
             self._move(EndCause.BEHIND)
+
+    def take_seal(self, sealed: Seal) -> None:
+        """Ends the run here. A heavier lineage is trained on, because it may break the seal."""
+        if seal.rank_of(self.node.heads) <= seal.rank_of(sealed.heads):
+            self.node.end.seal = sealed
+            self.update()
+
+    def _hear_bootstrap_peer(self, peer: PeerId, heartbeat: Heartbeat) -> None:
+        node = self.node
+        member = node.membership.members.get(peer)
+        if member and member.heartbeat and heartbeat.number <= member.heartbeat.number:
+            return  # A newer heartbeat has overtaken this one.
+        if heartbeat.is_sealed:
+            num_orders, _ = heartbeat.orders or (0, 0)
+            self.take_seal(Seal(heartbeat.heads, num_orders))
+        elif not heartbeat.is_ending:
+            node.end.seal = None
+            node.end.was_here_before = True
 
     def beat(self) -> None:
         """Advances the end of the run by one heartbeat period."""
@@ -186,7 +207,7 @@ class Ending:
     def _is_reached(self) -> bool:
         orders = self.node.orders
         end = self.node.end_tokens
-        if orders and orders.has_finish:
+        if (orders and orders.has_finish) or self.node.seal_in_force:
             return True
         return end is not None and self._progress.tokens_merged >= end
 
@@ -202,11 +223,12 @@ class Ending:
         compared = self._heartbeats_to_compare()
         waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
         agreeing = {m.peer: h for m, h in compared if h.is_drained and h.heads == heads}
-        if agreeing:
+        # Two members that have both missed the sealed model must not make their own one final.
+        if agreeing and not seal.lacks_model(node):
             node.end.agreed = [head.digest for head in heads]
-        # The model is confirmed if at least one of the agreeing nodes is on another machine.
-        if not all(map(node.shares_machine, agreeing.values())):
-            node.end.confirmed = node.end.agreed
+            # The model is confirmed if at least one of the agreeing nodes is on another machine.
+            if not all(map(node.shares_machine, agreeing.values())):
+                node.end.confirmed = node.end.agreed
         self.awaited = []
         if node.config.is_observer:
             # A member that has no learner to check our model is itself waiting for our seal.
@@ -268,6 +290,8 @@ class Ending:
             return "other nodes have confirmed the final model"
         if self.is_final:
             return "only nodes on this machine are known to hold the final model"
+        if seal.lacks_model(self.node):
+            return "this node could not fetch the final model"
         doubt = f", and {self._missing_names()} may hold another" if self.missing else ""
         others = "machine" if self.node.is_agreed else "node"
         return f"no other {others} could confirm that this is the final model{doubt}"

@@ -3,6 +3,10 @@
 The bootstrap peer seals its model once that is final. A member that returns later adopts the sealed
 model, however much it has trained alone. Only a heavier model that is confirmed breaks the seal,
 because the bootstrap peer may have missed the real end of the run.
+
+The seal also tells a member that the run is over. One that is still loading could not find that out
+by itself, since it needs a learner to check unwitnessed work. It remembers the seal, so that it
+does not train the run again once the others have left.
 """
 
 from collections.abc import Sequence
@@ -19,6 +23,12 @@ def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:
     tokens = sum(h.tokens_total for h in heads)
     versions = sum(h.version for h in heads)
     return epoch, witnessed, tokens, versions, [h.digest for h in heads]
+
+
+def lacks_model(node: CoreState) -> bool:
+    """Returns whether the run is known to have ended with a better model than ours."""
+    seal = node.seal_in_force
+    return seal is not None and rank_of(node.heads) < rank_of(seal.heads)
 
 
 def sealer_after(node: CoreState, sender: PeerId, heartbeat: Heartbeat) -> PeerId | None:

@@ -53,7 +53,8 @@ EVALUATION_TRIES = 12
 LEARNER_S = 600.0
 """At the end of the run, a node also takes the work unchecked after this long without a learner.
 
-Before the end of the run, the trial is put off until there is a learner.
+Before the end of the run, the trial is put off until there is a learner. So it is if the node has
+heard of a seal, because the sealed model needs no check and any other is suspect.
 """
 
 
@@ -398,12 +399,13 @@ class ModelCheck:
         node = self.node
         if self._progress.evaluate_at is None or node.now < self._progress.evaluate_at:
             return
+        is_overdue = node.now > self._progress.evaluate_at + LEARNER_S
         if self._can_evaluate:
             self._is_evaluating = True
             self._progress.evaluate_at = None
             self._asked_at = node.now
             node.do(EvaluateModel())
-        elif node.is_ending and node.now > self._progress.evaluate_at + LEARNER_S:
+        elif is_overdue and node.is_ending and not node.seal_in_force:
             self._give_up("no learner is running")
 
     def _evaluation_failed(self, failure: str) -> None:

@@ -400,7 +400,8 @@ class QuorumState(CoreState):
         if not self.is_ending:
             return False
         has_final_rollback = self.orders and self.rollback and self.orders.has_final_rollback
-        return bool(self.end.sealed_by or has_final_rollback or (head and head.is_final))
+        is_sealed = self.end.sealed_by or self.seal_in_force
+        return bool(is_sealed or has_final_rollback or (head and head.is_final))
 
     def has_last_work(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]

@@ -57,7 +57,9 @@ def completion(
     elif progress.is_ending:
         left_s = 0.0 if is_finished else None
         tokens_per_s = None
-        if percent != 100:
+        if progress.lacks_final_model:
+            words += "; the final model is not here"
+        elif percent != 100:
             words += "; ended by the owner"
     elif progress.awaits_start:
         words += "; the run has not started"

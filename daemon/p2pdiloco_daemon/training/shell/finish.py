@@ -27,6 +27,8 @@ LAST_POLL_S = 2.0
 ASK_S = 5.0
 """How often the bootstrap peer is asked whether it follows the merges, and the timeout for that."""
 
+HOW_TO_FETCH = "To get it, run `p2pdiloco join` while the owner runs `train --stay` or `bootstrap`."
+
 logger = logging.getLogger(__name__)
 
 
@@ -47,7 +49,7 @@ async def leave_when_finished(
         if until_evaluated:
             await until_evaluated()
         await asyncio.sleep(LAST_POLL_S)
-        is_undelivered = await _is_undelivered(shell)
+        is_undelivered = not _has_missed_final_model(shell) and await _is_undelivered(shell)
         if shell.finished.is_set():
             break
     shell.save()  # An export reads the confirmation from the disk.
@@ -60,10 +62,19 @@ async def leave_when_finished(
         shell.start(deliver(shell), "delivery")
 
 
+def _has_missed_final_model(shell: NodeShell) -> bool:
+    """Returns whether the owner has a better model than ours, which nobody has confirmed."""
+    progress = shell.node.read.progress()
+    return progress.lacks_final_model and not progress.is_final
+
+
 def _last_words(shell: NodeShell, unit: str, is_undelivered: bool, stays: bool) -> Iterator[str]:
     """Yields the lines that tell the user how the run has ended, and what to do next."""
     progress = shell.node.read.progress()
     directory = shell.storage.store.directory
+    if _has_missed_final_model(shell):
+        yield f"the run is finished, but {progress.end_explanation}. {HOW_TO_FETCH}"
+        return
     tokens = progress.tokens_merged
     yield f"the run is finished after {tokens:,} {unit}s; {progress.end_explanation}"
     if is_undelivered and not stays:

@@ -8,7 +8,17 @@ from typing import Any
 
 import pytest
 from cases import exhaustive
-from protocol_builders import BOOT, B, C, Script, issue, protocol_4
+from protocol_builders import (
+    BOOT,
+    B,
+    C,
+    Script,
+    heads_at,
+    issue,
+    make_heartbeat,
+    make_records,
+    protocol_4,
+)
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
@@ -17,7 +27,7 @@ from p2pdiloco.protocol.finish.ending import ABSENT_S, ALONE_S, MISSING_S, STRAG
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, Revocation
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco.protocol.wire import Left
+from p2pdiloco.protocol.wire import Left, Seal
 
 DONE = {"is_ending": True, "is_drained": True}
 
@@ -204,3 +214,47 @@ def test_the_architecture_shows_every_transition() -> None:
         [target] = {TRANSITIONS[stage][cause] for stage in sources}
         names = ", ".join(stage.name for stage in sources)
         assert f"| {names} | {cause.name} | {target.name} |" in page
+
+
+def sealed(script: Script, **fields: Any) -> list[actions.Action]:
+    """The bootstrap peer has sealed version 9."""
+    heads = heads_at([make_records(9, fragment=p) for p in (0, 1)])
+    script.now += 0.1
+    return script.beat(
+        BOOT, **{"is_observer": True, "is_sealed": True, "heads": heads} | DONE | fields
+    )
+
+
+def test_a_seal_ends_the_run_until_a_later_order_moves_the_end() -> None:
+    script = protocol_4(B, version=1)
+    orders = issue(Amendment(end_tokens=1500), Revocation((C,)), Amendment(end_tokens=9000))
+    script.do(events.OrdersFound(tuple(orders[:1])))
+    assert actions.PauseLearner(True) in sealed(script, orders=(1, 0))
+    script.wait(60)
+    restart(script)
+    script.do(events.OrdersFound(tuple(orders[:2])))
+    assert script.node.state.is_ending and script.node.read.progress().lacks_final_model
+    assert actions.PauseLearner(False) in script.do(events.OrdersFound(tuple(orders)))
+    assert actions.PauseLearner(True) not in sealed(script, orders=(2, 0))
+
+
+def test_a_seal_ends_no_heavier_lineage_and_no_member_can_claim_one() -> None:
+    script = protocol_4(B, version=10)
+    sealed(script)
+    script.beat(B, is_sealed=True, heads=script.node.state.heads, **DONE)
+    assert not script.node.state.is_ending
+
+
+def test_a_seal_is_forgotten_if_the_bootstrap_peer_trains_on() -> None:
+    script = protocol_4(B)
+    sealed(script)
+    script.hear(BOOT, make_heartbeat(1, protocol_version=4, is_observer=True))
+    assert script.node.state.is_ending, "that heartbeat was older than the seal"
+    script.now += 1
+    assert actions.PauseLearner(False) in script.beat(BOOT, is_observer=True)
+
+
+def test_a_seal_from_before_the_start_of_the_core_counts() -> None:
+    script = protocol_4()
+    seal = Seal(heads_at([make_records(9, fragment=p) for p in (0, 1)]), 0)
+    assert actions.PauseLearner(True) in script.do(events.SealFound(seal))
