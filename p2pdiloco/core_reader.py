@@ -4,7 +4,7 @@
 
 Reading changes nothing that the core will do, so its events alone determine its actions. Each
 method returns a view of `views.py` or a plain value. Only `members`, `peers`, `rounds`, `speed`,
-`activity`, `pause_allowance` and `next_roster` take longer in a larger swarm.
+`count_training`, `activity`, `pause_allowance` and `next_roster` take longer in a larger swarm.
 """
 
 from collections.abc import Collection, Iterable
@@ -25,7 +25,7 @@ from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import Roster, RosterEntry, targets_of
 from p2pdiloco.protocol.state import Lease
-from p2pdiloco.protocol.wire import Head, Heartbeat, Seal
+from p2pdiloco.protocol.wire import Head, Heartbeat, Seal, Speed
 from p2pdiloco.strategies.base import Strategy
 
 
@@ -77,14 +77,16 @@ class CoreReader:
     def speed(self) -> views.SpeedView:
         """Returns the sum of the members' speeds, and the time left that follows from it."""
         state = self._state
-        heard = state.membership.ready(state.now)
-        speeds = [speed_in(heartbeat) for _, heartbeat in heard if not heartbeat.is_ending]
-        if state.speed and state.ready and not state.is_ending:
-            speeds.append(state.speed)
+        heard = state.membership.recent_heartbeats(state.now)
+        claims = {m.peer: speed_in(h) for m, h in heard if state.counts_as_training(m)}
+        if state.is_training and state.is_loaded:
+            claims[state.me] = state.speed or Speed(0.0, is_rough=True)
         scale = 1.0
-        if len(heard) >= SAMPLE_MAX:  # Each member of the sample stands for several.
-            num_others = sum(peer not in state.membership.ignored for peer in state.ready_peers)
-            scale = (num_others + state.ready) / (len(heard) + state.ready)
+        if len(heard) >= SAMPLE_MAX and claims:  # Each member of the sample stands for several.
+            scale = (len(state.training_peers) + state.is_training) / len(claims)
+        is_loading = state.is_loading or any(heartbeat.is_loading for _, heartbeat in heard)
+        are_steady = all(each.tokens_per_s and not each.is_rough for each in claims.values())
+        speeds = claims.values()
         members = tuple(each.tokens_per_s for each in speeds if each.tokens_per_s)
         measured = sum(each.tokens_per_s for each in speeds if not each.is_rough)
         is_measured = measured > sum(members) / 2
@@ -93,7 +95,11 @@ class CoreReader:
         if is_measured and state.end_tokens:
             left_s = max(0, state.end_tokens - self._strategy.tokens_merged) / tokens_per_s
         return views.SpeedView(
-            members=members, tokens_per_s=tokens_per_s, is_measured=is_measured, left_s=left_s
+            members=members,
+            tokens_per_s=tokens_per_s,
+            is_measured=is_measured,
+            left_s=left_s,
+            is_complete=are_steady and not is_loading,
         )
 
     def pause_allowance(self) -> PauseAllowance | None:
@@ -147,6 +153,7 @@ class CoreReader:
         decays = state.config.decays and state.end_tokens
         return views.TrainingView(
             is_ready=state.ready,
+            is_loading=state.is_loading,
             is_settling=state.settling,
             has_learner=state.learner_alive,
             is_stalled=state.standstill.is_stalled,
@@ -267,6 +274,10 @@ class CoreReader:
         heard = self._state.membership.ready(self._state.now, at_most)
         return {member.peer: heartbeat for member, heartbeat in heard}
 
+    def count_training(self) -> int:
+        """Returns the number of other members that train now."""
+        return len(self._state.training_peers)
+
     def is_alive(self, peer: PeerId) -> bool:
         """Returns whether the peer is a live member, or this node."""
         return self._state.is_alive(peer)
@@ -303,6 +314,8 @@ class CoreReader:
             is_alive=member.alive(state.now),
             has_left=member.left,
             is_ready=member.ready,
+            is_training=state.counts_as_training(member),
+            is_loading=member.alive(state.now) and bool(heartbeat and heartbeat.is_loading),
             is_observer=heartbeat.is_observer if heartbeat else serves_genesis,
             is_on_this_machine=state.shares_machine(heartbeat),
             is_flagged=member.peer in state.faulty,

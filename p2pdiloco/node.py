@@ -169,7 +169,8 @@ class Node:
             return Condition.FOLLOWING
         if state.settling:
             return Condition.SETTLED
-        alone = not state.membership.ready(state.now)
+        heard = state.membership.ready(state.now)
+        alone = not any(state.counts_as_training(member) for member, _ in heard)
         return Condition.ISOLATED if alone else Condition.TRAINING
 
     @property

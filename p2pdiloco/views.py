@@ -106,6 +106,10 @@ class MemberView:
     is_alive: bool
     has_left: bool
     is_ready: bool
+    is_training: bool
+    """Whether it counts among those who train now, in every count that people see."""
+    is_loading: bool
+    """Whether it is here, but still fetches the model or starts its learner."""
     is_observer: bool
     """Before its first heartbeat, this is assumed of a peer that serves the initial weights."""
     is_on_this_machine: bool
@@ -126,6 +130,7 @@ class TrainingView:
 
     is_ready: bool
     """Whether this node holds every fragment and takes part in rounds."""
+    is_loading: bool
     is_settling: bool
     has_learner: bool
     is_stalled: bool
@@ -155,6 +160,8 @@ class SpeedView:
     """Whether most of that sum comes from speeds that are no longer rough."""
     left_s: float | None
     """The time until the run's tokens are merged; None unless it has an end and `is_measured`."""
+    is_complete: bool = False
+    """Whether nobody loads, and no speed is missing or rough, so that the group may be judged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

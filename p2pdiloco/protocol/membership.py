@@ -102,6 +102,13 @@ class Member:
         """The member's own name, if that is fit to be shown; otherwise its short id."""
         return shown_name(self.peer, self.heartbeat.name if self.heartbeat else "")
 
+    @property
+    def is_training(self) -> bool:
+        """Whether it was last known to be ready, loaded, and between the run's start and end."""
+        beat = self.heartbeat
+        is_held_up = beat is not None and (beat.is_loading or beat.awaits_start or beat.is_ending)
+        return self.ready and not is_held_up
+
     def alive(self, now: float) -> bool:
         return now <= self.alive_until and not self.left
 

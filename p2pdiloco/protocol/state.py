@@ -255,6 +255,17 @@ class CoreState:
         return self.ready and all(r.installed is not None for r in self.registers)
 
     @property
+    def is_loading(self) -> bool:
+        """Whether this node is to train, but still fetches the model or starts its learner."""
+        is_to_train = not (self.config.is_observer or self.is_ending)
+        return is_to_train and not (self.learner_alive and all(r.chain for r in self.registers))
+
+    @property
+    def is_training(self) -> bool:
+        """Whether this node counts as training. `Member.is_training` says that of the others."""
+        return self.ready and not (self.is_loading or self.pauses_learner)
+
+    @property
     def pauses_learner(self) -> bool:
         """Whether the learner must not step, because the run has yet to start or is at its end."""
         return self.awaits_start or self.is_ending
@@ -445,6 +456,16 @@ class CoreState:
     def ready_peers(self) -> list[PeerId]:
         """The other live members that hold every fragment, sorted. This scans the whole view."""
         return [m.peer for m in self.membership.alive(self.now) if m.ready]
+
+    @property
+    def training_peers(self) -> list[PeerId]:
+        """The other members that count as training, sorted. This scans the whole view."""
+        return [m.peer for m in self.membership.alive(self.now) if self.counts_as_training(m)]
+
+    def counts_as_training(self, member: Member) -> bool:
+        """Returns whether the member counts in the figures that people see, such as the speed."""
+        is_heeded = member.alive(self.now) and member.peer not in self.membership.ignored
+        return is_heeded and member.is_training
 
     @property
     def lacks_quorum(self) -> bool:

@@ -244,6 +244,8 @@ class Heartbeat:
     """The tag of each absent member's invite, and the seconds left to wait; see `Attendance`."""
     speed: Annotated[Speed | None, OMITTED_IF_EMPTY] = None
     """The sender's speed, while its learner is stepping. Earlier releases ignore it."""
+    is_loading: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender fetches the model, or starts its learner. Earlier releases ignore it."""
 
     @property
     def number(self) -> tuple[int, int]:

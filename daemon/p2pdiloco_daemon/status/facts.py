@@ -72,6 +72,8 @@ class Facts:
     rollouts_death: Death | None = None
     disk_error: str | None = None
     is_disk_full: bool = False
+    is_model_unsaved: bool = False
+    """Whether the disk fails, and no final model has been written to it."""
     idle_gpus: Sequence[str] = ()
     """The reasons why the node trains on the CPU although the machine has a GPU."""
 
@@ -99,9 +101,13 @@ class Facts:
     """This and `hears_anybody` go by heartbeats, because a connection can outlast its peer."""
     has_bootstrap_peer_left: bool = False
     num_ready: int = 0
+    """The other nodes that train now."""
     num_unready: int = 0
+    """The other nodes that are here to train, but do not."""
+    num_loading: int = 0
+    """Those of them that fetch or load the model."""
     num_silent: int = 0
-    """Like the two counts above, this covers the other nodes that train and have not left."""
+    """The other nodes that came to train, and are silent without having left."""
     silent_names: Sequence[str] = ()
 
     is_step_overdue: bool = False
@@ -111,6 +117,8 @@ class Facts:
     poor_gain: GainEstimate | None = None
     """The estimate of the swarm's gain, if it is poor enough for a warning."""
     could_use_adapter: bool = False
+    has_own_data: bool = False
+    """Whether each member trains on data that the others lack."""
 
     @property
     def should_train(self) -> bool:

@@ -97,6 +97,8 @@ class Member:
     """Whether the member has said goodbye, to pause or for good."""
     ready: bool = True
     """Whether the member holds every fragment, and can take part in a round."""
+    is_loading: bool = False
+    """Whether the member still fetches or loads the model. It then counts in no speed."""
     role: Role = Role.LEARNER
     versions_behind: int | None = None
     step_s: float | None = None

@@ -133,6 +133,7 @@ class Heartbeats:
             step_s=state.step_s,
             tokens_per_s=state.tokens_per_s,
             speed=state.speed,
+            is_loading=state.is_loading,
             local_steps=tuple(state.local_steps(r) for r in state.registers),
             heads=tuple(map(self._head, state.registers)),
             sightings=state.membership.sightings(state.now, state.rng),

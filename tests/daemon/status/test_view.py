@@ -55,6 +55,7 @@ learner.restarts learner.stall_queued_s learner.stall_s learner.stall_share
 learner.state learner.step learner.step_s learner.tokens_per_s
 loop_lag.max_ms loop_lag.p50_ms loop_lag.p99_ms
 loss_curve[]
+members[].is_loading
 members[].alive members[].is_self members[].is_synchronizer members[].last_heard_s members[].name
 members[].peer members[].ready members[].role members[].step_s members[].tokens_per_s
 members[].versions_behind members[].has_left

@@ -87,7 +87,12 @@ def not_learning(facts: Facts) -> Finding | None:
 
 
 def little_gain(facts: Facts) -> Finding | None:
-    """Reports a swarm that, by estimate, is unlikely to beat its fastest member alone."""
+    """Reports a swarm that, by estimate, is unlikely to beat its fastest member alone.
+
+    With their own data, members train together for that data, and not for speed.
+    """
+    if facts.has_own_data or facts.num_loading:
+        return None
     if not facts.poor_gain or facts.condition not in (Condition.TRAINING, Condition.FOLLOWING):
         return None
     is_dominated = facts.poor_gain.is_dominated

@@ -47,8 +47,10 @@ def with_members(facts: Facts, node: Node, names: MemberNames) -> Facts:
         hears_bootstrap_peer=any(each.is_observer for each in heard),
         has_bootstrap_peer_left=any(each.has_left and each.is_observer for each in members),
         silent_names=[name_and_id(each.peer, names.own_name(each)) for each in silent],
-        num_ready=len(node.read.ready_heartbeats()),
-        num_unready=sum(each.is_alive and not each.is_ready for each in trainers),
+        num_ready=node.read.count_training(),
+        num_unready=sum(each.is_alive and not each.is_training for each in trainers),
+        num_loading=sum(each.is_loading for each in trainers),
+        has_own_data=not node.config.shares_data,
         num_silent=len(silent),
     )
 
@@ -69,7 +71,7 @@ def with_obstacles(facts: Facts, node: Node) -> Facts:
 
 def with_learner(facts: Facts, node: Node, learner: LearnerReport, now: float) -> Facts:
     """Adds what a node with a learner is doing."""
-    others = plural(len(node.read.ready_heartbeats()), "other node")
+    others = plural(node.read.count_training(), "other node")
     doing = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
     works = learner.state in (view.LearnerState.TRAINING, view.LearnerState.IDLE)
     is_detached = learner.state is view.LearnerState.DETACHED
@@ -96,15 +98,20 @@ def without_learner(facts: Facts, node: Node, own_node_trains: bool) -> Facts:
 
 
 def _describe_following(node: Node, own_node_trains: bool) -> str:
-    alive = [each for each in node.read.members() if each.is_alive]
-    num_ready = sum(each.is_ready and not each.is_flagged for each in alive)
-    if not num_ready:
-        return "Waiting for members: nobody is training."
-    words = f"Following the run, with {plural(num_ready, 'member')} contributing"
-    if own_node_trains:
-        others = f"with {plural(num_ready - 1, 'other member')}" if num_ready > 1 else "alone"
-        words = f"Training on this machine, {others}"
+    num_training = node.read.count_training()
+    num_loading = sum(each.is_loading for each in node.read.members())
+    if not num_training:
+        parts = ["Waiting for members: nobody is training"]
+    elif not own_node_trains:
+        parts = [f"Following the run, with {plural(num_training, 'member')} contributing"]
+    elif num_training > 1:
+        parts = [f"Training on this machine, with {plural(num_training - 1, 'other member')}"]
+    else:
+        parts = ["Training on this machine, alone"]
+    if num_loading:
+        verb = "is" if num_loading == 1 else "are"
+        parts.append(f"{plural(num_loading, 'member')} {verb} loading the model")
     quorum = node.config.times.quorum
-    if num_ready < quorum and not node.config.gossip:
-        return f"{words}; {quorum} are needed for a merge."
-    return f"{words}."
+    if 0 < num_training < quorum and not node.config.gossip:
+        parts.append(f"{quorum} are needed for a merge")
+    return f"{'; '.join(parts)}."

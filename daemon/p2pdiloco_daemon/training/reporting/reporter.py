@@ -122,7 +122,8 @@ class Reporter:
         version = min(fragment.version for fragment in fragments)
         self._merges.add(now, version if is_current else None)
         estimate = None
-        if is_current and not self.spec.traits.rolls_out:  # The estimate does not apply to RL.
+        # The estimate does not apply to RL.
+        if is_current and not (self.spec.traits.rolls_out or self._has_newcomer()):
             estimate = run_status.estimate_gain(
                 self.node,
                 num_values=sum(fragment.size for fragment in self.storage.replica.fragments),
@@ -268,6 +269,11 @@ class Reporter:
             replace(row, processed_tokens_per_s=self._processed_rate(row.tokens_per_s))
             for row in rows
         ]
+
+    def _has_newcomer(self) -> bool:
+        """Returns whether a member still fetches its files, which only the bootstrap peer knows."""
+        accounts = self.owner_view.accounts() if self.owner_view else ()
+        return any(each.is_joining and not each.obstacle for each in accounts)
 
     def _period_s(self) -> float:
         """Returns the time between a fragment's recent merges, and before those the planned one."""

@@ -150,12 +150,12 @@ def estimate_gain(
 ) -> GainEstimate | None:
     """Estimates whether the swarm beats its fastest member, from its speed and its period.
 
-    Returns None until the speed of two members is measured, and at the end.
+    Returns None unless two members train, nobody loads, and all speeds are measured.
     """
     rounds = node.read.rounds()
     speed = node.read.speed()
     speeds = speed.members
-    if len(speeds) < 2 or not (speed.is_measured and period_s) or node.read.progress().is_ending:
+    if len(speeds) < 2 or not (speed.is_complete and period_s) or node.read.progress().is_ending:
         return None
     num_merges = None
     if speed.left_s is not None:

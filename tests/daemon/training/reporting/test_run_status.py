@@ -12,6 +12,7 @@ from protocol_builders import (
     A,
     B,
     C,
+    D,
     FakeSigner,
     Script,
     make_chain,
@@ -331,3 +332,42 @@ def test_the_owners_status_fits_a_screen_and_says_nothing_twice() -> None:
 def test_the_brief_status_controls_no_terminal_either() -> None:
     status = bootstrap_peer("\x1b[2J\nFAULTY\u202e\ud800").reporter.status().to_json()
     assert "".join(brief(status, status)).isprintable()
+
+
+LOADING = {"is_loading": True, "step_s": 0.0, "tokens_per_s": 0.0}
+
+
+def test_a_member_that_loads_is_in_no_count_of_those_who_train() -> None:
+    owner, node = bootstrap_peer(), Reported()
+    owner.now += 1
+    for run in (owner, node):
+        run.beat(B)
+        run.beat(C, **LOADING)
+    assert owner.text().startswith("Following the run, with 1 member contributing; 1 member is lo")
+    assert node.text().startswith("Training with 1 other node;")
+    node.now += 1
+    node.beat(B, **LOADING)
+    assert node.text().startswith("Training locally")
+    node.reporter.learner.state = view.LearnerState.STARTING
+    assert node.reporter.status().sentence == "Waiting for the learner to start."
+    assert [member.is_loading for member in node.reporter.status().members] == [False, True, True]
+
+
+@pytest.mark.parametrize("newcomer", ["loads", "takes its first step", "downloads"])
+def test_the_group_is_judged_only_once_all_who_are_here_train(newcomer: str) -> None:
+    run = bootstrap_peer()
+    run.order(Amendment(end_tokens=13_000))
+    slow = {"step_s": 4.0, "tokens_per_s": 25.0}
+    accounts = [whole_run.Account(peer=D, name="", is_joining=newcomer == "downloads")]
+    run.reporter.owner_view.accounts = lambda: accounts
+    for _ in range(60):
+        if newcomer != "downloads":
+            run.beat(D, **LOADING | {"is_loading": newcomer == "loads"})
+        assert "unlikely" not in watched(run, 1, B, C, **slow)
+    accounts.clear()
+    assert "unlikely" in watched(run, 60, B, C, **slow)
+
+
+def test_members_with_their_own_data_are_not_told_to_train_alone() -> None:
+    run = Reported(end_tokens=13_000, shares_data=False)
+    assert "alone" not in watched(run, 60, B, C, step_s=4.0, tokens_per_s=25.0)

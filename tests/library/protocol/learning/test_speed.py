@@ -116,3 +116,19 @@ def test_a_large_swarm_is_estimated_from_its_sample() -> None:
     step(script, 1000)
     script.beat(*(f"peer{number}" for number in range(2 * SAMPLE_MAX)))
     assert script.node.read.speed().tokens_per_s == pytest.approx(100 * (2 * SAMPLE_MAX + 1))
+
+
+def test_a_node_announces_that_it_loads_until_its_learner_has_started() -> None:
+    script = learner()
+
+    def is_announced() -> bool:
+        script.now += 1
+        script.beat(B)
+        script.now += 1
+        sent = [getattr(each, "message", None) for each in script.everything(events.Woke())]
+        return unpack(pack(next(each for each in sent if isinstance(each, Heartbeat)))).is_loading
+
+    script.do(events.LearnerStopped("killed"))
+    assert is_announced()
+    script.do(events.LearnerStarted())
+    assert not is_announced()
