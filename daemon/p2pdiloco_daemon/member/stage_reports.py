@@ -140,6 +140,8 @@ async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
         report = report_of(status.causes(), status.provision)
         if report.stage is MemberStage.FINISHED:
             return status.final_report().model_copy(update={"obstacle": report.obstacle})
+        if report.stage is MemberStage.FINISHING:  # A full disk must not hold the result back.
+            return report.model_copy(update={"result": status.final_report().result})
         return report
 
     sender = _sender_of(context)

@@ -73,7 +73,7 @@ class Facts:
     disk_error: str | None = None
     is_disk_full: bool = False
     is_model_unsaved: bool = False
-    """Whether the disk fails, and no final model has been written to it."""
+    """Whether the run is finished, but a failing disk has not taken its model."""
     idle_gpus: Sequence[str] = ()
     """The reasons why the node trains on the CPU although the machine has a GPU."""
 

@@ -62,6 +62,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "detached": {"why_detached": "the script has ended", "is_learner_starting": True},
     "no_worker": {"rollouts_death": Death("exit code 1", "the rollout worker", ("no vLLM here",))},
     "full": {"disk_error": FULL, "is_disk_full": True},
+    "unsaved": {"is_model_unsaved": True},
     "slow_disk": {"disk_error": "the disk is too slow"},
     "no_p2pd": {"network_problem": "p2pd ended; it is started again"},
     "copied": {"has_twin": True},
@@ -183,6 +184,7 @@ settled dead               | settled   | settled                       | has arr
 ending dead                | finishing | finishing                     | the last work is merged
 ended stopping no_p2pd     | finished  | finished                      | all agree
 ended full                 | finished  | finished disk_full            | The disk is full.
+ended full unsaved         | finishing | finishing disk_full           | has yet to save
 """
 ROWS = [tuple(map(str.strip, line.split("|"))) for line in TABLE.strip().splitlines()]
 

@@ -9,9 +9,13 @@ from p2pdiloco_daemon.status.rules.wording import ONLY_SERVES
 
 
 def finished(facts: Facts) -> Finding | None:
-    """Reports the end of the run, with a warning if the model is unconfirmed or not saved."""
+    """Reports the end of the run. A node that cannot save its model has not finished yet."""
     if facts.condition is not Condition.FINISHED:
         return None
+    if facts.is_model_unsaved:
+        headline = "The run has ended, but this node has yet to save its model."
+        advice = "Keep this node running until it can save. Until then, an export may be older."
+        return replace(Finding.of(Cause.FINISHING, headline, advice=advice), tone="warn")
     detail = ONLY_SERVES if facts.only_serves else ""
     finding = Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.", detail)
     if facts.is_unconfirmed:
@@ -20,10 +24,7 @@ def finished(facts: Facts) -> Finding | None:
             "member is online, and export after that."
         )
         return replace(finding, label="Unconfirmed", tone="warn", advice=advice)
-    if facts.disk_error:
-        advice = "Keep this node running until it can save. Until then, an export may be older."
-        return replace(finding, tone="warn", advice=advice)
-    return finding
+    return replace(finding, tone="warn") if facts.disk_error else finding
 
 
 def paused(facts: Facts) -> Finding | None:

@@ -167,6 +167,7 @@ class Reporter:
         """Adds the facts that the core does not know, and puts names into its messages."""
         learner = self.learner
         save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
+        has_ended_on_bad_disk = self.node.is_finished and save_failure is not None
         have_merges_stalled = self._merges.is_stalled(self.now())
         return replace(
             facts,
@@ -176,6 +177,7 @@ class Reporter:
             loss_jump=self.owner_view.evaluation().jump if self.owner_view else None,
             disk_error=save_failure.reason if save_failure else None,
             is_disk_full=bool(save_failure and save_failure.is_disk_full),
+            is_model_unsaved=has_ended_on_bad_disk and not self.shell.has_saved_final_model,
             is_step_overdue=self.spec.traits.rolls_out and have_merges_stalled,
             poor_gain=self._gain_warning.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),

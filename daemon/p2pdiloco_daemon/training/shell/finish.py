@@ -126,6 +126,7 @@ async def final_model_saved(shell: NodeShell) -> None:
         held = [state for state in states if state]
         unsaved = await storage.disk.run(storage.unsaved, held)
         if not unsaved:
+            shell.has_saved_final_model = shell.finished.is_set()
             await _drop_old_model(shell)
             return
         if num_tries == 1:

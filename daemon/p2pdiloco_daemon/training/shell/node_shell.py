@@ -85,6 +85,8 @@ class NodeShell:
         """Notified after each event of the core, and so at least once per heartbeat."""
         self.finished = asyncio.Event()
         """Set while the run is finished."""
+        self.has_saved_final_model = False
+        """Whether the model with which the run is finished was found on the disk."""
         self.is_twin_rumoured = False
         """Whether a peer has reported a later start of this node. That hints at a copy of the node,
         but proves nothing; see `twins.py`."""
@@ -125,6 +127,7 @@ class NodeShell:
                 self.finished.set()
             else:
                 self.finished.clear()
+                self.has_saved_final_model = False
             self.changes.notify()
             await asyncio.sleep(0)  # A full inbox must not starve the transfers.
         self._gone.set()

@@ -30,11 +30,14 @@ from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.status import brief, summary
+from p2pdiloco_daemon.member.stage_reports import report_of
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.own_training import OwnTraining
+from p2pdiloco_daemon.status.stages import MemberStage
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
+from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 from tests.daemon.status.test_merge_watch import watched as merged_for
 from tests.daemon.status.test_view import samples
 from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
@@ -371,3 +374,13 @@ def test_the_group_is_judged_only_once_all_who_are_here_train(newcomer: str) -> 
 def test_members_with_their_own_data_are_not_told_to_train_alone() -> None:
     run = Reported(end_tokens=13_000, shares_data=False)
     assert "alone" not in watched(run, 60, B, C, step_s=4.0, tokens_per_s=25.0)
+
+
+def test_a_member_with_a_full_disk_is_finished_only_once_its_model_is_saved() -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    run.wait(300)
+    run.reporter.storage.disk.failure = Stub(reason="no space", is_disk_full=True)
+    for is_saved, stage in ((False, MemberStage.FINISHING), (True, MemberStage.FINISHED)):
+        run.reporter.shell.has_saved_final_model = is_saved
+        assert report_of(run.reporter.builder.causes(), ProvisionReport()).stage is stage

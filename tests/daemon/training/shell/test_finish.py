@@ -104,8 +104,10 @@ def test_a_node_with_a_full_disk_stays_until_the_final_model_is_written(
         await living.shell.finished.wait()
         await swarm.train(60)
         assert not left.is_set() and "the final model is only in memory" in caplog.text
+        assert not living.shell.has_saved_final_model
         disk.is_full = False
         await leaving
+        assert living.shell.has_saved_final_model
         saved = [living.storage.store.load(fragment.index) for fragment in swarm.fragments]
         assert [each.state.digest for each in saved] == living.digests
 
