@@ -33,8 +33,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "members",
         description="Lists what the bootstrap peer knows of each member: its invite's name, its "
-        "stage and any obstacle, its merged tokens, when it was last seen, how often it was "
-        "refused, and what it calls itself.",
+        "stage and any obstacle, its merged tokens, when it was last seen, how many merges it "
+        "has missed, and what it calls itself.",
     )
     parser.add_argument("--json", action="store_true", help="print JSON, for programs")
     add_run_options(parser, signs=False)
@@ -78,8 +78,8 @@ def listing_of(owned: OwnedRun) -> JsonObject:
 
 
 def _listed_member(member: MemberEntry, known: MembersFile, log: OrderLog) -> JsonObject:
-    listed = member.model_dump(exclude={"is_alive", "has_tunnel"})
-    return listed | {"state": _member_state(member, known, log)}
+    listed = member.model_dump(exclude={"is_alive", "has_tunnel", "has_relayed"})
+    return listed | {"state": _member_state(member, known, log), "is_relay": member.is_relay}
 
 
 def _listed_invite(
@@ -121,7 +121,11 @@ def _show(listing: JsonObject, now: float) -> None:
 
 
 def _headline(listing: JsonObject) -> str:
-    line = f"run {listing['run']['name']}: {plural(len(listing['members']), 'member')}"
+    num_relays = sum(each["is_relay"] for each in listing["members"])
+    num_members = len(listing["members"]) - num_relays
+    line = f"run {listing['run']['name']}: {plural(num_members, 'member')}"
+    if num_relays:
+        line += f" and {plural(num_relays, 'relay')}"
     if listing["follows_merges"]:
         total, _ = _total(listing)
         line += f", {total:,} tokens merged"
@@ -133,7 +137,7 @@ def _headline(listing: JsonObject) -> str:
 
 
 def _print_members(members: Sequence[JsonObject], num_orders: int, now: float) -> None:
-    columns = ["member", "invite", "state", "tokens merged", "last seen", "refusals", "orders"]
+    columns = ["member", "invite", "state", "tokens merged", "last seen", "missed", "orders"]
     rows = [_member_row(member, num_orders, now) for member in members]
     if any(member["stage"] for member in members):
         columns.append("stage")
@@ -171,7 +175,7 @@ def _member_row(member: JsonObject, num_orders: int, now: float) -> Sequence[str
         "joining" if is_joining else member["state"],
         f"{member['tokens_merged']:,}",
         UNITS["ago"](max(0, now - seen)) if seen else "-",
-        f"{member['contributions_refused'] + member['requests_refused']:,}",
+        f"{member['contributions_refused']:,}",
         f"{member['num_orders']} of {num_orders}",
     )
 
@@ -200,7 +204,15 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     notes += filter(None, map(_stage_note, listing["members"]))
     notes += listing["refused_newcomers"]
     if any(m["contributions_refused"] for m in listing["members"]):
-        notes.append("refusals include contributions that came too late, which is no fault")
+        notes.append(
+            "missed: the merges that went ahead without the member, as is usual for a slow one"
+        )
+    notes += [
+        f"the bootstrap peer has refused {plural(m['requests_refused'], 'request')} of "
+        f"{label_of(m['peer'], m['invite_name'], '')}"
+        for m in listing["members"]
+        if m["requests_refused"]
+    ]
     total, uncredited = _total(listing)
     if total > listing["tokens_merged"]:
         notes.append(f"{listing['tokens_merged']:,} tokens are in every fragment of the model")
@@ -236,7 +248,7 @@ def _stage_note(member: JsonObject) -> str | None:
 def _print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     table = Table(box=None, pad_edge=False)
     for column in columns:
-        is_number = column in ("tokens merged", "refusals", "members")
+        is_number = column in ("tokens merged", "missed", "members")
         table.add_column(column, justify="right" if is_number else "left", overflow="fold")
     for row in rows:
         table.add_row(*map(Text, row))

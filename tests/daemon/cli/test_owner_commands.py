@@ -212,6 +212,20 @@ def test_members_shows_who_is_stuck_and_what_to_do(run: Run) -> None:
     assert f"ben ({peer[-8:]}) is starting: no room. Make some." in run.say("members")
 
 
+def test_a_relay_is_not_counted_as_a_member(run: Run) -> None:
+    with_members(run, {"has_relayed": True}, {"has_relayed": True, "tokens_merged": 500}, {})
+    assert ": 2 members and 1 relay\n" in run.say("members")
+
+
+def test_merges_that_a_slow_member_has_missed_are_not_called_refusals(run: Run) -> None:
+    [peer] = with_members(
+        run, {"invite_name": "ben", "contributions_refused": 69, "requests_refused": 2}
+    )
+    said = run.say("members")
+    assert " 69 " in said and "refusals" not in said
+    assert f"has refused 2 requests of ben ({peer[-8:]})" in said
+
+
 def test_revoking_the_last_relay_warns_of_the_members_behind_it(run: Run) -> None:
     relays = [run.admit(run.say("invite")) for _ in range(2)]
     known = read_members(run.files.directory)

@@ -93,7 +93,7 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         "state": state,
         "sentence": sentence,
         "directory": str(directory.absolute()),
-        "num_members": sum(each.is_member for each in known.members) or None,
+        "num_members": sum(each.is_member and not each.is_relay for each in known.members) or None,
         "completion": {
             "tokens_merged": saved.tokens,
             "end_tokens": saved.end_tokens,

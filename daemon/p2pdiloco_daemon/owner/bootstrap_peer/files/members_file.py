@@ -42,6 +42,8 @@ class MemberEntry(BaseModel, frozen=True):
     """The number of orders that it held at its last heartbeat."""
     has_tunnel: bool = False
     """Whether a newcomer may find it by its tunnel, with no address."""
+    has_relayed: bool = False
+    """Whether it was ever connected as a dedicated relay."""
     is_joining: bool = False
     """Whether the member is connected, but sends no heartbeats yet."""
     stage: str | None = None
@@ -59,6 +61,11 @@ class MemberEntry(BaseModel, frozen=True):
     def is_member(self) -> bool:
         """Whether the peer was ever admitted, and not only refused."""
         return bool(self.invite or self.last_seen or self.tokens_merged)
+
+    @property
+    def is_relay(self) -> bool:
+        """Whether the peer only relays. A member that poses as a relay still has a name or work."""
+        return self.has_relayed and not (self.name or self.tokens_merged)
 
 
 class MembersFile(BaseModel, frozen=True):

@@ -48,6 +48,8 @@ class MemberRegistry:
     def update_run(self, **facts: object) -> None:
         """Sets fields of the `MembersFile`."""
         self.run = self.run.model_copy(update=facts)
+        for relay in self.run.relays:
+            self.update(relay, has_relayed=True)
         self.changes.notify()
 
     def take_gate(self, gate: Gate, invite_names: Mapping[str, str]) -> None:
@@ -149,7 +151,7 @@ class MemberRegistry:
         return self.entries[peer].invite_name or None
 
     def accounts(self, orders: OrderLog) -> list[Account]:
-        """Returns the members' accounts, without peers that were only ever refused."""
+        """Returns the members' accounts, without relays and peers that were only ever refused."""
         return [
             Account(
                 peer=entry.peer,
@@ -165,7 +167,7 @@ class MemberRegistry:
                 advice=entry.advice,
             )
             for entry in self.entries.values()
-            if entry.is_member
+            if entry.is_member and not entry.is_relay
         ]
 
 

@@ -1,6 +1,6 @@
 """The bootstrap peer tells its owner who comes and goes."""
 
-from protocol_builders import B, C
+from protocol_builders import B, C, make_log
 
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol import events, wire
@@ -26,3 +26,12 @@ def test_each_arrival_and_departure_is_told_once_under_the_invites_name() -> Non
     run.now += 600
     run.do(events.Woke())
     assert news() == [f"{other} is silent"]
+
+
+def test_a_relay_has_no_account_even_while_it_is_offline() -> None:
+    registry = MemberRegistry(None)
+    for peer in (B, C):
+        registry.update(peer, invite="a" * 64)
+    registry.update_run(relays=(C,))
+    registry.update_run(relays=())
+    assert [account.peer for account in registry.accounts(make_log())] == [B]
