@@ -16,6 +16,7 @@ from p2pdiloco.protocol.finish import seal
 from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning.speed import speed_in
+from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.protocol.membership import SAMPLE_MAX, Member
 from p2pdiloco.protocol.presence.attendance import Attendance
@@ -32,11 +33,14 @@ from p2pdiloco.strategies.base import Strategy
 class CoreReader:
     """Takes the views of one core."""
 
-    def __init__(self, strategy: Strategy, ending: Ending, attendance: Attendance) -> None:
+    def __init__(
+        self, strategy: Strategy, ending: Ending, attendance: Attendance, speed_bounds: SpeedBounds
+    ) -> None:
         self._state = strategy.state
         self._strategy = strategy
         self._ending = ending
         self._attendance = attendance
+        self._speed_bounds = speed_bounds
 
     def now(self) -> float:
         """Returns the time of the last event."""
@@ -86,7 +90,7 @@ class CoreReader:
             scale = (len(state.training_peers) + state.is_training) / len(claims)
         is_loading = state.is_loading or any(heartbeat.is_loading for _, heartbeat in heard)
         are_steady = all(each.tokens_per_s and not each.is_rough for each in claims.values())
-        speeds = claims.values()
+        speeds = self._speed_bounds.apply(claims)
         members = tuple(each.tokens_per_s for each in speeds if each.tokens_per_s)
         measured = sum(each.tokens_per_s for each in speeds if not each.is_rough)
         is_measured = measured > sum(members) / 2

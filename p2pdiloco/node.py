@@ -32,6 +32,7 @@ from p2pdiloco.protocol.learning import learner, standstill, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
 from p2pdiloco.protocol.learning.speed import SpeedMeter
+from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.common_start import CommonStart
@@ -104,8 +105,9 @@ class Node:
         self.ending = Ending(self.state, self.strategy)
         self.allowance = Allowance(self.state, self.strategy)
         self.speed_meter = SpeedMeter(self.state)
+        self.speed_bounds = SpeedBounds(self.state)
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
-        self.read = CoreReader(self.strategy, self.ending, self.attendance)
+        self.read = CoreReader(self.strategy, self.ending, self.attendance, self.speed_bounds)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
         """From when version 0 may be fetched; None until discovery has first reported."""
@@ -349,6 +351,7 @@ class Node:
         if (is_allowance_due or has_ending_changed) and self.allowance.update():
             heartbeats.deadline = state.now
         self.speed_meter.update(event)
+        self.speed_bounds.update()
         self.strategy.after_event(event)
 
     def _poll(self) -> None:

@@ -8,6 +8,10 @@ from dataclasses import replace
 import pytest
 from cases import exhaustive
 
+from p2pdiloco.protocol.events import Event
+from p2pdiloco.protocol.learning.speed import SpeedMeter
+from p2pdiloco.protocol.learning.speed_bounds import MERGES_TIMED
+from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.simulation.learner import Training
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.night import new_night
@@ -65,3 +69,25 @@ def test_the_time_left_is_true_from_the_fifth_minute_on(
 ) -> None:
     error, gap = errors(seed, (400, 200, 200, 33), monkeypatch)
     assert error <= 0.15 and gap <= 0.05
+
+
+@pytest.mark.parametrize("is_rough", [False, exhaustive(True)])
+def test_a_false_speed_does_not_decide_the_sum(
+    is_rough: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = new_night(0, [1.0, 1.0], RUN_S)
+    _, liar, _ = world.machines.values()
+    update = SpeedMeter.update
+
+    def exaggerate(meter: SpeedMeter, event: Event) -> None:
+        update(meter, event)
+        if liar.node and meter is liar.node.speed_meter:
+            liar.node.state.speed = Speed(1e9, is_rough)
+
+    monkeypatch.setattr(SpeedMeter, "update", exaggerate)
+    world.start_all()
+    world.run(LOOK_EVERY_S)
+    while world.node(GENESIS_DONOR).state.registers[0].version <= MERGES_TIMED:
+        world.run(world.now + LOOK_EVERY_S)
+    speed = world.node(GENESIS_DONOR).read.speed()
+    assert speed.is_measured and 2 < speed.tokens_per_s / liar.learner.tokens_per_step < 3.5
