@@ -26,6 +26,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
+from p2pdiloco.data.sharding.processed_tokens import count_processed
 from p2pdiloco.errors import StoreError, TooLittleMemoryError, install_command
 from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.cross_entropy import head_of
@@ -226,6 +227,8 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
     _dealt: DealtStream[Any] | None = None
     """The subclass's stream, if it reads the blocks of data that the node assigns to this learner.
     """
+    _processed_tokens = 0
+    """All tokens of the last batch, if the subclass counts them."""
 
     def _next_examples(self, batch_size: int) -> Sequence[E]:
         """Returns the next batch, in the order in which it is cut into micro-batches."""
@@ -259,7 +262,8 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
             is_finite = self._clip()
         tokens = self._update(self._num_targets(examples)) if is_finite else 0
         blocks = self._dealt.begun if self._dealt else ()
-        return StepResult(loss, tokens, self._batch_factor, blocks)
+        processed_tokens = self._processed_tokens if tokens else 0
+        return StepResult(loss, tokens, self._batch_factor, blocks, processed_tokens)
 
     def deal(self, spans: Sequence[Span]) -> None:
         if self._dealt:
@@ -397,6 +401,7 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     def _next_examples(self, batch_size: int) -> Sequence[Row]:
         examples = _as_examples(self._stream.next_batch(batch_size))
+        self._processed_tokens = count_processed(examples, self._objective.num_sequences)
         # The layout merges the sequences of a chat into a tree again, as far as memory allows.
         sequences = [sequence for example in examples for sequence in example.sequences()]
         # Neighbours of similar length need the least padding.

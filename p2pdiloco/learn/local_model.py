@@ -54,6 +54,8 @@ class StepResult:
     unit."""
     blocks: tuple[Span, ...] = ()
     """The assigned blocks of the data that this step has begun to read."""
+    processed_tokens: int = 0
+    """All tokens of the batch, prompts included, or 0 if the loop does not count them."""
 
 
 class LocalModel(LocalFragments):

@@ -59,6 +59,8 @@ class StepsDone:
     """The speed to announce, if it cannot be computed from the time of the steps."""
     blocks: tuple[Span, ...] = ()
     """The assigned blocks of the data that these steps have begun."""
+    typical_tokens: float | None = None
+    """The `tokens` that these steps would have at the whole data's share of answers, if known."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -137,7 +137,9 @@ class Training:
             step_s = learner.step_s * learner.slowdown
             learner.step(num)
             blocks = learner.read(tokens)
-            world.handle(machine, events.StepsDone(num, tokens, step_s, blocks=blocks))
+            typical = learner.typical_tokens_per_step and num * learner.typical_tokens_per_step
+            done = events.StepsDone(num, tokens, step_s, blocks=blocks, typical_tokens=typical)
+            world.handle(machine, done)
         for p in sorted(learner.waiting):
             version = learner.waiting[p].version
             tokens = learner.receive(p)

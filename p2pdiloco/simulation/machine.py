@@ -161,6 +161,8 @@ class LearnerModel:
     num_fragments: int
     step_s: float
     tokens_per_step: int
+    typical_tokens_per_step: float | None = None
+    """The tokens that the current step would have at the whole data's share of answers."""
     alive: bool = False
     life: int = 0
     slowdown: float = 1.0

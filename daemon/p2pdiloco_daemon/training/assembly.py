@@ -204,6 +204,7 @@ async def open_node(
             shell.post(DataCounted(data_size))
         node = OpenNode(peer, spec, shell, tasks)
         node.reporter.processed_per_target = factor
+        shell.processed_per_target = factor
         with naming_members(node.reporter.insert_names):
             yield node
 

@@ -1,11 +1,14 @@
 """Converts the tokens that a run counts into all tokens that pass through the model.
 
 A run counts its targets, such as the answers of chats. Other trainers report their speed in all
-tokens, prompts included, so the status also gives its speeds times this module's factor.
+tokens, prompts included, so the status also gives its speeds times this module's factor. The
+same factor turns a step's tokens into the targets that a typical batch of its size has.
 """
 
+from collections.abc import Iterable
 from itertools import chain
 
+from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.errors import StoreError
 from p2pdiloco.spec import RunSpec
@@ -33,10 +36,13 @@ def processed_per_target(spec: RunSpec, files: RunFiles) -> float | None:
         examples = Shard(files.data / shard_name(indexes[0]))[:EXAMPLES_SAMPLED]
     except StoreError:  # The learner, which needs the shard, reports this.
         return None
-    count = spec.traits.num_sequences
-    # A forked example counts as it is, since its common start is computed once.
-    parts = (example.sequences(count) if count > 1 else [example] for example in examples)
-    sequences = list(chain.from_iterable(parts))
-    num_targets = sum(sequence.num_targets for sequence in sequences)
-    num_tokens = sum(len(sequence.tokens) for sequence in sequences)
+    num_targets = sum(example.num_targets for example in examples)
+    num_tokens = count_processed(examples, spec.traits.num_sequences)
     return num_tokens / num_targets if num_targets else None
+
+
+def count_processed(examples: Iterable[Example], num_sequences: int) -> int:
+    """Returns all tokens of examples that each join `num_sequences`, not counting padding."""
+    # A forked example counts as it is, since its common start is computed once.
+    parts = (each.sequences(num_sequences) if num_sequences > 1 else [each] for each in examples)
+    return sum(len(sequence.tokens) for sequence in chain.from_iterable(parts))

@@ -13,8 +13,7 @@ from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, Speed
 
 WINDOW_S = 600.0
-"""The time over which the speed is measured. Only the answers of chats count, and their share
-varies so much that the speed of 50 chats is still 6 % off."""
+"""The time over which the speed is measured. It spans several merges and long chats."""
 MARK_EVERY_S = 5.0
 """The steps by which the window's start moves. They bound the memory of a fast learner."""
 GAP_MAX_S = 30.0
@@ -33,7 +32,7 @@ class _Work(NamedTuple):
 
     seconds: float = 0.0
     steps: int = 0
-    tokens: int = 0
+    tokens: float = 0
 
 
 class SpeedMeter:
@@ -69,12 +68,14 @@ class SpeedMeter:
     def _add(self, event: events.StepsDone) -> None:
         node = self._node
         before = self._done
+        # The share of answers varies so much that the `tokens` of 50 chats are still 6 % off.
+        tokens = event.typical_tokens or event.tokens
         if not before.steps:
             if not (event.tokens and node.tokens_per_s):
                 return
             # The clock starts with the first steps, so that loading the model does not count.
             self._seconds = event.tokens / node.tokens_per_s
-        done = _Work(self._seconds, before.steps + event.steps, before.tokens + event.tokens)
+        done = _Work(self._seconds, before.steps + event.steps, before.tokens + tokens)
         self._done = done
         marks = self._marks
         if done.seconds >= marks[-1].seconds + MARK_EVERY_S:

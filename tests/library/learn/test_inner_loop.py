@@ -61,6 +61,11 @@ def read_all(loop: InnerLoop) -> list[np.ndarray]:
     return values
 
 
+def test_a_step_also_counts_the_tokens_that_are_no_targets(text: Text) -> None:
+    result = make_loop(text).step()
+    assert result.processed_tokens == result.tokens // SEQUENCE * (SEQUENCE + 1)
+
+
 def test_steps_learn_and_count(text: Text) -> None:
     loop = make_loop(text)
     results = [loop.step() for _ in range(30)]

@@ -4,6 +4,7 @@ import math
 import random
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import fmean
 
 import pytest
 from cases import exhaustive
@@ -46,6 +47,7 @@ def errors(seed: int, cards: Sequence[float], patch: pytest.MonkeyPatch) -> tupl
             machine.learner.step_s = length / card_of[machine.name]
             answer = length * rng.uniform(*ANSWER_SHARES)
             machine.learner.tokens_per_step = round(answer / UNIT_TOKENS)
+            machine.learner.typical_tokens_per_step = length * fmean(ANSWER_SHARES) / UNIT_TOKENS
         begin_steps(training, machine)
 
     patch.setattr(Training, "_begin_steps", begin_with_a_new_chat)
@@ -68,6 +70,13 @@ def test_the_time_left_is_true_from_the_fifth_minute_on(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     error, gap = errors(seed, (400, 200, 200, 33), monkeypatch)
+    assert error <= 0.15 and gap <= 0.05
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(6))
+def test_so_is_that_of_one_card(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    error, gap = errors(seed, (400,), monkeypatch)
     assert error <= 0.15 and gap <= 0.05
 
 

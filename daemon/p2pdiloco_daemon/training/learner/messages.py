@@ -320,6 +320,8 @@ class StepsDone:
     """AdamW's rate in the last step."""
     blocks: bytes = b""
     """The assigned data blocks that were begun, packed as in `LearnerSettings`."""
+    processed_tokens: int = 0
+    """All tokens of the steps, prompts included, or 0 if the learner does not count them."""
 
 
 @dataclass(frozen=True, slots=True)

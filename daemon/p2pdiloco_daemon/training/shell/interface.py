@@ -57,6 +57,7 @@ class Shell(Protocol):
     learner: LearnerCommands | None
     held_out_loss: HeldOutLoss
     check_interval_s: Callable[[], float]
+    processed_per_target: float | None
 
     def post(self, event: events.Event) -> None: ...
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None: ...

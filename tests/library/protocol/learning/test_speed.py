@@ -132,3 +132,11 @@ def test_a_node_announces_that_it_loads_until_its_learner_has_started() -> None:
     assert is_announced()
     script.do(events.LearnerStarted())
     assert not is_announced()
+
+
+def test_the_speed_does_not_follow_the_share_of_answers_in_single_chats() -> None:
+    script = learner()
+    for tokens in (200, 900, 300):
+        script.wait(10)
+        script.do(events.StepsDone(1, tokens, 10.0, typical_tokens=500.0))
+        assert script.node.state.speed.tokens_per_s == 50

@@ -129,4 +129,5 @@ def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:
         stall_queued_s=earlier.stall_queued_s + later.stall_queued_s,
         learning_rate=later.learning_rate,
         blocks=packed(joined(block_ranges)),
+        processed_tokens=earlier.processed_tokens + later.processed_tokens,
     )

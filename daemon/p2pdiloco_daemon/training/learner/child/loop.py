@@ -249,6 +249,7 @@ class LearnerProcess:
                 stall_queued_s=stall_queued_s,
                 learning_rate=self._trainer.learning_rate,
                 blocks=packed(result.blocks),
+                processed_tokens=result.processed_tokens,
             )
         )
         self._after_step()

@@ -70,10 +70,7 @@ class StrategyHandlers(ABC):
             case messages.Ready():
                 post(events.LearnerStarted(event.overhead_s, event.shares_cores))
             case messages.StepsDone():
-                step_s = event.step_s / event.steps
-                speed = self._speed.after(event.tokens, _now()) if self._speed else None
-                blocks = unpacked(event.blocks)
-                post(events.StepsDone(event.steps, event.tokens, step_s, event.loss, speed, blocks))
+                post(self._steps_done(event))
             case messages.Alive(activity) if self._is_evaluating != (activity == _EVALUATING):
                 self._is_evaluating = activity == _EVALUATING
                 post(events.EvaluatingChanged(self._is_evaluating))
@@ -91,6 +88,19 @@ class StrategyHandlers(ABC):
                 pass
             case learners.Died():
                 post(events.LearnerStopped(event.reason))
+
+    def _steps_done(self, report: messages.StepsDone) -> events.StepsDone:
+        factor = self._shell.processed_per_target or 1.0
+        has_prompts = factor > 1 and report.processed_tokens > 0
+        return events.StepsDone(
+            steps=report.steps,
+            tokens=report.tokens,
+            step_s=report.step_s / report.steps,
+            loss=report.loss,
+            tokens_per_s=self._speed.after(report.tokens, _now()) if self._speed else None,
+            blocks=unpacked(report.blocks),
+            typical_tokens=report.processed_tokens / factor if has_prompts else None,
+        )
 
     async def run(self) -> None:  # noqa: B027
         """Does the strategy's background work, if it has any, until it is cancelled."""

@@ -11,7 +11,10 @@ def test_summed_steps_keep_all_blocks_that_they_have_begun() -> None:
     with ours, theirs:
         control = LearnerSocket(ours)
         for spans in ([(5, 7)], [], [(7, 8), (1, 2)]):
-            control.post(StepsDone(1, 1, 10, 0.1, 0.0, 1.0, blocks=packed(spans)))
+            control.post(
+                StepsDone(1, 1, 10, 0.1, 0.0, 1.0, blocks=packed(spans), processed_tokens=25)
+            )
         control.drain()
         [summed] = MessageReader([StepsDone]).feed(theirs.recv(1 << 16))
     assert (summed.steps, unpacked(summed.blocks)) == (3, ((5, 8), (1, 2)))
+    assert summed.processed_tokens == 75
