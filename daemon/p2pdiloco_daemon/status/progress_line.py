@@ -190,7 +190,8 @@ def line_of(status: Status, own_loss: str = "") -> str:
 
 def bar_of(status: Status, own_loss: str = "") -> LiveBar:
     """Returns the progress bar of a peer that trains, or follows a run in which others do."""
-    members = "; ".join([_members(status), *_newcomers(status)])
+    loading = [f"{_name_of(each, status)} is loading" for each in status.members if each.is_loading]
+    members = "; ".join([_members(status), *loading[:NAMES_MAX], *_newcomers(status)])
     return LiveBar(
         label=", ".join(each.label for each in status.findings if each.cause not in _TOLD_ONCE),
         percent=status.completion.percent if status.completion else None,
@@ -253,7 +254,9 @@ def _progress(status: Status) -> Iterator[str]:
 
 
 def _members(status: Status) -> str:
-    names = [_name_of(each, status) for each in status.members if each.alive]
+    names = [
+        _name_of(each, status) for each in status.members if each.alive and not each.is_loading
+    ]
     listed = ", ".join(names[:NAMES_MAX])
     if len(names) > NAMES_MAX:
         listed += f" and {len(names) - NAMES_MAX} more"

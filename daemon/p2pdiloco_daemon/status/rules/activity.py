@@ -140,7 +140,10 @@ def training(facts: Facts) -> Finding:
     if connection(facts):
         return Finding.of(Cause.ALONE, locally)
     why = "No other node trains in this run just now."
-    if facts.num_unready:
+    if facts.num_loading:
+        are = "is" if facts.num_loading == 1 else "are"
+        why = f"{plural(facts.num_loading, 'other node')} {are} loading the model."
+    elif facts.num_unready:
         are = "is" if facts.num_unready == 1 else "are"
         why = f"{plural(facts.num_unready, 'other node')} {are} here, but not ready to merge."
     advice = "Nothing is wrong with this machine's connection." if facts.hears_anybody else ""

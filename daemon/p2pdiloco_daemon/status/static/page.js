@@ -71,7 +71,7 @@ function drawHeadline(status) {
 }
 
 function learnersHere(status) {
-  return status.members.filter((m) => m.alive && m.role === "learner").length;
+  return status.members.filter((m) => m.alive && !m.is_loading && m.role === "learner").length;
 }
 
 function drawMembers(status) {
@@ -135,6 +135,7 @@ function origin({ peer, name, invite_name: invite }, invited, more = "") {
 function memberState(member, account) {
   if (account?.is_joining) return account.obstacle ? ["warn", "stuck"] : ["", "joining"];
   if (!member.alive) return ["", member.has_left ? "away" : "silent"];
+  if (member.is_loading) return ["", "loading"];
   if (!member.ready) return ["warn", "not ready"];
   if (member.versions_behind === null) return ["", "unknown"];
   if (member.versions_behind > 0) return ["warn", `${count(member.versions_behind)} behind`];

@@ -34,6 +34,7 @@ from p2pdiloco_daemon.member.stage_reports import report_of
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.own_training import OwnTraining
+from p2pdiloco_daemon.status.progress_line import bar_of
 from p2pdiloco_daemon.status.stages import MemberStage
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
@@ -350,7 +351,8 @@ def test_a_member_that_loads_is_in_no_count_of_those_who_train() -> None:
     assert node.text().startswith("Training with 1 other node;")
     node.now += 1
     node.beat(B, **LOADING)
-    assert node.text().startswith("Training locally")
+    assert node.text().startswith("Training locally") and "2 other nodes are loading" in node.text()
+    assert bar_of(owner.reporter.status()).details.endswith("1 member: someone; someone is loading")
     node.reporter.learner.state = view.LearnerState.STARTING
     assert node.reporter.status().sentence == "Waiting for the learner to start."
     assert [member.is_loading for member in node.reporter.status().members] == [False, True, True]

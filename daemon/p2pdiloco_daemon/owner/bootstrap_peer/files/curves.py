@@ -58,10 +58,9 @@ class CurveWriter:
 
 def scalars_of(node: Node) -> dict[str, float]:
     """Returns the swarm's figures as the observer sees them, by TensorBoard tag."""
-    learners = [member for member in node.read.members() if member.is_alive and member.is_ready]
     fragments = node.read.fragments()
     scalars: dict[str, float] = {
-        "swarm/members": len(learners),
+        "swarm/members": node.read.count_training(),
         "swarm/named": len(node.read.defences().flagged),
         "swarm/tokens_per_s": node.read.speed().tokens_per_s,
         "merges/total": sum(max(0, fragment.version) for fragment in fragments),
