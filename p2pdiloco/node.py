@@ -32,6 +32,7 @@ from p2pdiloco.protocol.learning import learner, standstill, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
 from p2pdiloco.protocol.learning.speed import SpeedMeter
+from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
 from p2pdiloco.protocol.membership import Membership
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.common_start import CommonStart
@@ -41,7 +42,7 @@ from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.protocol.trust import invites, verdicts
-from p2pdiloco.protocol.wire import Heartbeat, Left, Message, Ordered
+from p2pdiloco.protocol.wire import SEAL, Heartbeat, Left, Message, Ordered
 from p2pdiloco.strategies.base import Strategy
 from p2pdiloco.strategies.gossip.strategy import GossipStrategy
 from p2pdiloco.strategies.hybrid import HybridStrategy
@@ -104,8 +105,9 @@ class Node:
         self.ending = Ending(self.state, self.strategy)
         self.allowance = Allowance(self.state, self.strategy)
         self.speed_meter = SpeedMeter(self.state)
+        self.speed_bounds = SpeedBounds(self.state)
         self.dealer = Dealer(self.state, config.deck, self.strategy) if config.deck else None
-        self.read = CoreReader(self.strategy, self.ending, self.attendance)
+        self.read = CoreReader(self.strategy, self.ending, self.attendance, self.speed_bounds)
         self.history: deque[tuple[float, events.Event]] = deque(maxlen=EVENTS_KEPT)
         self._genesis_at: float | None = None
         """From when version 0 may be fetched; None until discovery has first reported."""
@@ -169,7 +171,8 @@ class Node:
             return Condition.FOLLOWING
         if state.settling:
             return Condition.SETTLED
-        alone = not state.membership.ready(state.now)
+        heard = state.membership.ready(state.now)
+        alone = not any(state.counts_as_training(member) for member, _ in heard)
         return Condition.ISOLATED if alone else Condition.TRAINING
 
     @property
@@ -200,6 +203,7 @@ class Node:
             "confirmed": state.end.confirmed,
             "tally": [list(count) for count in state.tally.counts.items()],
             "agreed": state.end.agreed,
+            "seal": SEAL.dump_python(state.end.seal, mode="json"),
             "partners": self.ending.partners_to_save(),
             "waits": self.attendance.save(),
             "several_invites": state.has_several_invites,
@@ -231,6 +235,7 @@ class Node:
         self.state.end.confirmed = list(saved.get("confirmed", ()))
         # Earlier releases saved only the confirmation.
         self.state.end.agreed = list(saved.get("agreed", self.state.end.confirmed))
+        self.state.end.seal = SEAL.validate_python(saved.get("seal"))
         self.ending.partners.resume(saved.get("partners", ()))
         self.attendance.resume(saved.get("waits", {}))
         self.state.tally.take((int(tag), int(count)) for tag, count in saved.get("tally", ()))
@@ -308,6 +313,8 @@ class Node:
                 self.attendance.invite_names = event.invite_names
             case events.DataCounted(size):
                 state.data_size = size
+            case events.SealFound(seal):
+                self.ending.take_seal(seal)
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.SettleAsked():
@@ -344,6 +351,7 @@ class Node:
         if (is_allowance_due or has_ending_changed) and self.allowance.update():
             heartbeats.deadline = state.now
         self.speed_meter.update(event)
+        self.speed_bounds.update()
         self.strategy.after_event(event)
 
     def _poll(self) -> None:

@@ -50,6 +50,10 @@ class ProgressView:
     """Whether another node was seen to end with our model."""
     is_final: bool
     """Whether the model is agreed, and nobody is missing who may hold another."""
+    lacks_final_model: bool
+    """Whether the bootstrap peer has sealed a model that is better than ours."""
+    was_here_before_end: bool
+    """Whether this node, since its start, has heard the bootstrap peer of a run that went on."""
     awaits_partners: bool
     """Whether the end waits for silent members that may hold the final model."""
     end_explanation: str
@@ -102,6 +106,10 @@ class MemberView:
     is_alive: bool
     has_left: bool
     is_ready: bool
+    is_training: bool
+    """Whether it counts among those who train now, in every count that people see."""
+    is_loading: bool
+    """Whether it is here, but still fetches the model or starts its learner."""
     is_observer: bool
     """Before its first heartbeat, this is assumed of a peer that serves the initial weights."""
     is_on_this_machine: bool
@@ -122,6 +130,7 @@ class TrainingView:
 
     is_ready: bool
     """Whether this node holds every fragment and takes part in rounds."""
+    is_loading: bool
     is_settling: bool
     has_learner: bool
     is_stalled: bool
@@ -151,6 +160,8 @@ class SpeedView:
     """Whether most of that sum comes from speeds that are no longer rough."""
     left_s: float | None
     """The time until the run's tokens are merged; None unless it has an end and `is_measured`."""
+    is_complete: bool = False
+    """Whether nobody loads, and no speed is missing or rough, so that the group may be judged."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

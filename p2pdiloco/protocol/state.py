@@ -43,7 +43,7 @@ from p2pdiloco.protocol.state_parts import (
     Wait,
 )
 from p2pdiloco.protocol.suspicion import Accusation, Evidence
-from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, Speed, head_of
+from p2pdiloco.protocol.wire import Head, Heartbeat, Message, Reading, Seal, Speed, head_of
 
 ROUNDS_KEPT = 20
 """The number of recent rounds that the status page shows."""
@@ -239,6 +239,12 @@ class CoreState:
         return self.is_ending and self.end.confirmed == [head.digest for head in self.heads]
 
     @property
+    def seal_in_force(self) -> Seal | None:
+        """The seal that this node has accepted, unless the owner has resumed the run since."""
+        seal = self.end.seal
+        return seal if seal and self.orders and seal.holds_under(self.orders) else None
+
+    @property
     def is_ending(self) -> bool:
         """Whether the run has reached its end, which includes the time after it has finished."""
         return self.end.since is not None
@@ -247,6 +253,17 @@ class CoreState:
     def is_loaded(self) -> bool:
         """Whether the learner holds the whole model, so that the start need not wait for it."""
         return self.ready and all(r.installed is not None for r in self.registers)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether this node is to train, but still fetches the model or starts its learner."""
+        is_to_train = not (self.config.is_observer or self.is_ending)
+        return is_to_train and not (self.learner_alive and all(r.chain for r in self.registers))
+
+    @property
+    def is_training(self) -> bool:
+        """Whether this node counts as training. `Member.is_training` says that of the others."""
+        return self.ready and not (self.is_loading or self.pauses_learner)
 
     @property
     def pauses_learner(self) -> bool:
@@ -439,6 +456,16 @@ class CoreState:
     def ready_peers(self) -> list[PeerId]:
         """The other live members that hold every fragment, sorted. This scans the whole view."""
         return [m.peer for m in self.membership.alive(self.now) if m.ready]
+
+    @property
+    def training_peers(self) -> list[PeerId]:
+        """The other members that count as training, sorted. This scans the whole view."""
+        return [m.peer for m in self.membership.alive(self.now) if self.counts_as_training(m)]
+
+    def counts_as_training(self, member: Member) -> bool:
+        """Returns whether the member counts in the figures that people see, such as the speed."""
+        is_heeded = member.alive(self.now) and member.peer not in self.membership.ignored
+        return is_heeded and member.is_training
 
     @property
     def lacks_quorum(self) -> bool:

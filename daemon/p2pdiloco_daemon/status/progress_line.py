@@ -213,7 +213,9 @@ def drawing_of(status: Status, own_loss: str = "", still_s: float = 0.0) -> str 
 
 def bar_of(status: Status, own_loss: str = "") -> LiveBar:
     """Returns the progress bar of a peer that trains, or follows a run in which others do."""
-    members = "; ".join([_members(status), *_work(status), *_busy_members(status)])
+    members = "; ".join(
+        [_members(status), *_work(status), *_loading_members(status), *_busy_members(status)]
+    )
     return LiveBar(
         label=", ".join(each.label for each in status.findings if each.cause not in _TOLD_ONCE),
         percent=status.completion.percent if status.completion else None,
@@ -277,7 +279,9 @@ def _progress(status: Status) -> Iterator[str]:
 
 
 def _members(status: Status) -> str:
-    names = [_name_of(each, status) for each in status.members if each.alive]
+    names = [
+        _name_of(each, status) for each in status.members if each.alive and not each.is_loading
+    ]
     listed = ", ".join(names[:NAMES_MAX])
     if len(names) > NAMES_MAX:
         listed += f" and {len(names) - NAMES_MAX} more"
@@ -289,6 +293,14 @@ def _work(status: Status) -> Iterator[str]:
     for each in status.progress:
         if each.unit != BYTE:
             yield f"{each.what}: {each.words}"
+
+
+def _loading_members(status: Status) -> list[str]:
+    """Names the members that load, unless `_busy_members` has their progress."""
+    accounts = status.overview.accounts if status.overview else ()
+    counted = {each.peer for each in accounts if each.is_joining or each.work}
+    loading = [each for each in status.members if each.is_loading and each.peer not in counted]
+    return [f"{_name_of(each, status)} is loading" for each in loading[:NAMES_MAX]]
 
 
 def _busy_members(status: Status, names_stages: bool = True) -> Iterator[str]:

@@ -4,10 +4,15 @@ import math
 import random
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import fmean
 
 import pytest
 from cases import exhaustive
 
+from p2pdiloco.protocol.events import Event
+from p2pdiloco.protocol.learning.speed import SpeedMeter
+from p2pdiloco.protocol.learning.speed_bounds import MERGES_TIMED
+from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.simulation.learner import Training
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.night import new_night
@@ -42,6 +47,7 @@ def errors(seed: int, cards: Sequence[float], patch: pytest.MonkeyPatch) -> tupl
             machine.learner.step_s = length / card_of[machine.name]
             answer = length * rng.uniform(*ANSWER_SHARES)
             machine.learner.tokens_per_step = round(answer / UNIT_TOKENS)
+            machine.learner.typical_tokens_per_step = length * fmean(ANSWER_SHARES) / UNIT_TOKENS
         begin_steps(training, machine)
 
     patch.setattr(Training, "_begin_steps", begin_with_a_new_chat)
@@ -65,3 +71,32 @@ def test_the_time_left_is_true_from_the_fifth_minute_on(
 ) -> None:
     error, gap = errors(seed, (400, 200, 200, 33), monkeypatch)
     assert error <= 0.15 and gap <= 0.05
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(6))
+def test_so_is_that_of_one_card(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    error, gap = errors(seed, (400,), monkeypatch)
+    assert error <= 0.15 and gap <= 0.05
+
+
+@pytest.mark.parametrize("is_rough", [False, exhaustive(True)])
+def test_a_false_speed_does_not_decide_the_sum(
+    is_rough: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = new_night(0, [1.0, 1.0], RUN_S)
+    _, liar, _ = world.machines.values()
+    update = SpeedMeter.update
+
+    def exaggerate(meter: SpeedMeter, event: Event) -> None:
+        update(meter, event)
+        if liar.node and meter is liar.node.speed_meter:
+            liar.node.state.speed = Speed(1e9, is_rough)
+
+    monkeypatch.setattr(SpeedMeter, "update", exaggerate)
+    world.start_all()
+    world.run(LOOK_EVERY_S)
+    while world.node(GENESIS_DONOR).state.registers[0].version <= MERGES_TIMED:
+        world.run(world.now + LOOK_EVERY_S)
+    speed = world.node(GENESIS_DONOR).read.speed()
+    assert speed.is_measured and 2 < speed.tokens_per_s / liar.learner.tokens_per_step < 3.5

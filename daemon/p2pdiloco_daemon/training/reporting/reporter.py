@@ -122,7 +122,8 @@ class Reporter:
         version = min(fragment.version for fragment in fragments)
         self._merges.add(now, version if is_current else None)
         estimate = None
-        if is_current and not self.spec.traits.rolls_out:  # The estimate does not apply to RL.
+        # The estimate does not apply to RL.
+        if is_current and not (self.spec.traits.rolls_out or self._has_newcomer()):
             estimate = run_status.estimate_gain(
                 self.node,
                 num_values=sum(fragment.size for fragment in self.storage.replica.fragments),
@@ -168,6 +169,7 @@ class Reporter:
         """Adds the facts that the core does not know, and puts names into its messages."""
         learner = self.learner
         save_failure = self.storage.disk.failure or (learner.save_error if learner else None)
+        has_ended_on_bad_disk = self.node.is_finished and save_failure is not None
         have_merges_stalled = self._merges.is_stalled(self.now())
         return replace(
             facts,
@@ -177,6 +179,7 @@ class Reporter:
             loss_jump=self.owner_view.evaluation().jump if self.owner_view else None,
             disk_error=save_failure.reason if save_failure else None,
             is_disk_full=bool(save_failure and save_failure.is_disk_full),
+            is_model_unsaved=has_ended_on_bad_disk and not self.shell.has_saved_final_model,
             is_step_overdue=self.spec.traits.rolls_out and have_merges_stalled,
             poor_gain=self._gain_warning.poor,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
@@ -270,6 +273,11 @@ class Reporter:
             replace(row, processed_tokens_per_s=self._processed_rate(row.tokens_per_s))
             for row in rows
         ]
+
+    def _has_newcomer(self) -> bool:
+        """Returns whether a member still fetches its files, which only the bootstrap peer knows."""
+        accounts = self.owner_view.accounts() if self.owner_view else ()
+        return any(each.is_joining and not each.obstacle for each in accounts)
 
     def _period_s(self) -> float:
         """Returns the time between a fragment's recent merges, and before those the planned one."""

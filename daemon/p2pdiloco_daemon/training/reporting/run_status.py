@@ -57,7 +57,9 @@ def completion(
     elif progress.is_ending:
         left_s = 0.0 if is_finished else None
         tokens_per_s = None
-        if percent != 100:
+        if progress.lacks_final_model:
+            words += "; the final model is not here"
+        elif percent != 100:
             words += "; ended by the owner"
     elif progress.awaits_start:
         words += "; the run has not started"
@@ -148,12 +150,12 @@ def estimate_gain(
 ) -> GainEstimate | None:
     """Estimates whether the swarm beats its fastest member, from its speed and its period.
 
-    Returns None until the speed of two members is measured, and at the end.
+    Returns None unless two members train, nobody loads, and all speeds are measured.
     """
     rounds = node.read.rounds()
     speed = node.read.speed()
     speeds = speed.members
-    if len(speeds) < 2 or not (speed.is_measured and period_s) or node.read.progress().is_ending:
+    if len(speeds) < 2 or not (speed.is_complete and period_s) or node.read.progress().is_ending:
         return None
     num_merges = None
     if speed.left_s is not None:

@@ -12,6 +12,7 @@ from protocol_builders import (
     A,
     B,
     C,
+    D,
     FakeSigner,
     Script,
     make_chain,
@@ -29,11 +30,15 @@ from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.status import brief, summary
+from p2pdiloco_daemon.member.stage_reports import report_of
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.own_training import OwnTraining
+from p2pdiloco_daemon.status.progress_line import bar_of
+from p2pdiloco_daemon.status.stages import MemberStage
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
+from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 from tests.daemon.status.test_merge_watch import watched as merged_for
 from tests.daemon.status.test_view import samples
 from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
@@ -331,3 +336,53 @@ def test_the_owners_status_fits_a_screen_and_says_nothing_twice() -> None:
 def test_the_brief_status_controls_no_terminal_either() -> None:
     status = bootstrap_peer("\x1b[2J\nFAULTY\u202e\ud800").reporter.status().to_json()
     assert "".join(brief(status, status)).isprintable()
+
+
+LOADING = {"is_loading": True, "step_s": 0.0, "tokens_per_s": 0.0}
+
+
+def test_a_member_that_loads_is_in_no_count_of_those_who_train() -> None:
+    owner, node = bootstrap_peer(), Reported()
+    owner.now += 1
+    for run in (owner, node):
+        run.beat(B)
+        run.beat(C, **LOADING)
+    assert owner.text().startswith("Following the run, with 1 member contributing; 1 member is lo")
+    assert node.text().startswith("Training with 1 other node;")
+    node.now += 1
+    node.beat(B, **LOADING)
+    assert node.text().startswith("Training locally") and "2 other nodes are loading" in node.text()
+    assert bar_of(owner.reporter.status()).details.endswith("1 member: someone; someone is loading")
+    node.reporter.learner.state = view.LearnerState.STARTING
+    assert node.reporter.status().sentence == "Waiting for the learner to start."
+    assert [member.is_loading for member in node.reporter.status().members] == [False, True, True]
+
+
+@pytest.mark.parametrize("newcomer", ["loads", "takes its first step", "downloads"])
+def test_the_group_is_judged_only_once_all_who_are_here_train(newcomer: str) -> None:
+    run = bootstrap_peer()
+    run.order(Amendment(end_tokens=13_000))
+    slow = {"step_s": 4.0, "tokens_per_s": 25.0}
+    accounts = [whole_run.Account(peer=D, name="", is_joining=newcomer == "downloads")]
+    run.reporter.owner_view.accounts = lambda: accounts
+    for _ in range(60):
+        if newcomer != "downloads":
+            run.beat(D, **LOADING | {"is_loading": newcomer == "loads"})
+        assert "unlikely" not in watched(run, 1, B, C, **slow)
+    accounts.clear()
+    assert "unlikely" in watched(run, 60, B, C, **slow)
+
+
+def test_members_with_their_own_data_are_not_told_to_train_alone() -> None:
+    run = Reported(end_tokens=13_000, shares_data=False)
+    assert "alone" not in watched(run, 60, B, C, step_s=4.0, tokens_per_s=25.0)
+
+
+def test_a_member_with_a_full_disk_is_finished_only_once_its_model_is_saved() -> None:
+    run = Reported(end_tokens=4000)
+    run.order(Finish())
+    run.wait(300)
+    run.reporter.storage.disk.failure = Stub(reason="no space", is_disk_full=True)
+    for is_saved, stage in ((False, MemberStage.FINISHING), (True, MemberStage.FINISHED)):
+        run.reporter.shell.has_saved_final_model = is_saved
+        assert report_of(run.reporter.builder.causes(), ProvisionReport()).stage is stage
