@@ -13,6 +13,7 @@ from fractions import Fraction
 from p2pdiloco.display import duration
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import is_averaged
+from p2pdiloco.protocol.learning.steering import DECAYED_SHARE
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
@@ -23,8 +24,6 @@ from p2pdiloco_daemon.system.number_arguments import token_count
 
 COOL_DOWN_SHARE = Fraction(1, 5)
 """The default length of a cool-down, as a share of the tokens merged so far."""
-DECAYED_SHARE = 0.9
-"""A run that has merged this share of its planned tokens would gain little from a cool-down."""
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

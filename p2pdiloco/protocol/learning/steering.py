@@ -11,6 +11,8 @@ from p2pdiloco.protocol.state import CoreState
 
 DECAY_SHARE = 0.8
 """The rates fall linearly to zero over this last share of the run."""
+DECAYED_SHARE = 0.9
+"""A run that has merged this share of its planned tokens would gain little from a cool-down."""
 DECAY_LEVELS = 256
 """The decay has this many levels, so that a fast learner is not sent a command at each step."""
 

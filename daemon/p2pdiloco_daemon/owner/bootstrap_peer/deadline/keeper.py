@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import statistics
 from collections.abc import Mapping
 from typing import Protocol
@@ -10,6 +11,7 @@ from p2pdiloco.limits.times import instant_text
 from p2pdiloco.node import Node
 from p2pdiloco.planning.duration import export_s
 from p2pdiloco.protocol.deadline import Countdown, Facts, MoveEnd, amount_of_run, planned_end
+from p2pdiloco.protocol.learning.steering import DECAYED_SHARE
 from p2pdiloco.protocol.signed.orders import Finish, Start
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
@@ -111,17 +113,16 @@ class DeadlineKeeper:
             case MoveEnd(None):
                 self._told_end = None
                 news = f"at the members' present speed, the whole run is done by {due}"
+            case MoveEnd(int(end)) if end <= max(1, facts.tokens_merged):
+                news = f"no more training fits before {due}, so the run ends now"
+                if facts.newest_tokens < DECAYED_SHARE * (facts.end_tokens or math.inf):
+                    news += ", before its learning rate has decayed"
             case MoveEnd(int(end)):
                 if self._told_end and abs(end - self._told_end) < NEWS_SHARE * self._told_end:
                     return
                 self._told_end = end
                 amount = self._amount(end, facts.planned_end)
-                news = f"at the members' present speed, {due} leaves time for {amount}"
-                if end <= max(1, facts.tokens_merged):
-                    news = (
-                        f"no more training fits before {due}, so the run ends after {amount}, "
-                        "before its learning rate has decayed"
-                    )
+                news = f"at the members' present speed, the deadline {due} leaves time for {amount}"
         self._shell.tell(news, logger, is_essential=True)
 
     def _amount(self, tokens: int, planned: int | None) -> str:
