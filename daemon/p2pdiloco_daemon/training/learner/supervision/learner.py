@@ -203,7 +203,7 @@ class Learner(Supervisor[Command, Message]):
         self._avoids_fp16 = False
         self._num_oom_kills = 0
         self._system_kills: list[int] = []
-        self._system_oom_kills = 0
+        self._oom_count_at_start = 0
         """The kernel's count of OOM kills when the current process was started."""
 
     @property
@@ -426,7 +426,7 @@ class Learner(Supervisor[Command, Message]):
     # ---------------------------------------------------------------- process lifecycle
 
     async def _live(self) -> Death:
-        self._system_oom_kills = await asyncio.to_thread(count_oom_kills)
+        self._oom_count_at_start = await asyncio.to_thread(count_oom_kills)
         return await super()._live()
 
     async def _cause_of_death(self, child: Child[Command]) -> Death:
@@ -445,7 +445,7 @@ class Learner(Supervisor[Command, Message]):
             return replace(child.death(), may_lack_memory=True)
         # A SIGKILL that we did not send is the OOM killer's if the kernel's count has risen.
         was_killed = child.process.returncode == -signal.SIGKILL and not child.was_killed_here
-        if was_killed and await asyncio.to_thread(count_oom_kills) > self._system_oom_kills:
+        if was_killed and await asyncio.to_thread(count_oom_kills) > self._oom_count_at_start:
             self._system_kills.append(self._num_oom_kills)
             self._num_oom_kills += 1
             how = "out of memory, killed by the system with SIGKILL"
