@@ -317,6 +317,8 @@ class Node:
                 self.ending.take_seal(seal)
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
+            case events.PartnersGivenUp():
+                self.ending.gives_up_partners = True
             case events.SettleAsked():
                 state.settling = True
                 strategy.heartbeats.broadcast()

@@ -12,7 +12,7 @@ from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.duration import EXPORT_LOADS
 from p2pdiloco.protocol.deadline import MoveEnd
-from p2pdiloco.protocol.signed.orders import Finish, OrderBody, Start
+from p2pdiloco.protocol.signed.orders import OrderBody, Start
 from p2pdiloco.simulation.world import EPOCH_S
 from p2pdiloco_daemon.owner.bootstrap_peer.deadline.keeper import DeadlineKeeper
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, TimeLimit
@@ -49,7 +49,7 @@ class VirtualOwner:
         await asyncio.sleep(self.export_s)
         return asyncio.get_running_loop().time()
 
-    async def give(self, order: Start | MoveEnd | Finish) -> bool:
+    async def give(self, order: Start | MoveEnd) -> bool:
         shell = self.nodes.shells[BOOTSTRAP_PEER]
         body: OrderBody
         if isinstance(order, MoveEnd):

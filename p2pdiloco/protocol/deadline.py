@@ -14,17 +14,19 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 
 from p2pdiloco.planning.duration import CLOSING_S, Work, forecast_duration
 from p2pdiloco.planning.evaluation import RESULT_SHARE
 from p2pdiloco.protocol.learning.speed import ROUGH_S
-from p2pdiloco.protocol.signed.orders import Amendment, Finish, Order, Roster, Start
+from p2pdiloco.protocol.signed.orders import Amendment, Order, Rollback, Roster, Start
 
 MARGIN_SHARE = 0.015
 """The share of the time until the deadline that is left over, for errors in the forecasts."""
 MARGIN_S_MIN = 10.0
 WAIT_SHARE = 0.1
-"""A run waits for its members, and for their speeds, for at most this share of its time."""
+"""The learners wait for members, and the first amendment for their speeds, for at most this share
+of the time."""
 RESULT_SHARE_MAX = 2 * RESULT_SHARE
 """Training leaves at most this share of the time to the evaluation of the base and the model."""
 TOLERANCE = 0.04
@@ -41,6 +43,15 @@ class MoveEnd:
     tokens: int | None
 
 
+class Hurry(Enum):
+    """What the end of the run must do without."""
+
+    PARTNERS = auto()
+    """The wait for silent members that may hold a newer model."""
+    EVERYTHING = auto()
+    """That wait, the check of unwitnessed work, and the evaluation."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
     """What the bootstrap peer knows of the run."""
@@ -54,9 +65,9 @@ class Facts:
     """The tokens in the fragment that was merged last, which the other fragments still lack."""
     tokens_per_s: float = 0.0
     is_speed_measured: bool = True
-    awaits_start: bool = False
+    awaits_members: bool = False
+    """Whether the learners wait, for the start or for a member with its own data."""
     is_ending: bool = False
-    awaits_partners: bool = False
     merging_s: float = 0.0
     """The time from the last step until the final model is merged."""
     result_s: float = 0.0
@@ -79,26 +90,19 @@ class Countdown:
         self._merged_at = set_at
         """Since when the members have trained beyond `Facts.newest_tokens`."""
         self._amended_at = -math.inf
-        self._hurries = False
-        """Whether the time for training ran out while the deadline could still be met.
+        self._asked_at: float | None = None
+        self._waited_s = 0.0
+        self._has_cut_off = False
+        """Whether the run was ended short of its tokens, which absent members may have trained."""
 
-        A peer that returns after the deadline gains little by exporting without the others' model,
-        or without an evaluation.
-        """
-
-    def next_order(self, facts: Facts, now: float) -> Start | MoveEnd | Finish | None:
+    def next_order(self, facts: Facts, now: float) -> Start | MoveEnd | None:
         """Returns the order to give now, if any. It must be called every few seconds."""
-        if facts.newest_tokens != self._newest_tokens or not facts.tokens_per_s:
-            self._newest_tokens = facts.newest_tokens
-            self._merged_at = now
-        result_s = min(facts.result_s, RESULT_SHARE_MAX * self._total_s)
-        finishing_s = facts.merging_s + CLOSING_S + result_s + self._export_s
-        training_s = self._due_at - self._margin_s - finishing_s - now
-        self._hurries |= training_s <= 0 and now < self._due_at
+        self._count_time(facts, now)
+        training_s = self._training_s(facts, now)
         if facts.is_ending:
-            return Finish() if facts.awaits_partners and self._hurries else None
-        if facts.awaits_start:
-            is_wait_over = now >= self._set_at + WAIT_SHARE * self._total_s
+            return None
+        if facts.awaits_members:
+            is_wait_over = self._waited_s >= WAIT_SHARE * self._total_s
             return Start() if is_wait_over or training_s <= 0 else None
         end = self._end_that_fits(facts, training_s, now)
         if end is None:
@@ -109,15 +113,42 @@ class Countdown:
         self._amended_at = now
         return MoveEnd(tokens)
 
-    def must_export(self, now: float) -> bool:
-        """Returns whether the export has to begin, however far the evaluation is."""
-        return self._hurries and now >= self._due_at - self._export_s - self._margin_s / 3
+    def hurry(self, facts: Facts, now: float) -> Hurry | None:
+        """Returns what the end must do without. After the deadline, haste gains nothing."""
+        if now > self._due_at + self._margin_s:
+            return None
+        if now >= self._due_at - self._export_s - self._margin_s / 3:
+            return Hurry.EVERYTHING
+        is_trained = facts.is_ending and not self._has_cut_off
+        return Hurry.PARTNERS if is_trained and self._training_s(facts, now) <= 0 else None
+
+    def time_left_s(self, now: float) -> float:
+        """Returns the time until the evaluation should be over, unless the deadline is missed."""
+        if now > self._due_at:
+            return math.inf
+        return max(0.0, self._due_at - self._export_s - 2 * self._margin_s / 3 - now)
+
+    def _count_time(self, facts: Facts, now: float) -> None:
+        is_idle = facts.awaits_members or not facts.tokens_per_s
+        if facts.newest_tokens != self._newest_tokens or is_idle:
+            self._newest_tokens = facts.newest_tokens
+            self._merged_at = now
+        if facts.awaits_members and self._asked_at is not None:
+            self._waited_s += now - self._asked_at
+        self._asked_at = now
+
+    def _training_s(self, facts: Facts, now: float) -> float:
+        """Returns the time until the last step, which is negative after it."""
+        result_s = min(facts.result_s, RESULT_SHARE_MAX * self._total_s)
+        finishing_s = facts.merging_s + CLOSING_S + result_s + self._export_s
+        return self._due_at - self._margin_s - finishing_s - now
 
     def _end_that_fits(self, facts: Facts, training_s: float, now: float) -> int | None:
         """Returns the end that leaves `training_s`, or None if the end in force is to stay."""
         slack_s = self._margin_s / 3
         earliest = max(1, facts.tokens_merged)
         if training_s + facts.merging_s + slack_s < 0:  # The last merges should be over by now.
+            self._has_cut_off = True
             return earliest
         can_wait_for_speeds = WAIT_SHARE * training_s > ROUGH_S
         if not facts.tokens_per_s or (can_wait_for_speeds and not facts.is_speed_measured):
@@ -159,6 +190,12 @@ def planned_end(
     """Returns the tokens after which the run would end without any deadline, if it has an end."""
     amendment = Amendment(end_tokens=owners_end(orders, moves))
     return amendment.end_instead_of(roster.end_tokens or spec_end)
+
+
+def is_overruled(orders: Iterable[Order], moves: Mapping[int, int | None], due_at: float) -> bool:
+    """Returns whether the owner has amended the run or rolled it back since the deadline passed."""
+    later = (each for each in orders if each.issued_at > due_at and not is_move(each, moves))
+    return any(isinstance(order.body, Amendment | Rollback) for order in later)
 
 
 def is_move(order: Order, moves: Mapping[int, int | None]) -> bool:

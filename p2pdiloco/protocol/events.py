@@ -506,6 +506,11 @@ class SettleAsked:
 
 
 @dataclass(frozen=True, slots=True)
+class PartnersGivenUp:
+    """The bootstrap peer is to finish without its missing partners, until the run is extended."""
+
+
+@dataclass(frozen=True, slots=True)
 class LeaveAsked:
     """The node is asked to leave the run."""
 
@@ -525,5 +530,7 @@ PeerEvent = MessageArrived | PeersFound | WrongBytes | ContributionsScreened | I
 SensorEvent = (
     ClockRead | MachineMeasured | UplinkMeasured | RoundTripsMeasured | DataCounted | SealFound
 )
-LocalEvent = Woke | SensorEvent | OrdersFound | TwinSeen | SettleAsked | LeaveAsked
+LocalEvent = (
+    Woke | SensorEvent | OrdersFound | TwinSeen | SettleAsked | PartnersGivenUp | LeaveAsked
+)
 Event = LocalEvent | PeerEvent | LearnerEvent | CatchUpEvent | QuorumEvent | MixEvent

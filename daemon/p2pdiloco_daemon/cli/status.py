@@ -63,14 +63,15 @@ def run(arguments: argparse.Namespace) -> int:
         from p2pdiloco_daemon.cli.runs.saved_status import show_saved
 
         return show_saved(local, arguments.json)
+    if status and bootstrap_peer and bootstrap_peer.get("remaining"):
+        main = status | {"remaining": bootstrap_peer["remaining"]}  # This machine is not done.
     if arguments.json:
         document = main | {"first_peer": bootstrap_peer} if status and bootstrap_peer else main
         print(json.dumps(document))
     elif not arguments.all:
         print(*brief(main, bootstrap_peer or main), sep="\n")
     elif status and bootstrap_peer:
-        own = summary(status | {"remaining": bootstrap_peer.get("remaining")})
-        print(*own, "", "The bootstrap peer:", *summary(bootstrap_peer), sep="\n")
+        print(*summary(main), "", "The bootstrap peer:", *summary(bootstrap_peer), sep="\n")
     else:
         print(*summary(main), sep="\n")
     if node and not status:

@@ -34,10 +34,14 @@ class LimitsProbe:
         return self._state.record.limits
 
     def is_paused(self) -> bool:
-        """Returns whether the node's process exists, and is held by a pause. This blocks."""
+        """Returns whether the node's process exists, and is held by a pause. This blocks.
+
+        A node that does not fit its memory limit is not paused in this sense, since it never ends
+        that wait by itself.
+        """
         situation = self._read()
         pause = decide(self.limits, self._state.record.standing, situation)
-        return pause is not None and is_in_use(self._directory)
+        return pause is not None and pause.cause != "memory" and is_in_use(self._directory)
 
     def control(self) -> Control | None:
         """Returns the node's pause and limits, or None unless its page is up. This blocks."""

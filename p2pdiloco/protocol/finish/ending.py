@@ -76,6 +76,7 @@ class Ending:
         self.partners = Partners(node)
         self.awaited: list[PeerId] = []
         """The missing partners for which the owner's machine is waiting."""
+        self.gives_up_partners = False
         self._drained_at = self._awaited_at = self._beat_at = node.now
         """When the node became drained, last waited for a missing partner, and last ran `beat`."""
         self._agreed_at: float | None = None
@@ -129,6 +130,7 @@ class Ending:
             node.end.since = None
             self._move(EndCause.REOPENED)
             node.end.forget_agreement()
+            self.gives_up_partners = False
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Accepts the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
@@ -254,10 +256,10 @@ class Ending:
     def _may_await_partners(self) -> bool:
         """Returns whether this node waits for missing partners.
 
-        Only the owner's machine waits, and it stops when the owner orders the end.
+        Only the owner's machine waits, until the owner orders the end or a deadline nears.
         """
         node = self.node
-        if self.is_finished or (node.orders and node.orders.has_finish):
+        if self.is_finished or self.gives_up_partners or (node.orders and node.orders.has_finish):
             return False
         is_owners = node.config.is_observer or node.is_beside_bootstrap_peer
         return is_owners and node.now < self._drained_at + MISSING_S

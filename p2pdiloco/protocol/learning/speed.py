@@ -39,7 +39,7 @@ class SpeedMeter:
     """Keeps `CoreState.speed` up to date.
 
     Its clock includes what recurs in training, such as evaluations and the waits for merges or
-    rollouts. It stands while the learner is paused, rests or is stalled.
+    rollouts. It stands while the learner is paused or rests.
     """
 
     def __init__(self, node: CoreState) -> None:
@@ -57,13 +57,21 @@ class SpeedMeter:
             self._seconds += min(node.now - self._running_since, GAP_MAX_S)
         if isinstance(event, events.StepsDone):
             self._add(event)
-        elif isinstance(event, events.LearnerStarted | events.LearnerStopped):
+        elif isinstance(event, events.LearnerStarted | events.LearnerStopped) or self._has_stopped:
             self._done = _Work()
             self._marks = deque([self._done])
-        if node.standstill.is_stalled or not self._done.steps:
+        if not self._done.steps:
             node.speed = None
         is_held = node.pauses_learner or node.learner.is_resting
         self._running_since = node.now if node.speed and not is_held else None
+
+    @property
+    def _has_stopped(self) -> bool:
+        """Whether a stall has lasted for longer than any one long chat would explain."""
+        still_s = self._seconds - self._done.seconds
+        return (
+            self._node.standstill.is_stalled and bool(self._done.steps) and still_s > WINDOW_S / 2
+        )
 
     def _add(self, event: events.StepsDone) -> None:
         node = self._node

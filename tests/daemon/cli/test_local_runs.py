@@ -207,5 +207,7 @@ def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
             assert shown("--dir", str(bootstrap_peer)).startswith("Following.")
             both = json.loads(shown("--json", "--dir", str(node)))
             assert (both["sentence"], both["first_peer"]["sentence"]) == ("Training.", "Following.")
+            pages[1]["remaining"] = "export"
+            assert json.loads(shown("--json"))["remaining"] == "export"
             pages[1]["run"] = {"id": "of the peer that has this port now"}
             assert "first_peer" not in json.loads(shown("--json"))

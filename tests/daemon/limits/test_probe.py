@@ -37,3 +37,11 @@ def test_a_damaged_file_does_not_end_a_pause(tmp_path: Path) -> None:
         assert probe.is_paused()
         (tmp_path / CONTROL_FILE).write_text("{")
         assert probe.is_paused()
+
+
+def test_a_node_that_does_not_fit_its_memory_holds_up_no_evaluation(tmp_path: Path) -> None:
+    limits = Limits().changed({"memory": "1GB"})
+    with lock_directory(tmp_path):
+        standing = PauseState(needed_bytes=10**10)
+        save_record(tmp_path, replace(NEW_RECORD, limits=limits, standing=standing))
+        assert not LimitsProbe(tmp_path).is_paused()

@@ -42,7 +42,7 @@ def test_a_refused_deadline_is_corrected_and_then_outlasts_a_kill(tmp_path: Path
         after = owner.until("its deadline", lambda status: status["deadline"])
         assert after["deadline"]["due_at"] == before["deadline"]["due_at"]
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
-    assert "starts without those who are missing" in killed.words()
+    assert "goes ahead without those who are missing" in killed.words()
     assert "Traceback" not in owner.words()
     assert (tmp_path / "sums-model/model.safetensors").exists()
 

@@ -1,5 +1,6 @@
 """The end of a run follows the members' speed, so that the export is done by the deadline."""
 
+import math
 import random
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -12,14 +13,24 @@ from p2pdiloco.planning.duration import CLOSING_S, Work, forecast_duration
 from p2pdiloco.protocol.deadline import (
     Countdown,
     Facts,
+    Hurry,
     MoveEnd,
     amount_of_run,
+    is_overruled,
     least_total_s,
     margin_s,
     planned_end,
     share_that_fits,
 )
-from p2pdiloco.protocol.signed.orders import ORDERS_MAX, Amendment, Finish, Order, Roster, Start
+from p2pdiloco.protocol.signed.orders import (
+    ORDERS_MAX,
+    Amendment,
+    Order,
+    Rollback,
+    Roster,
+    Start,
+    Target,
+)
 
 NIGHT_S = 8 * 3600.0
 EXPORT_S = 200.0
@@ -74,29 +85,59 @@ def test_a_long_evaluation_does_not_take_the_place_of_training() -> None:
     assert isinstance(order, MoveEnd) and (order.tokens or 0) > 0.7 * 100 * NIGHT_S
 
 
-def test_the_start_waits_for_a_tenth_of_the_time() -> None:
-    waiting = replace(TRAINING, awaits_start=True, tokens_per_s=0.0)
-    orders = [night().next_order(waiting, share * NIGHT_S) for share in (0.09, 0.11)]
-    assert orders == [None, Start()]
-
-
-def test_a_late_run_ends_at_once_and_then_waits_for_nothing() -> None:
+def test_all_waits_for_members_together_take_a_tenth_of_the_time() -> None:
     countdown = night()
-    stalled = replace(TRAINING, tokens_merged=500, tokens_per_s=0.0)
-    ending = replace(stalled, is_ending=True, awaits_partners=True)
-    assert countdown.next_order(ending, STOP_AT - 1) is None
-    assert countdown.next_order(stalled, STOP_AT + margin_s(NIGHT_S) / 2) == MoveEnd(500)
-    assert countdown.next_order(ending, STOP_AT + 300) == Finish()
-    assert not countdown.must_export(STOP_AT + RESULT_S)
-    assert countdown.must_export(NIGHT_S - EXPORT_S)
+    waiting = replace(TRAINING, awaits_members=True)
+    fitting = replace(TRAINING, planned_end=1000, end_tokens=1000)
+    story = [(waiting, 0.0), (waiting, 0.06), (fitting, 0.3), (waiting, 0.33), (waiting, 0.35)]
+    orders = [countdown.next_order(facts, share * NIGHT_S) for facts, share in story]
+    assert orders == [None, None, None, None, Start()]
+
+
+def test_learners_that_have_waited_are_not_credited_with_that_time() -> None:
+    countdown = night()
+    for now in (0.0, 1000.0):
+        countdown.next_order(replace(TRAINING, awaits_members=True), now)
+    assert countdown.next_order(TRAINING, 1000.0) == MoveEnd(round(100 * (STOP_AT - 1000)))
+
+
+def test_a_trained_run_prefers_its_evaluation_to_a_silent_member() -> None:
+    ending = replace(TRAINING, is_ending=True)
+    times = (STOP_AT - 1, STOP_AT + 1, STOP_AT + RESULT_S, NIGHT_S - EXPORT_S)
+    hurries = [night().hurry(ending, now) for now in times]
+    assert hurries == [None, Hurry.PARTNERS, Hurry.PARTNERS, Hurry.EVERYTHING]
+
+
+def test_a_run_that_was_cut_off_prefers_the_others_model_to_its_evaluation() -> None:
+    countdown = night()
+    stale = replace(TRAINING, tokens_merged=500, tokens_per_s=0.0)
+    assert countdown.next_order(stale, STOP_AT + margin_s(NIGHT_S) / 2) == MoveEnd(500)
+    ending = replace(stale, is_ending=True)
+    assert countdown.hurry(ending, STOP_AT + RESULT_S) is None
+    assert countdown.hurry(ending, NIGHT_S - EXPORT_S) is Hurry.EVERYTHING
 
 
 def test_an_owner_who_returns_late_still_waits_for_the_others_model_and_evaluates() -> None:
     countdown = night()
-    assert countdown.next_order(replace(TRAINING, tokens_merged=500), NIGHT_S + 1) == MoveEnd(500)
-    ending = replace(TRAINING, is_ending=True, awaits_partners=True)
-    assert countdown.next_order(ending, NIGHT_S + 9) is None
-    assert not countdown.must_export(NIGHT_S + 9)
+    ending = replace(TRAINING, is_ending=True)
+    assert countdown.hurry(ending, STOP_AT + 1)
+    assert countdown.hurry(ending, NIGHT_S + 3600) is None
+    assert countdown.time_left_s(NIGHT_S + 3600) == math.inf
+    assert night().next_order(replace(TRAINING, tokens_merged=500), NIGHT_S + 1) == MoveEnd(500)
+
+
+@pytest.mark.parametrize(
+    ("order", "expected"),
+    [
+        (Order(1, 101, Amendment(end_tokens=300)), False),
+        (Order(2, 99, Amendment(end_tokens=500)), False),
+        (Order(2, 101, Amendment(end_tokens=500)), True),
+        (Order(2, 101, Rollback((Target(1, "0" * 64),))), True),
+        (Order(2, 101, Start()), False),
+    ],
+)
+def test_the_owners_later_word_overrules_a_deadline(order: Order, expected: bool) -> None:
+    assert is_overruled([order], {1: 300}, 100.0) == expected
 
 
 @pytest.mark.parametrize(("noise", "most"), [(0.01, 5), (0.9, ORDERS_MAX // 4)])

@@ -237,8 +237,7 @@ class Observer:
         return 0.0 if self.why_not_evaluated else self._evaluations.expected_result_s(limit.work)
 
     def _time_left_s(self) -> float:
-        limit = self._peer.options.time_limit
-        return max(0.0, limit.deadline.due_at - self.shell.wall_clock()) if limit else math.inf
+        return self._deadline.time_left_s() if self._deadline else math.inf
 
     async def until_skipping(self) -> None:
         await self._evaluations.skipping.wait()
@@ -261,8 +260,12 @@ class Observer:
     def _is_training_over(self) -> bool:
         """Whether the run is at its end, or a member says so whose work awaits its check."""
         read = self.shell.node.read
+        log = read.orders()
+        current = (len(log.orders), log.checksum) if log else None
+        heartbeats = filter(None, (each.heartbeat for each in read.members()))
+        # A member that lacks an order may not know that the run was extended.
         has_member_ended = any(
-            each.heartbeat and each.heartbeat.is_drained for each in read.members()
+            each.is_drained and (each.orders or (0, 0)) == current for each in heartbeats
         )
         return read.progress().is_ending or has_member_ended
 

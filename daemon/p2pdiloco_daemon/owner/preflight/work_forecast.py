@@ -5,7 +5,6 @@ from pathlib import Path
 from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.planning.duration import Work
-from p2pdiloco.planning.evaluation import CHILD_START_S
 from p2pdiloco_daemon.storage.files import read_small, warn_skipped, write_whole
 
 _FILE = "genesis/work-forecast.json"
@@ -42,4 +41,4 @@ def read_work_forecast(directory: Path) -> WorkForecast:
             return WorkForecast.model_validate_json(content)
         except ValidationError:
             warn_skipped(path, "is damaged")
-    return WorkForecast.of_loading(CHILD_START_S)
+    return WorkForecast.of_loading(0.0)

@@ -23,6 +23,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
+from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.member.option_checks import fit_preferences, require_precision
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.place import reserve_for_owner
@@ -165,6 +166,8 @@ def _serve(
         spec = with_unsigned_keys(peer.signed.spec, peer.directory)
         directory = _reserve_node(peer)
         prepare_limits(peer.directory, peer.signed.run_id, options.node.limits)
+        if node and time_limit:
+            until.warn_of_hours(load_record(directory).limits.hours)
         join = _join_options(options, file.path, spec, directory)
         resumed = _as_resumed(join)
         export.device = _device_in(resumed)

@@ -17,19 +17,22 @@ from typing import TYPE_CHECKING, Self
 
 from p2pdiloco.display import rough_duration
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.times import instant_text
+from p2pdiloco.limits.times import Hours, instant_text
 from p2pdiloco.planning.duration import Work, forecast_duration
-from p2pdiloco.protocol.deadline import amount_of_run, least_total_s, share_that_fits
+from p2pdiloco.protocol.deadline import amount_of_run, is_overruled, least_total_s, share_that_fits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import (
     Deadline,
+    DeadlineFile,
     TimeLimit,
     keep_deadline,
     move_end,
     read_deadline_file,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.owner.preflight.work_forecast import read_work_forecast
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.system.terminal import say, warn
@@ -37,6 +40,11 @@ from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+
+LOADED_PARAMETERS_PER_S_MAX = 10**8
+"""A deadline counts on no faster disk than 200 MB/s. The check may have loaded the model from the
+page cache, or not at all.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,25 +54,30 @@ class Until:
     directory: Path
     deadline: Deadline | None
     num_exports: int
+    replaces_earlier: bool = False
+    """Whether the owner has moved an earlier deadline, or has taken it back."""
 
     @classmethod
     def wanted(
         cls, directory: Path, given: Deadline | None, forget: Collection[str], num_exports: int
     ) -> Self:
         """Returns the deadline of the last start, unless another is given or it is forgotten."""
-        kept = read_deadline_file(directory).deadline
-        if kept is None or "until" in forget or "all" in forget:
+        stored = read_deadline_file(directory)
+        kept = stored.deadline
+        if kept is None:
             return cls(directory, given, num_exports)
-        progress = _progress(directory)
-        was_unused = kept.due_at < time.time() and not progress.tokens
-        if given and (given.text != kept.text or was_unused):
-            return cls(directory, given, num_exports)
-        if not progress.has_finished:
-            say(
-                f"as at the last start: the deadline is {_text_of(kept.due_at)} (another --until "
-                "moves it, and --forget until takes it back)",
-                file=sys.stderr,
-            )
+        is_spent = _is_spent(directory, stored)
+        is_replaced = given is not None and (is_spent or given.text != kept.text)
+        if is_replaced or "until" in forget or "all" in forget:
+            return cls(directory, given, num_exports, replaces_earlier=True)
+        if is_spent:
+            return cls(directory, None, num_exports)
+        verb = "is" if time.time() < kept.due_at else "was"
+        say(
+            f"as at the last start: the deadline {verb} {_text_of(kept.due_at)} (to train for "
+            "longer, give another --until, or --forget until)",
+            file=sys.stderr,
+        )
         return cls(directory, kept, num_exports)
 
     def time_row(self, report: Report, trains_here: bool) -> str:
@@ -84,29 +97,41 @@ class Until:
     def settle(self, peer: "BootstrapPeerOptions") -> TimeLimit | None:
         """Checks and stores the deadline, and returns it for the peer. Raises UserError.
 
-        An end that an earlier deadline has set is lifted if it would outlast that deadline.
+        The end that an earlier deadline has set is lifted with it.
         """
-        earlier = read_deadline_file(self.directory).deadline
-        is_new = self.deadline != earlier
-        progress = _progress(self.directory)
-        work = self._from_now(read_work_forecast(self.directory).together)
+        is_new = self.deadline != read_deadline_file(self.directory).deadline
+        has_begun = _progress(self.directory).tokens > 0
+        work = self._from_now(
+            read_work_forecast(self.directory).together, _size_of(peer.signed.spec)
+        )
         if self.deadline:
             _require_amendments(peer)
-            if is_new or not progress.tokens:
+            if is_new or not has_begun:
                 self._require_time(work)
             _warn_unless_decaying(peer.signed.spec)
-        if is_new and earlier and (progress.is_at_end or not self.deadline):
+        if self.replaces_earlier or (is_new and not has_begun):
             move_end(peer.owner_files, peer.owner, None)
         if is_new:
             keep_deadline(self.directory, self.deadline)
         return TimeLimit(self.deadline, work) if self.deadline else None
 
-    def _from_now(self, work: Work) -> Work:
-        return replace(work, elapsed_s=0.0, num_exports=self.num_exports)
+    def warn_of_hours(self, hours: Hours | None) -> None:
+        """Warns if this machine's node will be paused when the model is due."""
+        if self.deadline and hours and not hours.include(self.deadline.due_at - 1, None):
+            warn(
+                f"--hours {hours} pauses this machine before {_text_of(self.deadline.due_at)}, so "
+                "it cannot evaluate the model, and the learning rate decays only if others train; "
+                "choose an --until within those hours"
+            )
+
+    def _from_now(self, work: Work, num_parameters: int) -> Work:
+        load_s = max(work.load_s, num_parameters / LOADED_PARAMETERS_PER_S_MAX)
+        return replace(work, elapsed_s=0.0, load_s=load_s, num_exports=self.num_exports)
 
     def _what_fits(self, work: Work, report: Report) -> str:
         assert self.deadline and report.end.tokens
-        work = self._from_now(work)
+        model = report.model
+        work = self._from_now(work, model.num_trained_parameters + model.num_frozen_parameters)
         share = share_that_fits(work, self.deadline.due_at - time.time())
         if share == 1:
             return f"the whole run (about {rough_duration(forecast_duration(work).total_s)})"
@@ -128,6 +153,23 @@ class Until:
             f"first merge, the evaluation and the export take about {rough_duration(needed_s)}; "
             f"the earliest is {earliest}, or --until {minutes}min"
         )
+
+
+def _is_spent(directory: Path, stored: DeadlineFile) -> bool:
+    """Returns whether the stored deadline has passed without any training, or was overruled."""
+    assert stored.deadline
+    due_at = stored.deadline.due_at
+    signed = read_signed_spec(directory)
+    if time.time() < due_at or signed is None:
+        return False
+    orders = OwnerFiles(directory, signed).orders().orders
+    return is_overruled(orders, stored.moves, due_at) or not _progress(directory).tokens
+
+
+def _size_of(spec: RunSpec) -> int:
+    assert spec.genesis
+    num_frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
+    return spec.genesis.num_parameters + num_frozen
 
 
 def _require_amendments(peer: "BootstrapPeerOptions") -> None:

@@ -125,9 +125,9 @@ def ended(**changes: object) -> Observer:
     """The observer of a `train` whose run is finished, and whose evaluation has yet to come."""
     facts = Stub(is_finished=True, is_ending=True, has_check=False, is_member_drained=False)
     vars(facts).update(is_evaluated=False, presence=Presence.READY, is_exported=False)
-    vars(facts).update(changes)
-    members = [Stub(heartbeat=Stub(is_drained=facts.is_member_drained))]
-    read = Stub(progress=lambda: facts, members=lambda: members)
+    vars(facts).update({"orders": (), "checksum": 0} | changes)
+    members = [Stub(heartbeat=Stub(is_drained=facts.is_member_drained, orders=None))]
+    read = Stub(progress=lambda: facts, members=lambda: members, orders=lambda: facts)
     observer = Observer.__new__(Observer)
     observer.shell = Stub(node=Stub(is_finished=facts.is_finished, read=read))
     observer.why_not_evaluated = None
@@ -152,6 +152,7 @@ CHECKING = {"is_finished": False, "has_check": True}
         (CHECKING | {"presence": Presence.PAUSED}, Remaining.RESUME),
         (CHECKING | {"is_ending": False}, None),
         (CHECKING | {"is_ending": False, "is_member_drained": True}, Remaining.CHECK),
+        (CHECKING | {"is_ending": False, "is_member_drained": True, "orders": ("amend",)}, None),
     ],
 )
 def test_it_knows_what_is_left_after_the_training(

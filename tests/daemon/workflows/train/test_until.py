@@ -2,16 +2,19 @@
 
 import re
 import time
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 from saved_runs import END_TOKENS, SavedRun
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.limits.times import read_hours
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, move_end
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
 from p2pdiloco_daemon.workflows.train.until import Until
 
@@ -65,6 +68,40 @@ def test_a_deadline_that_has_passed_does_not_keep_the_owner_from_the_model(
     assert start(peer, deadline("07:00", 23 * 3600)) == first
 
 
+@pytest.mark.parametrize("is_typed_again", [False, True])
+def test_an_extension_on_the_next_day_is_free_of_the_old_deadline(
+    peer: BootstrapPeerOptions, monkeypatch: pytest.MonkeyPatch, is_typed_again: bool
+) -> None:
+    start(peer, deadline("07:00", 3600))
+    move_end(peer.owner_files, peer.owner, MERGED)
+    later = time.time() + 7200
+    monkeypatch.setattr(time, "time", lambda: later)
+    peer.issue(Amendment(end_tokens=500))
+    given = deadline("07:00", 23 * 3600) if is_typed_again else None
+    assert start(peer, given) == given and end_of(peer) == 500
+
+
+def test_an_extension_takes_back_a_request_to_skip_the_evaluation(
+    peer: BootstrapPeerOptions,
+) -> None:
+    request = peer.directory / SKIP_FILE
+    request.touch()
+    peer.issue(Finish())
+    assert request.exists()
+    peer.issue(Amendment(end_tokens=500))
+    assert not request.exists()
+
+
+@pytest.mark.parametrize(("in_hours", "is_warned"), [(2, False), (5, True)])
+def test_a_deadline_outside_the_machines_hours_gets_a_warning(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], in_hours: int, is_warned: bool
+) -> None:
+    start, end = (datetime.now() + timedelta(hours=hours) for hours in (0, 4))
+    until = Until(tmp_path, deadline("", 3600 * in_hours), num_exports=1)
+    until.warn_of_hours(read_hours(f"{start:%I:%M%p}-{end:%I:%M%p}"))
+    assert ("--hours" in capsys.readouterr().err) == is_warned
+
+
 def test_a_refusal_names_a_length_that_is_accepted(peer: BootstrapPeerOptions) -> None:
     with pytest.raises(UserError, match=r"the earliest is \d\d:\d\d") as refusal:
         start(peer, deadline("5min", 300))
@@ -78,7 +115,7 @@ def test_a_refusal_names_a_length_that_is_accepted(peer: BootstrapPeerOptions) -
     [
         (MERGED, "8h", (), MERGED),
         (MERGED, "9h", (), END_TOKENS),
-        (2 * MERGED, "9h", (), 2 * MERGED),
+        (2 * MERGED, "9h", (), END_TOKENS),
         (2 * MERGED, None, ("until",), END_TOKENS),
     ],
 )

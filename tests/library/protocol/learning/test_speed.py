@@ -63,6 +63,16 @@ def test_a_stalled_learner_has_no_speed_and_then_about_its_old_one() -> None:
     assert step(script, 100, step_s=1.0).tokens_per_s > 90
 
 
+def test_a_long_chat_among_short_ones_neither_removes_the_speed_nor_raises_it() -> None:
+    script = learner()
+    for _ in range(10):
+        step(script, 100, step_s=1.0, times=40)
+        script.wait(60)
+        assert script.node.read.training().is_stalled and script.node.read.speed().members
+        script.do(events.StepsDone(1, 6000, 60.0))
+    assert 95 < script.node.state.speed.tokens_per_s < 105
+
+
 def test_a_sleep_of_the_machine_hardly_counts() -> None:
     script = learner()
     step(script, 1000, times=30)

@@ -10,10 +10,20 @@ from typing import Protocol
 from p2pdiloco.limits.times import instant_text
 from p2pdiloco.node import Node
 from p2pdiloco.planning.duration import export_s
-from p2pdiloco.protocol.deadline import Countdown, Facts, MoveEnd, amount_of_run, planned_end
+from p2pdiloco.protocol.deadline import (
+    Countdown,
+    Facts,
+    Hurry,
+    MoveEnd,
+    amount_of_run,
+    is_overruled,
+    planned_end,
+)
+from p2pdiloco.protocol.events import PartnersGivenUp
 from p2pdiloco.protocol.learning.steering import DECAYED_SHARE
-from p2pdiloco.protocol.signed.orders import Finish, Start
+from p2pdiloco.protocol.signed.orders import Start
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.views import OrdersView
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
 from p2pdiloco_daemon.status import whole_run
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
@@ -32,7 +42,7 @@ class Signer(Protocol):
     def moves(self) -> Mapping[int, int | None]:
         """See `DeadlineFile.moves`."""
 
-    async def give(self, order: Start | MoveEnd | Finish) -> bool:
+    async def give(self, order: Start | MoveEnd) -> bool:
         """Returns whether a new order was given."""
 
 
@@ -60,16 +70,25 @@ class DeadlineKeeper:
         self._told_end: int | None = None
 
     async def run(self) -> None:
-        """Runs until it is cancelled."""
+        """Runs until the owner overrules a deadline that has passed."""
         while True:
             await asyncio.sleep(POLL_S)
+            if is_overruled(self._orders().orders, self._signer.moves, self._due_at):
+                return
             now = self._shell.wall_clock()
             facts = self._facts()
             order = self._countdown.next_order(facts, now)
             if order and await self._signer.give(order):
                 self._tell(order, facts)
-            if self._countdown.must_export(now):
+            hurry = self._countdown.hurry(facts, now)
+            if hurry:
+                self._shell.post(PartnersGivenUp())
+            if hurry is Hurry.EVERYTHING:
                 self._result.skip_evaluation()
+
+    def time_left_s(self) -> float:
+        """Returns the time that is left for training and evaluating."""
+        return self._countdown.time_left_s(self._shell.wall_clock())
 
     def status(self) -> whole_run.Deadline:
         """Returns the deadline and what it leaves of the run, for the status page."""
@@ -91,25 +110,26 @@ class DeadlineKeeper:
             newest_tokens=_newest_tokens(node),
             tokens_per_s=speed.tokens_per_s,
             is_speed_measured=speed.is_measured,
-            awaits_start=progress.awaits_start,
+            awaits_members=progress.awaits_start or bool(node.read.attendance().why_waiting),
             is_ending=progress.is_ending,
-            awaits_partners=progress.awaits_partners,
             merging_s=node.read.rounds().period_s,
             result_s=self._result.expected_result_s(),
         )
 
-    def _planned_end(self) -> int | None:
+    def _orders(self) -> OrdersView:
         log = self._shell.node.read.orders()
         assert log
+        return log
+
+    def _planned_end(self) -> int | None:
+        log = self._orders()
         return planned_end(log.orders, self._signer.moves, log.roster, self._spec.end_tokens)
 
-    def _tell(self, order: Start | MoveEnd | Finish, facts: Facts) -> None:
+    def _tell(self, order: Start | MoveEnd, facts: Facts) -> None:
         due = self._due_text()
         match order:
             case Start():
-                news = f"to be done by {due}, the run starts without those who are missing"
-            case Finish():
-                news = f"to be done by {due}, the run ends without those who are missing"
+                news = f"to be done by {due}, the run goes ahead without those who are missing"
             case MoveEnd(None):
                 self._told_end = None
                 news = f"at the members' present speed, the whole run is done by {due}"
@@ -126,9 +146,8 @@ class DeadlineKeeper:
         self._shell.tell(news, logger, is_essential=True)
 
     def _amount(self, tokens: int, planned: int | None) -> str:
-        log = self._shell.node.read.orders()
-        assert log and self._spec.genesis
-        epoch_tokens = log.roster.epoch_tokens or self._spec.genesis.epoch_tokens
+        assert self._spec.genesis
+        epoch_tokens = self._orders().roster.epoch_tokens or self._spec.genesis.epoch_tokens
         return amount_of_run(tokens, planned, epoch_tokens, self._spec.traits.unit)
 
     def _due_text(self) -> str:

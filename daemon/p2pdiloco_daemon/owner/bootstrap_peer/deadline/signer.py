@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 
 from p2pdiloco.protocol.deadline import MoveEnd
-from p2pdiloco.protocol.signed.orders import Finish, Order, Start
+from p2pdiloco.protocol.signed.orders import Order, Start
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import move_end, read_deadline_file
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import Outage
@@ -20,7 +20,7 @@ class DeadlineSigner:
         self._shell = shell
         self._outage = Outage("cannot save an order, so the run may miss its deadline")
 
-    async def give(self, order: Start | MoveEnd | Finish) -> bool:
+    async def give(self, order: Start | MoveEnd) -> bool:
         """Returns whether a new order was saved. A failure is logged."""
         with self._outage:
             signed = await asyncio.to_thread(self._issue, order)
@@ -29,7 +29,7 @@ class DeadlineSigner:
                 return True
         return False
 
-    def _issue(self, order: Start | MoveEnd | Finish) -> Order | None:
+    def _issue(self, order: Start | MoveEnd) -> Order | None:
         options = self._options
         files = options.owner_files
         if isinstance(order, MoveEnd):
@@ -38,5 +38,5 @@ class DeadlineSigner:
             return signed
         with files.locked():
             log = files.orders()
-            is_given = log.has_start if isinstance(order, Start) else log.has_finish
+            is_given = bool(log.orders) and log.orders[-1].body == order
             return None if is_given else files.issue(log, options.owner, order)

@@ -83,7 +83,7 @@ class _Check(NamedTuple):
 class EvaluationLoop:
     """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses.
 
-    `time_left_s` returns the time until the run's deadline.
+    `time_left_s` returns the time until a deadline needs the export to begin.
     """
 
     def __init__(
@@ -141,9 +141,7 @@ class EvaluationLoop:
         run_s = self._evaluator.trained_s + left_s
         standard_sample_s = self._standard_sample_s or work.standard_sample_s
         share = result_share(run_s, standard_sample_s, self._executors.held_out)
-        scores = self._evaluator.scores
-        base_done = max(self._prepared.sample_share, scores.sample_share if scores.base else 0.0)
-        losses_s = standard_sample_s * (share + max(0.0, share - base_done))
+        losses_s = standard_sample_s * (share + max(0.0, share - self._base_share()))
         loading_s = (self._last_child_s or work.load_s) if self._executors.uses_child else 0.0
         return loading_s + losses_s + 2 * work.answers_s
 
@@ -283,6 +281,23 @@ class EvaluationLoop:
             standard_sample_s = saved.standard_sample_s
         return result_share(run_s, standard_sample_s, self._executors.held_out)
 
+    def _base_share(self) -> float:
+        """Returns the sample on which the base has been evaluated."""
+        scores = self._evaluator.scores
+        return max(self._prepared.sample_share, scores.sample_share if scores.base else 0.0)
+
+    def _timely_share(self, share: float) -> float:
+        """Shrinks the result's sample to what a deadline leaves, also for an earlier best model."""
+        if not self._standard_sample_s:
+            return share
+        samples_left = self._time_left_s() / self._standard_sample_s
+        num_models = 2 + self._evaluator.has_contender
+        timely = (samples_left + min(share, self._base_share())) / num_models
+        if timely >= share:
+            return share
+        held_out = self._executors.held_out
+        return max(held_out.least_result_share, held_out.rounded(timely))
+
     def _preparation(self) -> EvaluationOptions | None:
         """Returns the next piece of the base's result, if the learner is idle and one is missing.
 
@@ -356,10 +371,15 @@ class EvaluationLoop:
                 await self._evaluate_for_result((), EvaluationOptions(base=True, is_urgent=True))
         share = self._result_share()
         is_too_slow = scores.sample_share * self._standard_sample_s > RESULT_S_MAX
-        last_point = scores.sample_share if scores.curve and not is_too_slow else share
+        last_point = (
+            scores.sample_share if scores.curve and not is_too_slow else self._timely_share(share)
+        )
         # The first evaluation tells the speed and the number of examples, if they are unknown.
         is_settled = self._standard_sample_s and self._executors.held_out != UNKNOWN_SIZE
-        choose = (lambda: share) if is_settled else self._result_share
+
+        def choose() -> float:
+            return self._timely_share(share if is_settled else self._result_share())
+
         await self._evaluator.evaluate_final(self._evaluate_for_result, last_point, choose)
 
     async def _prepare(self) -> None:

@@ -283,6 +283,13 @@ class Evaluator:
         finally:
             self._is_concluding = False
 
+    @property
+    def has_contender(self) -> bool:
+        """Whether an earlier model leads the newest one, so that a result evaluates it too."""
+        best = self.best
+        newest = self._scores.newest
+        return bool(best and newest and is_contender(best, newest))
+
     def save_timing(self, timing: ResultTiming) -> None:
         """Saves what sizes the result, so that a restart chooses the same sample."""
         if timing != self.result_timing:

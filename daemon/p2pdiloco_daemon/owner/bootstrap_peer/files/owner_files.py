@@ -26,13 +26,18 @@ from pydantic import BaseModel
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.protocol.names import DEFAULT_INVITE as DEFAULT_INVITE
 from p2pdiloco.protocol.names import valid_name
-from p2pdiloco.protocol.signed.orders import Order, OrderBody, OrderLog
+from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderBody, OrderLog, Rollback
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import is_url
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
+    FOLDER,
+    SKIP_FILE,
+    read_model,
+    write_model,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
     MembersFile,
@@ -133,6 +138,9 @@ class OwnerFiles:
             order = log.issue(body, time.time(), owner.sign)
         except PeerError as error:
             raise UserError(f"this order cannot be issued: {error}") from error
+        if isinstance(body, Amendment | Rollback):  # The end that was to be skipped may move.
+            with disk_access(self.directory / SKIP_FILE):
+                (self.directory / SKIP_FILE).unlink(missing_ok=True)
         self.keep(log)
         return order
 

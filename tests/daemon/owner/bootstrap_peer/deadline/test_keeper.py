@@ -115,5 +115,6 @@ def test_the_end_does_not_wait_for_members_who_have_gone(
         await asyncio.sleep(DUE_S / 2)
         await nodes.kill(*leavers)
 
-    spare, _, _ = play(tmp_path, story)
+    spare, owner, _ = play(tmp_path, story)
     assert 0 <= spare <= 0.03
+    assert not owner.log.has_finish, "the run can still be extended"

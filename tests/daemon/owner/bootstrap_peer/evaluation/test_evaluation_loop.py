@@ -309,6 +309,21 @@ def test_long_chats_are_judged_on_as_many_as_the_run_affords(
     assert chats.costs_before[-1].spent_s <= TIME_SHARE * chats.costs_before[-1].elapsed_s
 
 
+def test_a_deadline_shrinks_the_result_so_that_an_earlier_best_model_is_found_in_time(
+    chats: LongChats,
+) -> None:
+    """The whole sample would take 600 s for the three models."""
+
+    def time_left_s() -> float:
+        since_end_s = asyncio.get_running_loop().time() - chats.ended_at
+        return 300 - since_end_s if chats.ended_at else math.inf
+
+    chats.time_left_s = time_left_s
+    chats.train([1.0] * 900 + [1.3] * 900)
+    status = chats.follow([None]).status()
+    assert 40 <= status.num_examples <= 55 and status.earlier_model
+
+
 def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(
     chats: LongChats,
 ) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import math
 import os
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing
@@ -92,6 +93,7 @@ class Run:
         self.held_out = UNKNOWN_SIZE
         self.child_sample_s = 0.0
         self.forecast: EvaluationForecast | None = None
+        self.time_left_s: Callable[[], float] = lambda: math.inf
         self.fails_at: str | None = None
         self.precision, self.is_learner_starting = "float32", False
         self.account = TimeAccount()
@@ -125,7 +127,7 @@ class Run:
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
-                loop = EvaluationLoop(self.node, evaluator, self, self.forecast)
+                loop = EvaluationLoop(self.node, evaluator, self, self.forecast, self.time_left_s)
                 running = tasks.create_task(loop.run())
                 await scene(evaluator, loop)
                 running.cancel()
