@@ -92,7 +92,7 @@ findings[].advice findings[].cause findings[].detail findings[].headline finding
 findings[].tone control.pause.cause control.pause.sentence control.pause.until control.problem
 control.limits.hours control.limits.memory control.limits.on_battery control.limits.threads
 control.limits.traffic control.limits.upload control.limits.writes control.threads
-control.traffic_bytes
+control.traffic_bytes own_control deadline
 synchronizer.is_self synchronizer.peer
 term
 tokens.adds_up tokens.lost.crash tokens.lost_total tokens.merged tokens.pending tokens.processed

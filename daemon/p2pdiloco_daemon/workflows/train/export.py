@@ -291,7 +291,7 @@ class FinalExport:
         names = dict.fromkeys(
             each.invite_name or each.peer[-ID_CHARS:]
             for each in others
-            if each.tokens_merged or each.name  # One that has only downloaded has sent no name.
+            if each.tokens_merged or each.last_seen
         )
         line = (
             f"these members were not seen with this model: {printable(', '.join(names))}. If they "

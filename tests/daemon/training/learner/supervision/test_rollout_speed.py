@@ -17,7 +17,8 @@ TIED = messages.StepsDone(step=1, steps=4, tokens=1200, step_s=4e-5, stall_s=0.0
 def test_steps_that_take_no_time_do_not_make_a_learner_fast(wait_s: float) -> None:
     core = Script(make_node())
     storage = Stub(replica=Stub(is_robust=False, fragments=()))
-    handlers = QuorumHandlers(Stub(storage=storage, node=core.node, post=core.do), False)
+    shell = Stub(storage=storage, node=core.node, post=core.do, processed_per_target=None)
+    handlers = QuorumHandlers(shell, False)
 
     async def main() -> None:
         handlers.on_learner(messages.Ready(5, "cpu", 0))
