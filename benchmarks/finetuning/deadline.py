@@ -72,7 +72,7 @@ async def _with_deadline(nodes: VirtualSwarm) -> dict[str, Any]:
     return {
         "exported_s": round(exported_s),
         "amendments": len(owner.moves),
-        "is_cut": owner.skipped.is_set(),
+        "is_cut": owner.evaluated_s < RESULT_S,
     }
 
 

@@ -29,6 +29,7 @@ class VirtualOwner:
     result_s: float
     export_s: float
     moves: dict[int, int | None] = field(default_factory=dict)
+    evaluated_s: float = 0.0
     skipped: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once the keeper has cut the evaluation short."""
 
@@ -37,6 +38,7 @@ class VirtualOwner:
 
     async def export(self) -> float:
         """Keeps the deadline at the running bootstrap peer, and returns when the export ends."""
+        now = asyncio.get_running_loop().time
         await self.nodes.train(1.0)
         shell = self.nodes.shells[BOOTSTRAP_PEER]
         shell.held_out_loss = _no_loss
@@ -45,9 +47,11 @@ class VirtualOwner:
         keeper = DeadlineKeeper(limit, self.nodes.spec, shell, self, self)
         async with in_background(keeper.run(), "deadline"), asyncio.timeout(2 * self.due_s):
             await shell.finished.wait()
+            began_at = now()
             await is_set_within(self.skipped, self.result_s)
+            self.evaluated_s = round(now() - began_at)
         await asyncio.sleep(self.export_s)
-        return asyncio.get_running_loop().time()
+        return now()
 
     async def give(self, order: Start | MoveEnd) -> bool:
         shell = self.nodes.shells[BOOTSTRAP_PEER]

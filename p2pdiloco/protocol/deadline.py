@@ -47,7 +47,7 @@ class Hurry(Enum):
     """What the end of the run must do without."""
 
     PARTNERS = auto()
-    """The wait for silent members that may hold a newer model."""
+    """The wait for silent or unknown members that may hold a newer model."""
     EVERYTHING = auto()
     """That wait, the check of unwitnessed work, and the evaluation."""
 
@@ -115,7 +115,7 @@ class Countdown:
 
     def hurry(self, facts: Facts, now: float) -> Hurry | None:
         """Returns what the end must do without. After the deadline, haste gains nothing."""
-        if now > self._due_at + self._margin_s:
+        if now > self._due_at:
             return None
         if now >= self._due_at - self._export_s - self._margin_s / 3:
             return Hurry.EVERYTHING

@@ -289,7 +289,9 @@ def _members(status: Status) -> str:
 
 
 def _work(status: Status) -> Iterator[str]:
-    """Yields the loads and evaluations under way. Work on bytes has bars of its own."""
+    """Yields the owner's pause, and the loads and evaluations. Work on bytes has its own bars."""
+    if status.own_control and status.own_control.pause and not status.remaining:
+        yield f"This machine: {status.own_control.pause.sentence.removesuffix('.')}"
     for each in status.progress:
         if each.unit != BYTE:
             yield f"{each.what}: {each.words}"

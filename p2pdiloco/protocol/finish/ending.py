@@ -244,7 +244,7 @@ class Ending:
             self.explanation = f"waiting for {names} to confirm this model"
         elif self._may_await_partners() and self.missing:
             self._await_partners()
-        elif not self.is_final and node.now < self._drained_at + ALONE_S * node.membership.slowness:
+        elif self._looks_for_others():
             self._agreed_at = None
             self.explanation = "looking for other nodes that may hold a newer model"
         elif self._agreed_at is None:
@@ -252,6 +252,11 @@ class Ending:
             self.explanation = "confirming the final model"
         elif node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s:
             self._finish()
+
+    def _looks_for_others(self) -> bool:
+        node = self.node
+        has_time = node.now < self._drained_at + ALONE_S * node.membership.slowness
+        return has_time and not (self.is_final or self.gives_up_partners)
 
     def _may_await_partners(self) -> bool:
         """Returns whether this node waits for missing partners.

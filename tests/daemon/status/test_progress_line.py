@@ -243,3 +243,8 @@ def test_a_problem_does_not_repeat_an_earlier_warning(caplog: pytest.LogCaptureF
         for _ in range(PROBLEM_POLLS):
             problems.update(Mock(findings=findings))
     assert caplog.messages == ["a twin", "cannot use it", "The disk is full. Make room."]
+
+
+def test_the_owners_terminal_says_that_this_machine_is_paused() -> None:
+    paused = replace(waiting(), own_control=status().control)
+    assert f"This machine: {status().control.pause.sentence}" in line_of(paused)

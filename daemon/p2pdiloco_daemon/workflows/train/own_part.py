@@ -77,7 +77,10 @@ class OwnPart:
             asking = tasks.create_task(_go_on_at_enter(peer, observer), name="Enter")
             await observer.concluded.wait()
             asking.cancel()
-            await first_of(self._until_all_left(observer, training), observer.until_skipping())
+            # The owner's node knows no deadline, and still waits for the partners given up here.
+            is_unconfirmed = not observer.shell.node.read.progress().is_final
+            if not (peer.options.time_limit and is_unconfirmed):
+                await first_of(self._until_all_left(observer, training), observer.until_skipping())
             if not self.node_stays:
                 training.cancel()
                 await asyncio.wait((training,))

@@ -26,10 +26,12 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import (
     Deadline,
     DeadlineFile,
     TimeLimit,
+    is_deadline_damaged,
     keep_deadline,
     move_end,
     read_deadline_file,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
@@ -62,36 +64,43 @@ class Until:
         cls, directory: Path, given: Deadline | None, forget: Collection[str], num_exports: int
     ) -> Self:
         """Returns the deadline of the last start, unless another is given or it is forgotten."""
+        if is_deadline_damaged(directory):
+            warn("the last deadline is lost; the end that it has set stays until you `amend` it")
         stored = read_deadline_file(directory)
         kept = stored.deadline
-        if kept is None:
-            return cls(directory, given, num_exports)
-        is_spent = _is_spent(directory, stored)
-        is_replaced = given is not None and (is_spent or given.text != kept.text)
-        if is_replaced or "until" in forget or "all" in forget:
-            return cls(directory, given, num_exports, replaces_earlier=True)
-        if is_spent:
-            return cls(directory, None, num_exports)
-        verb = "is" if time.time() < kept.due_at else "was"
-        say(
-            f"as at the last start: the deadline {verb} {_text_of(kept.due_at)} (to train for "
-            "longer, give another --until, or --forget until)",
-            file=sys.stderr,
-        )
-        return cls(directory, kept, num_exports)
+        is_forgotten = "until" in forget or "all" in forget
+        is_spent = kept is not None and _is_spent(directory, stored)
+        if kept and not (is_forgotten or is_spent) and (given is None or given.text == kept.text):
+            verb = "is" if time.time() < kept.due_at else "was"
+            say(
+                f"as at the last start: the deadline {verb} {_text_of(kept.due_at)} (to train for "
+                "longer, give another --until, or --forget until)",
+                file=sys.stderr,
+            )
+            return cls(directory, kept, num_exports)
+        if given and read_signed_spec(directory):  # A new run has it in the check's summary.
+            say(f"the deadline is now {_text_of(given.due_at)}", file=sys.stderr)
+        elif kept:
+            say("the run has no deadline now", file=sys.stderr)
+        replaces_earlier = kept is not None and (given is not None or is_forgotten)
+        return cls(directory, given, num_exports, replaces_earlier)
 
     def time_row(self, report: Report, trains_here: bool) -> str:
         """Returns the summary's row on the deadline, and on how much of the run fits."""
         assert self.deadline
         due = f"the model is saved by {_text_of(self.deadline.due_at)}"
         forecast = read_work_forecast(self.directory)
-        if not (trains_here and report.end.tokens and forecast.alone.steps_s):
+        size = report.model.num_trained_parameters + report.model.num_frozen_parameters
+        alone = self._from_now(forecast.alone, size)
+        together = self._from_now(forecast.together, size)
+        if time.time() + least_total_s(together) > self.deadline.due_at:
+            return f"too little until {_text_of(self.deadline.due_at)}"
+        if report.end.own_epochs or not (trains_here and report.end.tokens and alone.steps_s):
             return f"{due}; how much of the run fits shows once the members train"
-        fits = [f"{self._what_fits(forecast.alone, report)} alone"]
-        num_members = forecast.together.num_members
+        fits = [f"{self._what_fits(alone, report)} alone"]
+        num_members = together.num_members
         if num_members > 1:
-            together = self._what_fits(forecast.together, report)
-            fits.append(f"{together} with {num_members} such members")
+            fits.append(f"{self._what_fits(together, report)} with {num_members} such members")
         return f"{due}, which leaves time for {', or '.join(fits)}"
 
     def settle(self, peer: "BootstrapPeerOptions") -> TimeLimit | None:
@@ -100,7 +109,8 @@ class Until:
         The end that an earlier deadline has set is lifted with it.
         """
         is_new = self.deadline != read_deadline_file(self.directory).deadline
-        has_begun = _progress(self.directory).tokens > 0
+        progress = _progress(self.directory)
+        has_begun = progress.tokens > 0
         work = self._from_now(
             read_work_forecast(self.directory).together, _size_of(peer.signed.spec)
         )
@@ -113,7 +123,8 @@ class Until:
             move_end(peer.owner_files, peer.owner, None)
         if is_new:
             keep_deadline(self.directory, self.deadline)
-        return TimeLimit(self.deadline, work) if self.deadline else None
+        is_met = not is_new and progress.is_at_end and (self.directory / EXPORTED_FILE).exists()
+        return TimeLimit(self.deadline, work, is_met) if self.deadline else None
 
     def warn_of_hours(self, hours: Hours | None) -> None:
         """Warns if this machine's node will be paused when the model is due."""
@@ -130,8 +141,6 @@ class Until:
 
     def _what_fits(self, work: Work, report: Report) -> str:
         assert self.deadline and report.end.tokens
-        model = report.model
-        work = self._from_now(work, model.num_trained_parameters + model.num_frozen_parameters)
         share = share_that_fits(work, self.deadline.due_at - time.time())
         if share == 1:
             return f"the whole run (about {rough_duration(forecast_duration(work).total_s)})"

@@ -14,7 +14,11 @@ from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, move_end
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
+    DEADLINE_FILE,
+    EXPORTED_FILE,
+    SKIP_FILE,
+)
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
 from p2pdiloco_daemon.workflows.train.until import Until
 
@@ -100,6 +104,30 @@ def test_a_deadline_outside_the_machines_hours_gets_a_warning(
     until = Until(tmp_path, deadline("", 3600 * in_hours), num_exports=1)
     until.warn_of_hours(read_hours(f"{start:%I:%M%p}-{end:%I:%M%p}"))
     assert ("--hours" in capsys.readouterr().err) == is_warned
+
+
+def test_a_repeated_command_knows_that_the_deadline_was_met(peer: BootstrapPeerOptions) -> None:
+    def is_met(given: Deadline | None) -> bool:
+        limit = Until.wanted(peer.directory, given, (), num_exports=1).settle(peer)
+        return bool(limit and limit.is_met)
+
+    start(peer, deadline("8h", 8 * 3600))
+    move_end(peer.owner_files, peer.owner, MERGED)
+    assert not is_met(None)
+    (peer.directory / EXPORTED_FILE).touch()
+    assert is_met(None) and not is_met(deadline("9h", 9 * 3600))
+
+
+def test_each_change_of_the_deadline_is_told(
+    peer: BootstrapPeerOptions, capsys: pytest.CaptureFixture[str]
+) -> None:
+    start(peer, deadline("8h", 8 * 3600))
+    assert "the deadline is now " in capsys.readouterr().err
+    start(peer, None, "until")
+    assert "no deadline now" in capsys.readouterr().err
+    (peer.directory / DEADLINE_FILE).write_text("{")
+    start(peer, None)
+    assert "the last deadline is lost" in capsys.readouterr().err
 
 
 def test_a_refusal_names_a_length_that_is_accepted(peer: BootstrapPeerOptions) -> None:

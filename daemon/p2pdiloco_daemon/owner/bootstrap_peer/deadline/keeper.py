@@ -63,6 +63,7 @@ class DeadlineKeeper:
         deadline = limit.deadline
         self._countdown = Countdown(deadline.set_at, deadline.due_at, export_s(limit.work))
         self._due_at = deadline.due_at
+        self._is_met = limit.is_met
         self._spec = spec
         self._shell = shell
         self._signer = signer
@@ -71,6 +72,8 @@ class DeadlineKeeper:
 
     async def run(self) -> None:
         """Runs until the owner overrules a deadline that has passed."""
+        if self._is_met:  # The command is repeated for its result, and waits for nobody again.
+            self._shell.post(PartnersGivenUp())
         while True:
             await asyncio.sleep(POLL_S)
             if is_overruled(self._orders().orders, self._signer.moves, self._due_at):
@@ -136,7 +139,7 @@ class DeadlineKeeper:
             case MoveEnd(int(end)) if end <= max(1, facts.tokens_merged):
                 news = f"no more training fits before {due}, so the run ends now"
                 if facts.newest_tokens < DECAYED_SHARE * (facts.end_tokens or math.inf):
-                    news += ", before its learning rate has decayed"
+                    news += "; unless others have trained on, its learning rate has not decayed"
             case MoveEnd(int(end)):
                 if self._told_end and abs(end - self._told_end) < NEWS_SHARE * self._told_end:
                     return

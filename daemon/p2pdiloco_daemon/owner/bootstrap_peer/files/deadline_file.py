@@ -36,6 +36,8 @@ class TimeLimit(NamedTuple):
 
     deadline: Deadline
     work: Work
+    is_met: bool = False
+    """Whether an earlier start has ended the run and exported its model."""
 
 
 class DeadlineFile(BaseModel, frozen=True):
@@ -46,6 +48,11 @@ class DeadlineFile(BaseModel, frozen=True):
 
 def read_deadline_file(directory: Path) -> DeadlineFile:
     return read_model(directory / DEADLINE_FILE, DeadlineFile) or DeadlineFile()
+
+
+def is_deadline_damaged(directory: Path) -> bool:
+    path = directory / DEADLINE_FILE
+    return path.exists() and read_model(path, DeadlineFile) is None
 
 
 def keep_deadline(directory: Path, deadline: Deadline | None) -> None:

@@ -95,7 +95,7 @@ def test_the_export_ends_just_before_the_deadline_with_the_rate_decayed(
 ) -> None:
     spare, owner, members = play(tmp_path, story, **tables)
     assert 0 <= spare <= 0.03
-    assert not owner.skipped.is_set() and not owner.log.has_finish
+    assert owner.evaluated_s == owner.result_s and not owner.log.has_finish
     assert last_share_of_rate(members["second"]) < 0.05
 
 
@@ -117,4 +117,5 @@ def test_the_end_does_not_wait_for_members_who_have_gone(
 
     spare, owner, _ = play(tmp_path, story)
     assert 0 <= spare <= 0.03
+    assert owner.evaluated_s == (0 if "second" in leavers else owner.result_s)
     assert not owner.log.has_finish, "the run can still be extended"
