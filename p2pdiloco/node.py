@@ -318,7 +318,7 @@ class Node:
             case events.ContributionsScreened(findings):
                 state.evidence.add_round(f for f in findings if f.peer != state.me)
             case events.PartnersGivenUp():
-                self.ending.gives_up_partners = True
+                self.ending.give_up_partners()
             case events.SettleAsked():
                 state.settling = True
                 strategy.heartbeats.broadcast()

@@ -76,7 +76,7 @@ class Ending:
         self.partners = Partners(node)
         self.awaited: list[PeerId] = []
         """The missing partners for which the owner's machine is waiting."""
-        self.gives_up_partners = False
+        self._gives_up_partners = False
         self._drained_at = self._awaited_at = self._beat_at = node.now
         """When the node became drained, last waited for a missing partner, and last ran `beat`."""
         self._agreed_at: float | None = None
@@ -130,7 +130,7 @@ class Ending:
             node.end.since = None
             self._move(EndCause.REOPENED)
             node.end.forget_agreement()
-            self.gives_up_partners = False
+            self._gives_up_partners = False
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Accepts the bootstrap peer's seal, or breaks our own for a heavier confirmed model."""
@@ -143,6 +143,11 @@ class Ending:
         node.end.sealed_by = seal.sealer_after(node, sender, heartbeat)
         if had_sealed and node.end.sealed_by is None:
             self._move(EndCause.BEHIND)
+
+    def give_up_partners(self) -> None:
+        """Ends the waits for silent and unknown members, until the run is extended."""
+        self._gives_up_partners = True
+        self.awaited = []
 
     def take_seal(self, sealed: Seal) -> None:
         """Ends the run here. A heavier lineage is trained on, because it may break the seal."""
@@ -256,7 +261,7 @@ class Ending:
     def _looks_for_others(self) -> bool:
         node = self.node
         has_time = node.now < self._drained_at + ALONE_S * node.membership.slowness
-        return has_time and not (self.is_final or self.gives_up_partners)
+        return has_time and not (self.is_final or self._gives_up_partners)
 
     def _may_await_partners(self) -> bool:
         """Returns whether this node waits for missing partners.
@@ -264,7 +269,7 @@ class Ending:
         Only the owner's machine waits, until the owner orders the end or a deadline nears.
         """
         node = self.node
-        if self.is_finished or self.gives_up_partners or (node.orders and node.orders.has_finish):
+        if self.is_finished or self._gives_up_partners or (node.orders and node.orders.has_finish):
             return False
         is_owners = node.config.is_observer or node.is_beside_bootstrap_peer
         return is_owners and node.now < self._drained_at + MISSING_S
