@@ -21,6 +21,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.duration import Work
 from p2pdiloco.planning.evaluation import (
     RESULT_S_MAX,
+    SAMPLE_SHARE_MIN,
     STANDARD_SAMPLE,
     UNATTENDED_RUN_S,
     UNKNOWN_SIZE,
@@ -286,18 +287,6 @@ class EvaluationLoop:
         scores = self._evaluator.scores
         return max(self._prepared.sample_share, scores.sample_share if scores.base else 0.0)
 
-    def _timely_share(self, share: float) -> float:
-        """Shrinks the result's sample to what a deadline leaves, also for an earlier best model."""
-        if not self._standard_sample_s:
-            return share
-        samples_left = self._time_left_s() / self._standard_sample_s
-        num_models = 2 + self._evaluator.has_contender
-        timely = (samples_left + min(share, self._base_share())) / num_models
-        if timely >= share:
-            return share
-        held_out = self._executors.held_out
-        return max(held_out.least_result_share, held_out.rounded(timely))
-
     def _preparation(self) -> EvaluationOptions | None:
         """Returns the next piece of the base's result, if the learner is idle and one is missing.
 
@@ -371,15 +360,10 @@ class EvaluationLoop:
                 await self._evaluate_for_result((), EvaluationOptions(base=True, is_urgent=True))
         share = self._result_share()
         is_too_slow = scores.sample_share * self._standard_sample_s > RESULT_S_MAX
-        last_point = (
-            scores.sample_share if scores.curve and not is_too_slow else self._timely_share(share)
-        )
+        last_point = scores.sample_share if scores.curve and not is_too_slow else share
         # The first evaluation tells the speed and the number of examples, if they are unknown.
         is_settled = self._standard_sample_s and self._executors.held_out != UNKNOWN_SIZE
-
-        def choose() -> float:
-            return self._timely_share(share if is_settled else self._result_share())
-
+        choose = (lambda: share) if is_settled else self._result_share
         await self._evaluator.evaluate_final(self._evaluate_for_result, last_point, choose)
 
     async def _prepare(self) -> None:
@@ -416,9 +400,39 @@ class EvaluationLoop:
             uses_child = self._executors.uses_child
             timing = ResultTiming(uses_child=uses_child, standard_sample_s=self._standard_sample_s)
             self._evaluator.save_timing(timing)
+        if anchors and wanted.base and self._standard_sample_s:
+            wanted = wanted._replace(sample_share=await self._grow_sample(anchors, wanted))
         findings = await self._executors.evaluate(anchors, wanted)
         await self._read_costs()
         return findings
+
+    async def _grow_sample(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> float:
+        """Returns as much of the wanted sample as a deadline leaves time for.
+
+        The curve's few examples may be far shorter than the rest. The sample therefore grows in
+        stages that each plan for half of the time left, and time the next. The learner remembers
+        their results. A child would load the model for each stage, and so gets only the first.
+        """
+        evaluator = self._evaluator
+        done = evaluator.scores.sample_share if evaluator.scores.curve else 0.0
+        sample_s = self._standard_sample_s
+        while True:
+            # An earlier best model is evaluated last, on all of the sample.
+            later_s = 2 * evaluator.answers_s + evaluator.has_contender * done * sample_s
+            spare_s = max(0.0, self._time_left_s() - later_s)
+            share = done + spare_s / 2 / ((2 + evaluator.has_contender) * sample_s)
+            if share >= wanted.sample_share:
+                return wanted.sample_share
+            share = self._executors.held_out.rounded(max(share, SAMPLE_SHARE_MIN))
+            if share < done + STANDARD_SAMPLE or self._executors.uses_child:
+                return max(share, done)
+            began_at = _now()
+            stage = wanted._replace(samples=False, sample_share=share)
+            await self._executors.evaluate(anchors, stage)
+            new_samples = (share - done) + max(0.0, share - max(done, self._base_share()))
+            # Examples that were saved before a restart take no time, and so tell nothing.
+            sample_s = max(sample_s, (_now() - began_at) / new_samples)
+            done = share
 
     async def _evaluate_interruptibly(
         self, anchors: Sequence[Vector], wanted: EvaluationOptions

@@ -309,19 +309,46 @@ def test_long_chats_are_judged_on_as_many_as_the_run_affords(
     assert chats.costs_before[-1].spent_s <= TIME_SHARE * chats.costs_before[-1].elapsed_s
 
 
+class RememberedChats(LongChats):
+    """Each example is evaluated once per model, and most take longer than the curve's."""
+
+    slowdown = 1.0
+
+    def __init__(self, directory: Path, curves: CurveWriter) -> None:
+        super().__init__(directory, curves)
+        self.held_out = self.SIZE
+        self.standard_sample_s = 4.0
+        self.known: dict[float, float] = {}
+        self.busy_until = 0.0
+
+    async def _evaluate_loss(self, loss: float, wanted: EvaluationOptions) -> HeldOutScore:
+        new = max(0.0, wanted.sample_share - self.known.get(loss, 0.0))
+        self.known[loss] = self.known.get(loss, 0.0) + new
+        if self.node.condition is not Condition.FINISHED:
+            return await super()._evaluate_loss(loss, wanted)
+        await asyncio.sleep(new * self.standard_sample_s * self.slowdown)
+        self.busy_until = asyncio.get_running_loop().time()
+        count = self.SIZE.count(wanted.sample_share)
+        return HeldOutScore(loss, num_examples=count, examples=(ExampleLoss(loss, 1500),) * count)
+
+
+@pytest.mark.parametrize(("slowdown", "least_examples"), [(1.0, 45), (1.8, 25)])
 def test_a_deadline_shrinks_the_result_so_that_an_earlier_best_model_is_found_in_time(
-    chats: LongChats,
+    run: TrainingRun, slowdown: float, least_examples: int
 ) -> None:
-    """The whole sample would take 600 s for the three models."""
+    """The whole sample would take at least 550 s for the three models."""
+    chats = RememberedChats(run.directory, run.curves)
+    chats.slowdown = slowdown
 
     def time_left_s() -> float:
         since_end_s = asyncio.get_running_loop().time() - chats.ended_at
-        return 300 - since_end_s if chats.ended_at else math.inf
+        return 360 - since_end_s if chats.ended_at else math.inf
 
     chats.time_left_s = time_left_s
     chats.train([1.0] * 900 + [1.3] * 900)
+    assert chats.busy_until - chats.ended_at <= 360
     status = chats.follow([None]).status()
-    assert 40 <= status.num_examples <= 55 and status.earlier_model
+    assert least_examples <= status.num_examples < 100 and status.earlier_model
 
 
 def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(
