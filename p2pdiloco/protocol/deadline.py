@@ -19,6 +19,7 @@ from enum import Enum, auto
 from p2pdiloco.planning.duration import CLOSING_S, Work, forecast_duration
 from p2pdiloco.planning.evaluation import RESULT_SHARE
 from p2pdiloco.protocol.learning.speed import ROUGH_S
+from p2pdiloco.protocol.learning.steering import DECAYED_SHARE
 from p2pdiloco.protocol.signed.orders import Amendment, Order, Rollback, Roster, Start
 
 MARGIN_SHARE = 0.015
@@ -72,6 +73,11 @@ class Facts:
     """The time from the last step until the final model is merged."""
     result_s: float = 0.0
     """The time that the evaluation of the final model will take."""
+
+    @property
+    def has_decayed(self) -> bool:
+        """Whether the run is so near its end that little is lost by ending it now."""
+        return self.newest_tokens >= DECAYED_SHARE * (self.end_tokens or math.inf)
 
 
 class Countdown:
@@ -148,7 +154,7 @@ class Countdown:
         slack_s = self._margin_s / 3
         earliest = max(1, facts.tokens_merged)
         if training_s + facts.merging_s + slack_s < 0:  # The last merges should be over by now.
-            self._has_cut_off = True
+            self._has_cut_off |= not facts.has_decayed
             return earliest
         can_wait_for_speeds = WAIT_SHARE * training_s > ROUGH_S
         if not facts.tokens_per_s or (can_wait_for_speeds and not facts.is_speed_measured):

@@ -117,6 +117,14 @@ def test_a_run_that_was_cut_off_prefers_the_others_model_to_its_evaluation() -> 
     assert countdown.hurry(ending, NIGHT_S - EXPORT_S) is Hurry.EVERYTHING
 
 
+def test_a_late_last_merge_does_not_count_as_cutting_the_run_off() -> None:
+    countdown = night()
+    late = replace(TRAINING, end_tokens=1000, tokens_merged=950, newest_tokens=990)
+    now = STOP_AT + margin_s(NIGHT_S) / 2
+    assert countdown.next_order(late, now) == MoveEnd(950)
+    assert countdown.hurry(replace(late, is_ending=True), now) is Hurry.PARTNERS
+
+
 def test_an_owner_who_returns_late_still_waits_for_the_others_model_and_evaluates() -> None:
     countdown = night()
     ending = replace(TRAINING, is_ending=True)

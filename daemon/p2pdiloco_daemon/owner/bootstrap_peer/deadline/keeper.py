@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import math
 import statistics
 from collections.abc import Mapping
 from typing import Protocol
@@ -20,7 +19,6 @@ from p2pdiloco.protocol.deadline import (
     planned_end,
 )
 from p2pdiloco.protocol.events import PartnersGivenUp
-from p2pdiloco.protocol.learning.steering import DECAYED_SHARE
 from p2pdiloco.protocol.signed.orders import Start
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.views import OrdersView
@@ -138,7 +136,7 @@ class DeadlineKeeper:
                 news = f"at the members' present speed, the whole run is done by {due}"
             case MoveEnd(int(end)) if end <= max(1, facts.tokens_merged):
                 news = f"no more training fits before {due}, so the run ends now"
-                if facts.newest_tokens < DECAYED_SHARE * (facts.end_tokens or math.inf):
+                if not facts.has_decayed:
                     news += "; unless others have trained on, its learning rate has not decayed"
             case MoveEnd(int(end)):
                 if self._told_end and abs(end - self._told_end) < NEWS_SHARE * self._told_end:
