@@ -1,4 +1,4 @@
-"""Weights for a running average of merged models, in place of rate decay.
+"""Weights for a running average of merged models, whose learning rate has not decayed.
 
 The model that was current while progress went from s to t has the weight t^POWER - s^POWER. That is
 polynomial-decay averaging (Shamir and Zhang, 2013) with samples at uneven distances. Its horizon
@@ -23,7 +23,7 @@ reach back to the previous sample."""
 
 
 def is_averaged(spec: RunSpec) -> bool:
-    """Returns whether the run keeps a running average for as long as it has no planned end."""
+    """Returns whether the run's models are averaged, until its learning rate has decayed."""
     return spec.inner.schedule == "linear" and spec.traits.is_steered
 
 

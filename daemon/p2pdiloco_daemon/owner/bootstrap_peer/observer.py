@@ -178,6 +178,8 @@ class Observer:
         self._absences = None
         if self._retention and options.signed.spec.keeps_roster:
             self._absences = AbsenceWatcher(shell.node, self._retention, options.export_command)
+        if node.average:
+            node.average.is_evaluated = why_not_evaluated is None
         self._evaluator = Evaluator(
             options.directory,
             shell.node,

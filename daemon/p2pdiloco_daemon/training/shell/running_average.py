@@ -1,9 +1,14 @@
-"""Keeps a running average of recent models on disk, for as long as the run has no end.
+"""Keeps a running average of recent models, which is less noisy than the newest one.
 
 Only evaluations and exports use the average. Training never reads it, and peers never exchange it.
-Its readers add the newest state themselves, so the files may lag behind, and need no last write
-when the run ends. A sample is written together with the lineage, so it may wait in memory until the
-`write_budget` allows that.
+
+A run without an end exports the average, so every node stores it. Its readers add the newest state
+themselves, so the files may lag behind, and need no last write when the run ends. A sample is
+written together with the lineage, so it may wait in memory until the `write_budget` allows that.
+
+In a run with an end the learning rate decays, and the final model needs no averaging. The models
+before it do, since the best of them may be exported. The peer that evaluates them holds its average
+in memory, and begins it again after a restart.
 """
 
 import asyncio
@@ -27,8 +32,8 @@ POLL_S = 1.0
 DUTY_CYCLE = 0.02
 """The share of the time that samples may take, so a large model is sampled less often."""
 DECAY_MIN = GROWTH**4
-"""The average is dropped if the run gets an end beyond this multiple of the tokens merged so far.
-Such an end leaves time for the learning rate to decay."""
+"""The stored average is dropped if the run gets an end beyond this multiple of the tokens merged so
+far. Such an end leaves time for the learning rate to decay."""
 
 logger = logging.getLogger(__name__)
 
@@ -37,14 +42,31 @@ class RunningAverage:
     """The average of recent merged models, in a run that `is_averaged`."""
 
     def __init__(self, node: Node, storage: NodeStorage) -> None:
+        self.is_evaluated = False
+        """Whether this peer evaluates the run's models, and so averages until the run's end."""
         self._node = node
         self._storage = storage
         self._files = AverageFiles(storage.store.directory, storage.store.scratch)
         self._labels: dict[int, Label] = {}
+        self._stored: set[int] = set()
+        """The fragments whose average is on disk, or waits to be written."""
+        self._in_memory: dict[int, Averaged] = {}
+        """By fragment, the averages that are not to be stored."""
         self._tokens_before_end = 0
         """The merged tokens when the run was last seen without an end."""
         self._unwritten: dict[int, Averaged] = {}
         """By fragment, the samples that wait for the write budget. Only the disk thread uses it."""
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the average stands for the run's model, as it does unless that has decayed."""
+        return not (self._decays and self._node.is_finished)
+
+    @property
+    def _decays(self) -> bool:
+        """Whether the run has an end that leaves time for the learning rate to decay."""
+        end = self._node.read.progress().end_tokens
+        return bool(end and end > DECAY_MIN * self._tokens_before_end)
 
     async def run(self) -> None:
         """Samples each fragment whenever a sample is due, until it is cancelled."""
@@ -53,6 +75,7 @@ class RunningAverage:
             label = await self._storage.disk.run(self._files.label, p)
             if label:
                 self._labels[p] = label
+                self._note_stored(p, label)
         while True:
             await self._pause(POLL_S)
             for p in fragments:
@@ -81,22 +104,25 @@ class RunningAverage:
         self._drop_if_decaying()
         positions = [self._position(state) for state in states]
         placed = [(state, at) for state, at in zip(states, positions, strict=True) if at]
-        if not self._labels or len(placed) < len(states):
+        if not (self._labels and self.is_in_use) or len(placed) < len(states):
             return None
         return [await self._average_with(state, position) for state, position in placed]
 
     def _drop_if_decaying(self) -> None:
-        """Drops the average if the run now has an end that leaves time for a decay."""
-        end = self._node.read.progress().end_tokens
-        labels = self._labels
-        if not end:
-            self._tokens_before_end = self._node.read.progress().tokens_merged
-            return
-        before = max([self._tokens_before_end, *(label.tokens for label in labels.values())])
-        if labels and end > DECAY_MIN * before:
-            logger.info("the run has an end now, so the average of its models is dropped")
-            self._storage.disk.save("average", self._remove, list(labels))
-            labels.clear()
+        """Drops the stored average if the run now has an end that leaves time for a decay."""
+        progress = self._node.read.progress()
+        if not progress.end_tokens:
+            self._tokens_before_end = progress.tokens_merged
+        elif self._stored and self._decays:
+            logger.info("the run has an end now, so the stored average of its models is dropped")
+            self._storage.disk.save("average", self._remove, sorted(self._stored))
+            self._stored.clear()
+            self._labels.clear()
+
+    def _note_stored(self, fragment: int, label: Label) -> None:
+        self._stored.add(fragment)
+        self._in_memory.pop(fragment, None)
+        self._tokens_before_end = max(self._tokens_before_end, label.tokens)
 
     def _remove(self, fragments: Sequence[int]) -> None:
         for p in fragments:
@@ -109,7 +135,9 @@ class RunningAverage:
         now = asyncio.get_running_loop().time
         state = storage.replica.state(fragment)
         before = self._labels.get(fragment)
-        if self._node.read.progress().end_tokens or storage.disk.is_busy:
+        is_endless = not self._node.read.progress().end_tokens
+        is_wanted = is_endless or (self.is_evaluated and self._decays)
+        if not is_wanted or storage.disk.is_busy:
             return 0.0
         if not (state and state.version):
             return 0.0
@@ -119,13 +147,22 @@ class RunningAverage:
         started = now()
         tokens = self._node.read.progress().tokens_merged
         averaged = await self._average_with(state, position)
-        digest = await storage.compute(digest_of, averaged.values)
         label = Label(averaged.average, tokens)
+        if is_endless:
+            await self._store(fragment, label, averaged)
+        else:
+            self._labels[fragment] = label
+            self._in_memory[fragment] = averaged
+        return now() - started
+
+    async def _store(self, fragment: int, label: Label, averaged: Averaged) -> None:
+        storage = self._storage
+        digest = await storage.compute(digest_of, averaged.values)
         self._labels[fragment] = label
+        self._note_stored(fragment, label)
         writing = storage.disk.save("average", self._keep, fragment, label, averaged, digest)
         if writing:
             await asyncio.wrap_future(writing)
-        return now() - started
 
     def _keep(self, fragment: int, label: Label, averaged: Averaged, digest: str) -> None:
         """Hands a sample to the lineage log, which writes it now or with the next snapshot."""
@@ -142,9 +179,10 @@ class RunningAverage:
         return self._unwritten.get(fragment) or self._files.read(fragment)
 
     async def _average_with(self, state: FragmentState, position: Position) -> Averaged:
-        """Returns the fragment's stored average with `state` added. Nothing is written."""
+        """Returns the fragment's average with `state` added. Nothing is written."""
         storage = self._storage
-        before = await storage.disk.run(self._read, state.fragment)
+        before = self._in_memory.get(state.fragment)
+        before = before or await storage.disk.run(self._read, state.fragment)
         scratch = storage.store.scratch
         return await storage.compute(with_newest, before, position, state.anchor, scratch)
 

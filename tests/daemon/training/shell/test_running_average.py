@@ -36,10 +36,12 @@ class Run:
             directory, sync, inner=inner, security=SecuritySpec(), **tables
         )
         self.directory = directory / "anna"
+        self.is_evaluated = False
 
     def start(self, name: str = "anna") -> None:
         def keep_average(shell: NodeShell) -> None:
             self.average = RunningAverage(shell.node, shell.storage)
+            self.average.is_evaluated = self.is_evaluated
             shell.start(self.average.run(), "averaging")
 
         self.swarm.start(replace(member(self.swarm, name), tamper=keep_average))
@@ -60,6 +62,15 @@ class Run:
     def exported(self, newest: bool = False) -> Vector:
         return np.concatenate(current_model(self.swarm.spec, self.directory, newest=newest)[1])
 
+    async def evaluated(self) -> Vector:
+        """Returns the weights that the bootstrap peer would evaluate now."""
+        replica = self.swarm.shells["anna"].storage.replica
+        states = [state for p in replica.fragments if (state := replica.state(p.index))]
+        averaged = await self.average.up_to(states)
+        if not averaged:
+            return np.concatenate([state.anchor for state in states])
+        return np.concatenate([each.values for each in averaged])
+
     @property
     def num_samples(self) -> int:
         averages = current_model(self.swarm.spec, self.directory)[0].averages
@@ -78,11 +89,7 @@ def test_the_final_export_is_the_scored_average_and_less_noisy_than_the_newest_m
 
     async def finish() -> None:
         await run.order(Finish())
-        replica = run.swarm.shells["anna"].storage.replica
-        scored = await run.average.up_to([state for p in (0, 1) if (state := replica.state(p))])
-        assert np.array_equal(
-            np.concatenate([each.values for each in scored or ()]), run.exported()
-        )
+        assert np.array_equal(await run.evaluated(), run.exported())
         assert np.array_equal(np.concatenate(run.swarm.anchors("anna")), run.exported(newest=True))
 
     run.play(finish, 100)
@@ -131,10 +138,33 @@ def test_so_it_does_in_the_long_pause_after_a_slow_sample(
     assert any(run.directory.glob("fragments/*/average")) == is_kept
 
 
-def test_a_run_with_an_end_keeps_no_average(tmp_path: Path) -> None:
+def test_a_member_keeps_no_average_in_a_run_with_an_end(tmp_path: Path) -> None:
     run = Run(tmp_path, end=EndSpec(tokens=10**6))
     run.play(lambda: run.swarm.train(1))
     assert not run.num_samples and np.array_equal(run.exported(), run.exported(newest=True))
+
+
+@pytest.mark.parametrize("is_end_amended", [False, True])
+def test_a_run_with_an_end_evaluates_an_unstored_average_and_at_last_its_final_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_end_amended: bool
+) -> None:
+    monkeypatch.setattr(DriftingTrainer, "pull", 0.3)
+    tables = {} if is_end_amended else {"end": EndSpec(tokens=10**6)}
+    run = Run(tmp_path, {"num_fragments": 2}, **tables)
+    run.is_evaluated = True
+
+    async def evaluate_and_finish() -> None:
+        await run.order(Amendment(end_tokens=10**6), seconds=90)
+        newest = np.concatenate(run.swarm.anchors("anna"))
+        errors = [np.linalg.norm(each - TARGET.ravel()) for each in (await run.evaluated(), newest)]
+        assert errors[0] < 0.8 * errors[1]
+        assert not any(run.directory.glob("fragments/*/average"))
+        await run.order(Finish())
+        await run.swarm.shells["anna"].finished.wait()
+        assert np.array_equal(await run.evaluated(), np.concatenate(run.swarm.anchors("anna")))
+
+    run.play(evaluate_and_finish, 10)
+    assert np.array_equal(run.exported(), run.exported(newest=True))
 
 
 def test_nodes_that_gossip_average_their_own_rounds(tmp_path: Path) -> None:

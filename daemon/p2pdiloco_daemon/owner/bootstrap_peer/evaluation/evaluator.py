@@ -75,7 +75,7 @@ logger = logging.getLogger(__name__)
 class Evaluator:
     """Evaluates the model that the observer holds, and keeps the results and the best model.
 
-    If the run has a running `average` of recent models, that is evaluated instead. The constructor
+    While a running `average` of recent models is in use, that is evaluated instead. The constructor
     reads the directory, and blocks.
     """
 
@@ -359,7 +359,9 @@ class Evaluator:
     def _is_evaluated(self, states: Sequence[FragmentState]) -> bool:
         """Whether the newest result is that of these states, and there is a best model."""
         newest = self._scores.newest
-        return bool(self.best and newest and newest.digests == _digests(states))
+        if not (self.best and newest and newest.digests == _digests(states)):
+            return False
+        return not newest.is_average or bool(self._average and self._average.is_in_use)
 
     def _take_base(self, base: HeldOutScore) -> None:
         """Records and logs the base's result, or reports a loss that is not finite."""

@@ -221,10 +221,28 @@ def test_the_average_is_scored_and_kept_in_place_of_the_newest_model(run: Run) -
     async def up_to(states: object) -> list[Averaged]:
         return [Averaged(Average(1, "", 100, num_samples=2), np.full(1, 2, np.float32))]
 
-    run.average = SimpleNamespace(can_add=lambda states: True, up_to=up_to)
+    run.average = SimpleNamespace(can_add=lambda states: True, up_to=up_to, is_in_use=True)
     assert run.follow([3]).status().loss == 2
     scored, [anchor] = read_best(run.directory, [1])
     assert scored.is_average and anchor[0] == 2
+
+
+def test_an_average_is_not_taken_for_the_final_model_with_which_it_ends(run: Run) -> None:
+    async def up_to(states: object) -> list[Averaged] | None:
+        average = Averaged(Average(1, "", 100, num_samples=2), np.full(1, 2, np.float32))
+        return [average] if run.average.is_in_use else None
+
+    async def skip_the_result(evaluator: Evaluator, _: EvaluationLoop) -> None:
+        evaluator.cut_short()
+
+    run.average = SimpleNamespace(can_add=lambda states: True, up_to=up_to, is_in_use=True)
+    run.follow([3])
+    run.node.condition = Condition.FINISHED
+    run.average.is_in_use = False
+    assert run.play(skip_the_result).status().comparison is None
+    status = run.follow([None]).status()
+    assert (status.loss, status.best_loss) == (3, 2)
+    assert status.earlier_model
 
 
 def test_an_rl_run_keeps_the_highest_reward_and_shows_no_loss(run: Run) -> None:
