@@ -29,7 +29,7 @@ THREADS = max(1, (os.cpu_count() or 1) // 2)
 TRAIN = [
     *("train", str(FOLDER / "chats.toml")),
     *("--model", "HuggingFaceTB/SmolLM2-135M-Instruct", "--data", str(FOLDER / CHATS.name)),
-    *("--epochs", "15", "--lr", "3e-3"),
+    *("--lr", "3e-3"),
     *("--invite", "anna", "--wait-for", "2", "--listen", "127.0.0.1", "--threads", str(THREADS)),
 ]
 JOIN_OPTIONS = [
