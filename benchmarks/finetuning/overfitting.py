@@ -1,10 +1,10 @@
 """Which model of a run that overfits is best, and does large data need fewer epochs?
 
-    python -m benchmarks.finetuning.overfitting FOLDER small --seeds 1 2 3
+    python -m benchmarks.finetuning.overfitting FOLDER small --seeds 1 2
     python -m benchmarks.finetuning.overfitting FOLDER large --seeds 1
 
 FOLDER has gsm8k-train.jsonl and gsm8k-test.jsonl (GSM8K, by OpenAI, MIT). In `small`,
-SmolLM2-135M-Instruct learns the 300 shortest problems. In `large`, Pythia-31M learns 3,000. Both
+SmolLM2-135M-Instruct learns the 300 shortest problems. In `large`, Pythia-14M learns 3,000. Both
 are tested on the 64 shortest problems of the test set.
 
 One learner trains with the default settings and epochs, on batches of four, as a swarm of four
@@ -27,7 +27,7 @@ from benchmarks.harness.convergence.whole_run import install
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
-from p2pdiloco.models.memory.fit import Fit
+from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.averaging import Position
 from p2pdiloco.optim.merge import Vector
@@ -52,7 +52,6 @@ RESULT = RESULTS / "overfitting"
 NUM_POINTS = 10
 NUM_TEST_ROWS = 64
 BATCH_SIZE = 4
-FIT = Fit("bf16", BATCH_SIZE)
 PLAIN_TEMPLATE = (
     "{% for m in messages %}{{ m.role }}:\n{{ m.content }}<|endoftext|>{% endfor %}"
     "{% if add_generation_prompt %}assistant:\n{% endif %}"
@@ -65,12 +64,13 @@ Weights = list[Vector]
 class Workload:
     model: str
     num_rows: int
+    precision: Precision
     chat_template: str | None = None
 
 
 WORKLOADS = {
-    "small": Workload(CHAT_MODEL, 300),
-    "large": Workload("EleutherAI/pythia-31m", 3000, PLAIN_TEMPLATE),
+    "small": Workload(CHAT_MODEL, 300, "bf16"),
+    "large": Workload("EleutherAI/pythia-14m", 3000, "float32", PLAIN_TEMPLATE),
 }
 
 
@@ -90,6 +90,7 @@ class Job:
         self._directory = work / "peer"
         self._directory.mkdir()
         self._spec = build_run(Inputs(draft, work), self._directory, is_kept=False).spec
+        self._fit = Fit(workload.precision, BATCH_SIZE)
         self.num_updates = epochs_for(workload.num_rows) * workload.num_rows // BATCH_SIZE
 
     def train(self, num_updates: int) -> tuple[list[Weights], list[Weights]]:
@@ -130,9 +131,9 @@ class Job:
 
     def _trainer(self) -> InnerLoop:
         task = open_task(self._spec, RunFiles.in_directory(self._directory))
-        model = task.model(FIT.precision)
+        model = task.model(self._fit.precision)
         set_weights(model, self._spec, genesis_anchors(self._directory, self._spec))
-        trainer = task.trainer(model, "owner", "cpu", FIT)
+        trainer = task.trainer(model, "owner", "cpu", self._fit)
         assert isinstance(trainer, InnerLoop)
         return trainer
 
