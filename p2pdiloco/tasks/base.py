@@ -90,7 +90,7 @@ class Score:
 
 @dataclass(frozen=True, slots=True)
 class Prompt:
-    """The start of a held-out example, on which a person can compare two models."""
+    """The start of an example, on which a person can compare two models."""
 
     tokens: tuple[int, ...]
     text: str
@@ -197,6 +197,18 @@ class Task(ABC):
     def prompts(self) -> Iterator[Prompt]:
         """Yields held-out prompts in a fixed order, if the model learns to write text."""
         return iter(())
+
+    def general_prompt(self) -> Prompt | None:
+        """Returns an everyday question that is not from the run's data, if the base can chat."""
+        return None
+
+    def general_examples(self) -> list[Example]:
+        """Returns the general chats that measure forgetting, if the base can chat."""
+        return []
+
+    def general_losses(self, model: PreTrainedModel) -> list[ExampleLoss]:
+        """Returns the loss on each of the `general_examples`."""
+        return []
 
     def answer(self, model: PreTrainedModel, prompt: Prompt, time_s: float) -> tuple[str, bool]:
         """Returns the greedy answer to a prompt, and whether a limit has cut it short."""

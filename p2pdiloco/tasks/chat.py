@@ -13,15 +13,17 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.exact_match import Graded, loss_and_matches
+from p2pdiloco.learn.exact_match import Graded
 from p2pdiloco.learn.layout import usual_prefix
 from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.planning.answers import ANSWER_TOKENS_MIN
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.text import TextTask
 
-ANSWER_TOKENS = 160
-"""The most tokens of a sample answer. A worked answer fits, and six of them still fit a screen."""
+ANSWER_TOKENS = 256
+"""The most tokens of a sample answer. A worked answer fits, and so does a paragraph or two."""
+ANSWER_ROOM = 3
+"""A sample answer may be this many times as long as the data's own."""
 SHORT_ANSWER_TOKENS = 32
 """The longest median answer for which exact match is reported: a label, a fact or a query.
 
@@ -52,7 +54,7 @@ class ChatTask(TextTask):
         for example in self.held_out:
             start = example.tokens[: 1 + example.is_target[1:].argmax()].tolist()
             text = self._text_of(start).removeprefix(before).removesuffix(after)
-            room = max(ANSWER_TOKENS_MIN, 2 * example.num_targets)
+            room = max(ANSWER_TOKENS_MIN, ANSWER_ROOM * example.num_targets)
             yield Prompt(tuple(start), text, min(ANSWER_TOKENS, room))
 
     def _loss_and_accuracy(
@@ -64,9 +66,6 @@ class ChatTask(TextTask):
         matches = sum(each.is_match for each in graded)
         are_short = median(each.num_targets for each in examples) <= SHORT_ANSWER_TOKENS
         return losses, matches / len(examples) if are_short else math.nan
-
-    def _loss_and_matches(self, model: PreTrainedModel, examples: list[Example]) -> list[Graded]:
-        return loss_and_matches(model, examples, self.spec.data.sequence_length)
 
     @cached_property
     def _frame(self) -> str:

@@ -114,9 +114,9 @@ class PictureTask(ChatTask):
     ) -> list[tuple[list[int], bool]]:
         written = []
         for prompt, limit in zip(prompts, limits, strict=True):
-            assert isinstance(prompt, PicturePrompt)
+            pictures = prompt.pictures if isinstance(prompt, PicturePrompt) else ()
             tokens_bs = torch.tensor([prompt.tokens], device=model.device)
-            inputs = tower_of(model).prompt_inputs(model, prompt.pictures, tokens_bs)
+            inputs = tower_of(model).prompt_inputs(model, pictures, tokens_bs)
             share_s = time_s / len(prompts)
             ends = self.end_tokens()
             written += greedy_tokens(model, [prompt.tokens], [limit], ends, share_s, inputs)

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.chat.general_chats import GeneralChat, general_chats
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard
@@ -16,6 +17,7 @@ from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.export.conventions import examples_in
 from p2pdiloco.learn.disagreement import output_distributions, probe_batch
 from p2pdiloco.learn.evaluate import example_losses, held_out_loss
+from p2pdiloco.learn.exact_match import Graded, loss_and_matches
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
@@ -35,6 +37,8 @@ OPENING_TOKENS = 32
 CONTINUATION_TOKENS = 48
 """The lengths of a sample's prompt and of its continuation. A sentence or two of each shows what a
 model has learnt."""
+GENERAL_ANSWER_TOKENS = 48
+"""The most tokens of the answer to the general prompt, which asks for one sentence."""
 
 
 class TextTask(Task):
@@ -101,6 +105,32 @@ class TextTask(Task):
         num = min(OPENING_TOKENS, len(tokens) // 2, (self.spec.data.sequence_length + 1) // 2)
         start = tokens[:num].tolist()
         return Prompt(tuple(start), self._text_of(start), CONTINUATION_TOKENS)
+
+    def general_prompt(self) -> Prompt | None:
+        for chat in self._general_chats()[:1]:
+            tokens = chat.prompt_tokens(self.asking_tokenizer)
+            if 0 < len(tokens) < self.spec.data.sequence_length:
+                return Prompt(tuple(tokens), chat.question, GENERAL_ANSWER_TOKENS)
+        return None
+
+    def general_examples(self) -> list[Example]:
+        """Renders the chats as the export will be asked, and returns those that fit a sequence."""
+        examples = (chat.opening(self.asking_tokenizer) for chat in self._general_chats())
+        length = self.spec.data.sequence_length
+        return [each for each in examples if each and len(each.tokens) <= length]
+
+    def general_losses(self, model: PreTrainedModel) -> list[ExampleLoss]:
+        examples = self.general_examples()
+        return [each.loss for each in self._loss_and_matches(model, examples)] if examples else []
+
+    def _general_chats(self) -> Sequence[GeneralChat]:
+        """Returns no chats for a new model or one without a template, which has none to forget."""
+        can_chat = self.spec.model.checkpoint and self.tokenizer.chat_template
+        # Only a fast tokenizer tells which token begins the answer.
+        return general_chats() if can_chat and self.tokenizer.is_fast else ()
+
+    def _loss_and_matches(self, model: PreTrainedModel, examples: list[Example]) -> list[Graded]:
+        return loss_and_matches(model, examples, self.spec.data.sequence_length)
 
     def predictions(self, model: PreTrainedModel) -> bytes:
         if self.spec.data.source == "own":
