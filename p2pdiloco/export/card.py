@@ -1,7 +1,7 @@
 """Writes an export's model card, which is its README.md with the hub's metadata.
 
 The card may be published, so it has no paths, ids or addresses. It names only the members who asked
-to be named.
+to be named, and its sample answers are to a general prompt, never to one from the run's data.
 """
 
 import json
@@ -31,6 +31,18 @@ _INHERITED = ("license", "license_name", "license_link", "language")
 
 
 @dataclass(frozen=True, slots=True)
+class GeneralChats:
+    """How the base and the exported model do on everyday chats."""
+
+    losses: str
+    """Both models' losses, in words."""
+    has_forgotten: bool
+    prompt: str
+    answer_before: str
+    answer: str
+
+
+@dataclass(frozen=True, slots=True)
 class Outcome:
     """The training's results, as the exporting peer knows them."""
 
@@ -40,6 +52,7 @@ class Outcome:
     """The held-out loss in words, or the reason why there is none."""
     members: tuple[str, ...] | None
     """The members who asked to be named; only the bootstrap peer knows them."""
+    general: GeneralChats | None = None
 
 
 def lineage_of(origin: Origin) -> dict[str, Any]:
@@ -88,6 +101,7 @@ def write_card(
         "\n".join(f"- **{name}:** {value}" for name, value in facts),
         *([_system_section(system)] if system else []),
         *_question_section(spec),
+        *(_general_section(outcome.general) if outcome.general else ()),
         f"## Settings\n\n```toml\n{settings}\n```",
         f"## Members\n\n{_members(outcome.members)}",
     ]
@@ -140,6 +154,17 @@ def _question_section(spec: RunSpec) -> Iterator[str]:
     if isinstance(columns, tuple) and len(columns) > 1:
         form = "\n".join(f"{column_name(name)}: ..." for name in columns)
         yield f"## Questions\n\nIt was trained on questions of this form:\n\n{_block(form)}"
+
+
+def _general_section(general: GeneralChats) -> Iterator[str]:
+    yield "## Everyday questions"
+    yield f"{general.losses[:1].upper()}{general.losses[1:]}."
+    if general.has_forgotten:
+        yield "The model is specialized in its task, and no longer answers them as its base does."
+    yield f"The base's likeliest answer to {_code(general.prompt)}"
+    yield _block(general.answer_before)
+    yield "This model's answer:"
+    yield _block(general.answer)
 
 
 def _block(text: str) -> str:

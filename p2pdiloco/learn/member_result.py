@@ -23,6 +23,16 @@ class Scores(BaseModel, frozen=True):
     accuracy: Annotated[float, Field(ge=0, le=1)] | None = None
 
 
+class Rise(BaseModel, frozen=True):
+    """A final loss that is clearly above the member's lowest, on the same held-out examples."""
+
+    lowest: Annotated[float, Field(ge=0, le=1e6)]
+    final: Annotated[float, Field(ge=0, le=1e6)]
+    num_examples: Annotated[int, Field(ge=0, lt=2**32)]
+    run_share: Annotated[float, Field(ge=0, le=1)]
+    """The share of the run that was done at the lowest loss."""
+
+
 class MemberResult(BaseModel, frozen=True):
     """Two models' scores on the same examples. It holds no text, since the owner may be sent it."""
 
@@ -34,6 +44,7 @@ class MemberResult(BaseModel, frozen=True):
     is_held_out: bool = True
     is_from_base: bool = True
     """False if `before` is of the model that the member found when it joined."""
+    rise: Rise | None = None
 
     @property
     def can_judge(self) -> bool:

@@ -1,12 +1,14 @@
 """Decides how long the sample answers at the end of a run may be.
 
-The owner waits while the base and the final model answer, so each gets a share of the run's time.
-That time sets a number of tokens, because a deadline could pass while long prompts are still read.
+The owner waits while the models answer. The base only has to show how it begins, and gets a share
+of the run's time. A trained model's answers are what the owner judges, so it may take
+`ANSWERS_S_MAX` to finish them. Either time sets a number of tokens, because a deadline could pass
+while long prompts are still read.
 """
 
 ANSWERS_SHARE = 0.01
 ANSWERS_S_MIN = 3.0
-"""Even the shortest run waits this long for a model, in which a fast one writes whole answers."""
+"""Even the shortest run waits this long for the base, in which a fast one writes whole answers."""
 ANSWERS_S_MAX = 45.0
 """The deadline for all answers of one model, however few tokens they have by then."""
 ANSWER_TOKENS_MIN = 16
@@ -14,7 +16,7 @@ ANSWER_TOKENS_MIN = 16
 
 
 def answers_budget_s(run_s: float) -> float:
-    """Returns the time for which one model may write, after a run of this length."""
+    """Returns the time for which the base may write, after a run of this length."""
     return min(ANSWERS_S_MAX, max(ANSWERS_S_MIN, ANSWERS_SHARE * run_s))
 
 

@@ -35,7 +35,9 @@ class Work:
     merge_s: float
     """The arithmetic of merging every fragment once."""
     answers_s: float = 0.0
-    """The sample answers of one model."""
+    """The base's sample answers, and its loss on the general chats."""
+    trained_answers_s: float = 0.0
+    """The same for a trained model, which has the time to finish its answers."""
     standard_sample_s: float = 0.0
     """An evaluation on the standard sample, or 0 if the run carries no held-out data."""
     held_out: HeldOutSize = UNKNOWN_SIZE
@@ -78,7 +80,7 @@ def forecast_duration(work: Work) -> Duration:
     training_s += evaluations.during_s / work.num_members
 
     before_s = work.elapsed_s + CONNECTING_S + slowdown * (work.load_s + work.warm_up_s)
-    answers_s = 2 * slowdown * work.answers_s  # The base and the final model answer.
+    answers_s = slowdown * (work.answers_s + work.trained_answers_s)
     after_s = work.merge_s + evaluations.after_s + answers_s + CLOSING_S + export_s(work)
     return Duration(work.num_members, before_s, training_s, after_s)
 

@@ -107,11 +107,12 @@ class TextTask(Task):
         return Prompt(tuple(start), self._text_of(start), CONTINUATION_TOKENS)
 
     def general_prompt(self) -> Prompt | None:
-        for chat in self._general_chats()[:1]:
-            tokens = chat.prompt_tokens(self.asking_tokenizer)
-            if 0 < len(tokens) < self.spec.data.sequence_length:
-                return Prompt(tuple(tokens), chat.question, GENERAL_ANSWER_TOKENS)
-        return None
+        if not self.general_examples():
+            return None
+        chat = general_chats()[0]
+        tokens = chat.prompt_tokens(self.asking_tokenizer)
+        fits = 0 < len(tokens) < self.spec.data.sequence_length
+        return Prompt(tuple(tokens), chat.question, GENERAL_ANSWER_TOKENS) if fits else None
 
     def general_examples(self) -> list[Example]:
         """Renders the chats as the export will be asked, and returns those that fit a sequence."""

@@ -12,6 +12,7 @@ builds the rest.
 
 import asyncio
 import logging
+import shutil
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
@@ -41,6 +42,7 @@ from p2pdiloco_daemon.member.workloads.rl import RlWorkload
 from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
 from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
 from p2pdiloco_daemon.status.results import result_lines
+from p2pdiloco_daemon.status.samples import general_lines, sample_lines
 from p2pdiloco_daemon.storage.admission import NEEDS_INVITE
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -296,6 +298,7 @@ def _background_tasks(
         background["fetching shards"] = run.provisioner.shards.run()
     if result:
         background["own result"] = result.run()
+        background["lowest loss"] = result.follow_losses()
     background |= run.workload.background_tasks()
     # With slack, a merge may be put off while this machine is busy, so its load is measured.
     if run.signed.spec.sync.slack_steps:
@@ -325,6 +328,7 @@ def _own_result(context: NodeContext, run: RunContext, learner: Learner) -> OwnR
         is_hidden=context.options.hides_result,
     )
     status.results = result.rows
+    status.general = result.general
     status.remaining = result.remaining
     status.meters = lambda: result.meters() or run.report.meters()
     status.final_report = result.report
@@ -364,7 +368,10 @@ async def _leave_if_too_late(context: NodeContext, is_stranded: Callable[[], boo
 def _say_with_loss(context: NodeContext, words: str) -> None:
     """Prints `words` after the node's last losses, and before any result on its own data."""
     losses = [f"this node ends with {each}" for each in losses_of(context.status.build())]
-    context.options.say("\n".join([*losses, words, *result_lines(context.status.results())]))
+    general = context.status.general()
+    samples = sample_lines((), general, "", shutil.get_terminal_size().columns)
+    results = [*samples, *general_lines(general), *result_lines(context.status.results())]
+    context.options.say("\n".join([*losses, words, *results]))
 
 
 async def _leave(

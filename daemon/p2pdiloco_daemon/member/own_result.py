@@ -3,40 +3,51 @@
 A new adapter follows from the seed, so its base is evaluated at the end, even by a late member. No
 member keeps any other first weights. It then evaluates the first model that it gets. Scores are
 stored beside the shards, with which they are removed if the data changes.
+
+Both models also respond to the general chats. That result stays on this machine.
 """
 
 import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.learn.member_result import MemberResult, Scores, model_tag
+from p2pdiloco.learn.member_result import MemberResult, Rise, Scores, model_tag
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.evaluation import own_result_share
+from p2pdiloco.planning.answers import ANSWERS_S_MAX, answers_budget_s
+from p2pdiloco.planning.evaluation import Costs, own_result_share
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.member.lowest_loss import keep_lowest, read_lowest
+from p2pdiloco_daemon.member.score_files import read_scores, store_scores
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
 from p2pdiloco_daemon.status.states import Remaining
-from p2pdiloco_daemon.status.whole_run import ResultRow
-from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
+from p2pdiloco_daemon.status.whole_run import GeneralResult, ResultRow
+from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
 from p2pdiloco_daemon.system.progress import EXAMPLE, Count, CountFollower, Meter
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.assembly import OpenNode
+from p2pdiloco_daemon.training.learner.comparison import (
+    StoredGeneral,
+    compare,
+    read_general,
+    write_general,
+)
+from p2pdiloco_daemon.training.learner.example_results import digest_of
+from p2pdiloco_daemon.training.learner.messages import Responses
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 
 RESULT_FILE = "result.json"
 BASELINE_FILE = "baseline.json"
 _EVALUATING = "evaluating the final model on this machine's data"
 _NOT_LOADED = "no result: the run ended during the load; `p2pdiloco join` computes it"
-
-_M = TypeVar("_M", bound=BaseModel)
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +58,8 @@ class _Baseline(BaseModel, frozen=True):
     scores: Scores
     sample_share: float
     is_base: bool
+    responses: Responses | None = None
+    """Only the base's are kept, since a later model may have forgotten already."""
 
 
 class OwnResult:
@@ -69,6 +82,7 @@ class OwnResult:
         self._count: Count | None = None
         """Names the model that is being evaluated for the result, as one of its parts."""
         self._work = CountFollower()
+        self._general: StoredGeneral | None = None
 
     async def run(self) -> None:
         """Evaluates each model with which the run ends, until cancelled."""
@@ -77,10 +91,11 @@ class OwnResult:
                 "the owner will see the final scores on your data, unless you add --hide-result",
                 extra=ESSENTIAL,
             )
-        stored = await _stored(self._folder / RESULT_FILE, MemberResult)
+        stored = await read_scores(self._folder / RESULT_FILE, MemberResult)
         if stored:
             self._outcome = stored
             self._evaluated_model = stored.model
+        self._general = await asyncio.to_thread(read_general, self._storage.store.directory)
         is_seeded = await self._storage.compute(self._seeded_base) is not None
         first = None if is_seeded else await self._first_baseline()
         while True:
@@ -89,7 +104,7 @@ class OwnResult:
             model = model_tag(self._shell.node.read.heads())
             try:
                 self._outcome = await self._result(model, first)
-                await self._store(RESULT_FILE, self._outcome)
+                await store_scores(self._folder / RESULT_FILE, self._outcome)
             except P2PDilocoError as error:
                 self._outcome = f"no result: {error}"
             self._evaluated_model = model
@@ -97,6 +112,11 @@ class OwnResult:
             self._work.take(None)
             self._shell.changes.notify()
             self._learner.evaluate()  # After a short run, the page still has the base's scores.
+
+    async def follow_losses(self) -> None:
+        """Keeps the lowest held-out loss for the result, until cancelled."""
+        if self._is_held_out:
+            await keep_lowest(self._folder, self._shell, self._learner.evaluations)
 
     async def until_evaluated(self) -> None:
         """Waits for the outcome, or for the run to go on. The learner's watchdog bounds that."""
@@ -120,6 +140,13 @@ class OwnResult:
         if self._has_missed_the_run and not self._is_current:
             outcome = _NOT_LOADED
         return result_rows({"this node": outcome}, self._spec.traits.accuracy_name)
+
+    def general(self) -> GeneralResult | None:
+        """Returns the final model's result on the general chats, if there is one."""
+        stored = self._general
+        if not (stored and self._shell.finished.is_set()):
+            return None
+        return stored.result if stored.model == model_tag(self._shell.node.read.heads()) else None
 
     def report(self) -> StageReport:
         """Returns what the owner is told once the run is finished."""
@@ -159,7 +186,10 @@ class OwnResult:
             baseline = await self._baseline_of(base, is_base=True)
         self._count = count._replace(part=count.num_parts - 1)
         sample_share = baseline.sample_share if baseline else self._sample_share()
-        after, num_examples = await self._evaluate(await self._final_model(), sample_share)
+        final = await self._final_model()
+        after, num_examples = await self._evaluate(final, sample_share)
+        if baseline and baseline.responses:
+            await self._keep_general(model, final, baseline.responses)
         return MemberResult(
             model=model,
             before=baseline.scores if baseline else None,
@@ -167,7 +197,39 @@ class OwnResult:
             num_examples=num_examples,
             is_held_out=self._is_held_out,
             is_from_base=bool(baseline and baseline.is_base),
+            rise=await self._rise_to(final),
         )
+
+    async def _rise_to(self, final: Sequence[Vector]) -> Rise | None:
+        """Compares the final model with the lowest loss, on examples that it has just done."""
+        lowest = await read_lowest(self._folder)
+        if lowest is None:
+            return None
+        reply = await self._learner.evaluate_anchors(final, wants_answers=False)
+        with suppress(ValidationError):  # A loss is outside the range that a result can hold.
+            return lowest.rise_to(reply.score, self._shell.node.read.progress().tokens_merged)
+        return None
+
+    async def _keep_general(self, model: int, final: Sequence[Vector], before: Responses) -> None:
+        after = await self._responses(final, ANSWERS_S_MAX)
+        result = compare(before, after).general if after else None
+        if result is None:
+            return
+        weights = await self._storage.compute(partial(digest_of, final))
+        self._general = StoredGeneral(model=model, weights=weights, result=result)
+        with logging_store_errors():
+            await asyncio.to_thread(write_general, self._storage.store.directory, self._general)
+
+    async def _responses(self, anchors: Sequence[Vector], budget_s: float) -> Responses | None:
+        """Returns the responses to the general chats, or None if there are none."""
+        try:
+            reply = await self._learner.evaluate_anchors(
+                anchors, wants_answers=True, answers_s=budget_s
+            )
+        except P2PDilocoError as error:
+            logger.warning("the result will lack the general chats: %s", error)
+            return None
+        return reply.responses if reply.responses.general_losses else None
 
     def _seeded_base(self) -> list[Vector] | None:
         """Returns the first weights, if they follow from the seed. This blocks."""
@@ -181,7 +243,7 @@ class OwnResult:
 
     async def _first_baseline(self) -> _Baseline | None:
         """Returns the stored baseline, or else evaluates the first model, and stores its scores."""
-        stored = await _stored(self._folder / BASELINE_FILE, _Baseline)
+        stored = await read_scores(self._folder / BASELINE_FILE, _Baseline)
         if stored:
             return stored
         try:
@@ -194,13 +256,8 @@ class OwnResult:
         except P2PDilocoError as error:
             logger.warning("the result will lack the scores before training: %s", error)
             return None
-        await self._store(BASELINE_FILE, baseline)
+        await store_scores(self._folder / BASELINE_FILE, baseline)
         return baseline
-
-    async def _store(self, name: str, scores: BaseModel) -> None:
-        body = scores.model_dump_json().encode()
-        with logging_store_errors():
-            await asyncio.to_thread(write_whole, self._folder / name, body, ())
 
     async def _until_ready(self) -> list[Vector]:
         """Waits for the learner and a whole model, and returns that model."""
@@ -218,14 +275,19 @@ class OwnResult:
         return [each.values for each in averaged] if averaged else anchors
 
     def _sample_share(self) -> float:
-        evaluations = self._learner.evaluations
-        costs = evaluations.account.costs(asyncio.get_running_loop().time())
-        return own_result_share(costs, evaluations.held_out)
+        return own_result_share(self._costs(), self._learner.evaluations.held_out)
+
+    def _costs(self) -> Costs:
+        return self._learner.evaluations.account.costs(asyncio.get_running_loop().time())
 
     async def _baseline_of(self, anchors: Sequence[Vector], *, is_base: bool) -> _Baseline:
         sample_share = self._sample_share()
         scores, _ = await self._evaluate(anchors, sample_share)
-        return _Baseline(scores=scores, sample_share=sample_share, is_base=is_base)
+        budget_s = answers_budget_s(self._costs().elapsed_s)
+        responses = await self._responses(anchors, budget_s) if is_base else None
+        return _Baseline(
+            scores=scores, sample_share=sample_share, is_base=is_base, responses=responses
+        )
 
     async def _evaluate(self, anchors: Sequence[Vector], sample_share: float) -> tuple[Scores, int]:
         """Returns the scores and their number of examples. Raises P2PDilocoError."""
@@ -240,10 +302,4 @@ class OwnResult:
 
 async def stored_result(directory: Path) -> MemberResult | None:
     """Returns the last result of the node in this directory, if it has one."""
-    return await _stored(RunFiles.in_directory(directory).data / RESULT_FILE, MemberResult)
-
-
-async def _stored(path: Path, kind: type[_M]) -> _M | None:
-    with suppress(OSError, ValidationError):
-        return kind.model_validate_json(await asyncio.to_thread(path.read_bytes))
-    return None
+    return await read_scores(RunFiles.in_directory(directory).data / RESULT_FILE, MemberResult)

@@ -61,6 +61,8 @@ class Figure:
     """Whether the figure is left out while it has no value, because it may never get one."""
     sample: str = ""
     """The name of a field with the number of examples behind the value, which ends the note."""
+    replaced_by: str = ""
+    """The name of a field of the same class, which hides this figure while it has a value."""
 
 
 def in_unit(text: str, unit: str) -> str:
@@ -134,6 +136,8 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
     for (*parents, name), figure in declared(schema, Figure):
         section = reduce(lambda outer, key: outer.get(key) or {}, parents, document)
         if name not in section or document.get(figure.unless):
+            continue
+        if section.get(figure.replaced_by) is not None:
             continue
         if section[name] is not None or _is_shown_without_value(figure, document):
             row = _row(figure, name, document | section, unit_of(document))

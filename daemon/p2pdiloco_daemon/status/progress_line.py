@@ -234,7 +234,9 @@ def losses_of(status: Status) -> Iterator[str]:
         evaluation = status.overview.evaluation
         count = evaluation.num_examples
         sample = f" on {plural(count, 'example')}" if count else ""
-        if evaluation.curve:
+        if evaluation.loss_change is not None:
+            yield f"{status.run.scored_on} loss {evaluation.loss_change:+.3f} from the base{sample}"
+        elif evaluation.curve:
             tokens, loss = evaluation.curve[-1]
             if evaluation.loss is not None:  # The final result may be of more examples.
                 loss = evaluation.loss

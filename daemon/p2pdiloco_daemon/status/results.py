@@ -1,6 +1,6 @@
 """The table of members' results on their own data, for the terminal and the page."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from p2pdiloco.learn.member_result import MemberResult, why_hardly_learnt
 from p2pdiloco_daemon.status.figures import plural
@@ -44,7 +44,6 @@ def _row(
         parts.append(plural(result.num_examples, "example"))
     words = ", ".join(parts)
     note = _caveats(result)
-    sign = why_hardly_learnt(result, others)
     return ResultRow(
         member=member,
         words=f"{words} ({note})" if note else words,
@@ -54,8 +53,22 @@ def _row(
         accuracy=after.accuracy,
         num_examples=result.num_examples or None,
         note=note,
-        warning=sign and f"the data of {member} was hardly learnt: {sign}",
+        warning="; ".join(_warnings(member, result, others)) or None,
     )
+
+
+def _warnings(member: str, result: MemberResult, others: Sequence[MemberResult]) -> Iterator[str]:
+    sign = why_hardly_learnt(result, others)
+    if sign:
+        yield f"the data of {member} was hardly learnt: {sign}"
+    rise = result.rise
+    if rise:
+        sample = f" on {plural(rise.num_examples, 'example')}" if rise.num_examples else ""
+        yield (
+            f"the model may have overfit the data of {member}: its held-out loss{sample} was "
+            f"{rise.lowest:.3f} at {rise.run_share:.0%} of the run, and is {rise.final:.3f} at the "
+            "end. More rows help, or a new run with fewer --epochs"
+        )
 
 
 def _change(before: float | None, after: float, form: str) -> str:

@@ -361,6 +361,9 @@ class Status:
     """The view of the whole run, which only the bootstrap peer has."""
     results: Sequence[ResultRow] = ()
     """At the end of a run on own data: this member's result, or on the bootstrap peer all."""
+    general: whole_run.GeneralResult | None = None
+    """What the model has forgotten. The bootstrap peer has it at the end of a run, and so does a
+    member with its own data."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()

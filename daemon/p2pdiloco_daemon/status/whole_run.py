@@ -146,14 +146,31 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A held-out prompt, with the likeliest answers of the base model and of the final model.
+    """A prompt, with the likeliest answers of the base model and of the final model.
 
-    All three are untrusted text.
+    All of it is untrusted text.
     """
 
     prompt: str
     before: Answer
     after: Answer
+    earlier: Answer | None = None
+    """The answer of an earlier model that is exported in place of the final one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GeneralResult:
+    """How the base and the exported model do on everyday chats that are not from the run's data."""
+
+    sample: Sample
+    words: str
+    """The losses as a line of text."""
+    loss_before: float | None = None
+    loss: float | None = None
+    """The loss of each answer's first token, in nats."""
+    num_chats: int | None = None
+    warning: str | None = None
+    """Says that the loss has clearly risen."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -172,8 +189,21 @@ class Evaluation:
             sample="num_examples",
             unless="learning",
             optional="for scripts",
+            replaced_by="loss_change",
         ),
     ] = None
+    loss_change: Annotated[
+        float | None,
+        Figure(
+            "Held-out loss",
+            "+.3f",
+            "headline",
+            "change from the base",
+            sample="num_examples",
+            optional=True,
+        ),
+    ] = None
+    """The last point of `change_curve`, until the run has its result."""
     accuracy: Annotated[
         float | None,
         Metric("run_held_out_accuracy_ratio", "Held-out accuracy of the merged model."),
@@ -196,6 +226,7 @@ class Evaluation:
             "held-out loss",
             optional=True,
             sample="num_examples",
+            replaced_by="loss_change",
         ),
     ] = None
     best_loss: Annotated[
@@ -210,6 +241,7 @@ class Evaluation:
             sample="num_examples",
             unless="learning",
             optional="for scripts",
+            replaced_by="loss_change",
         ),
     ] = None
     reward: Annotated[
@@ -242,6 +274,9 @@ class Evaluation:
     best_tokens: int | None = None
     curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, loss)."""
+    change_curve: Sequence[tuple[int, float]] = ()
+    """(tokens merged, loss minus the base's on the same examples). People are shown this in place
+    of a `curve` of so few examples that its level says little."""
     accuracy_curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, accuracy)."""
     num_examples: int | None = None
@@ -354,4 +389,4 @@ class ResultRow:
     note: str = ""
     """What limits the meaning of the scores, or why there are none."""
     warning: str | None = None
-    """Says that the member's data was hardly learnt."""
+    """Says that the member's data was hardly learnt, or that its loss was clearly lower earlier."""

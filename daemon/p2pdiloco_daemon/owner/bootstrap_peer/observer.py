@@ -51,6 +51,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, scal
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import read_deadline_file
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import with_changes
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
@@ -61,7 +62,7 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import show_progress
 from p2pdiloco_daemon.status.states import Remaining
-from p2pdiloco_daemon.status.whole_run import Account, Evaluation
+from p2pdiloco_daemon.status.whole_run import Account, Evaluation, GeneralResult
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -71,6 +72,7 @@ from p2pdiloco_daemon.system.progress import Count, CountFollower, Meter
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
+from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, read_general, write_general
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
 from p2pdiloco_daemon.training.shell.finish import final_model_saved
@@ -198,8 +200,9 @@ class Observer:
             spec, options.directory, options.node_directory, threads, options.device
         )
         forecast = read_forecast(options.directory)
+        work = options.time_limit.work if options.time_limit else None
         self._evaluations = EvaluationLoop(
-            shell.node, self._evaluator, self._learner, forecast, self._time_left_s
+            shell.node, self._evaluator, self._learner, forecast, self._time_left_s, work
         )
         shell.held_out_loss = self._held_out_loss
         shell.check_interval_s = self._learner.check_interval_s
@@ -208,6 +211,9 @@ class Observer:
             accuracy_name = spec.traits.accuracy_name
             self.results = MemberResults(peer.registry, self._final_model, accuracy_name)
             peer.status.results = self.results.rows
+        self._own_general: StoredGeneral | None = None
+        """In a run on own data, what this machine's node has found on the general chats."""
+        peer.status.general = self._general
         peer.status.remaining = self.remaining
         peer.status.meters = self._meters
         self._deadline = None
@@ -235,8 +241,9 @@ class Observer:
         limit = self._peer.options.time_limit
         assert limit
         if self.results:  # Each member evaluates the base and the final model.
-            return 2 * own_result_budget_s(limit.deadline.due_at - limit.deadline.set_at)
-        return 0.0 if self.why_not_evaluated else self._evaluations.expected_result_s(limit.work)
+            losses_s = 2 * own_result_budget_s(limit.deadline.due_at - limit.deadline.set_at)
+            return losses_s + limit.work.answers_s + limit.work.trained_answers_s
+        return 0.0 if self.why_not_evaluated else self._evaluations.expected_result_s()
 
     def _time_left_s(self) -> float:
         return self._deadline.time_left_s() if self._deadline else math.inf
@@ -375,7 +382,24 @@ class Observer:
         """Returns the evaluation's results and progress, for the status page."""
         scorer = None if self.concluded.is_set() else self._learner.presence.value
         schedule = None if self.concluded.is_set() else self._evaluations.reason
-        return replace(self._evaluator.status(), scorer=scorer, schedule=schedule)
+        evaluation = replace(self._evaluator.status(), scorer=scorer, schedule=schedule)
+        # A new model's first loss is the same on any examples, so its change would say no more.
+        is_pretrained = self._peer.options.signed.spec.model.checkpoint is not None
+        shows_changes = is_pretrained and self._evaluations.has_small_curve
+        return with_changes(evaluation) if shows_changes else evaluation
+
+    def _general(self) -> GeneralResult | None:
+        own = self._own_general
+        return own.result if own and own.model == self._final_model() else self._evaluator.general()
+
+    async def _take_own_general(self) -> None:
+        """Copies the result of this machine's node, for the terminal, the page and the card."""
+        options = self._peer.options
+        if options.node_directory:
+            self._own_general = await asyncio.to_thread(read_general, options.node_directory)
+        if self._own_general:
+            with logging_store_errors():
+                await asyncio.to_thread(write_general, options.directory, self._own_general)
 
     def accounts(self) -> Sequence[Account]:
         assert self._peer.orders
@@ -488,6 +512,7 @@ class Observer:
             await final_model_saved(self.shell)
             if self.results:
                 await self.results.wait(self._say, self.is_skipping)
+                await self._take_own_general()
             await self._evaluator.save_choice()
             self._tell_result(tokens)
         self.concluded.set()
@@ -503,7 +528,8 @@ class Observer:
         width = shutil.get_terminal_size().columns
         results = self._peer.status.results()
         scores = self._evaluator.status()
-        self._say(farewell(self._peer.options, tokens, how, scores, width, results))
+        general = self._general()
+        self._say(farewell(self._peer.options, tokens, how, scores, width, results, general))
         self._told_at_tokens = tokens
         if self._absences:
             self._absences.warn_at_end()

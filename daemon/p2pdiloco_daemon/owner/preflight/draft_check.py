@@ -468,7 +468,7 @@ def _time_training(
             step_tokens=step_tokens_of(spec, built),
             num_members=request.num_members,
         )
-        answers = is_evaluated(spec) and sample_prompts(task)
+        answers = spec.traits.has_held_out and sample_prompts(task)
         token_s = time_token(model, clock) if answers else 0.0
     return timing.Timings(batch, load_s, warm_up_s, num_threads, token_s)
 

@@ -1,5 +1,6 @@
 """Gathers what `planning.duration` needs to forecast a run, from the timings of the check."""
 
+from p2pdiloco.learn.layout import usual_prefix
 from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens, answers_budget_s
 from p2pdiloco.planning.duration import Work, forecast_duration
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
@@ -49,9 +50,8 @@ def forecast_run(
             steps_s=pace.run_s,
             period_s=expected.gain.period_s,
             merge_s=MergeWork(expected.gain.num_values, DENSITY_MAX, size).owner_s,
-            answers_s=_answers_s(task, pace.run_s, reading_s, timings.token_s)
-            if evaluates
-            else 0.0,
+            answers_s=_answers_s(task, answers_budget_s(pace.run_s), reading_s, timings.token_s),
+            trained_answers_s=_answers_s(task, ANSWERS_S_MAX, reading_s, timings.token_s),
             standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,
@@ -73,17 +73,25 @@ def is_evaluated(spec: RunSpec) -> bool:
     return spec.traits.has_held_out and spec.data.source != "own"
 
 
-def _answers_s(task: Task, run_s: float, reading_s: float, writing_s: float) -> float:
-    """Estimates the time of one model's sample answers, from the times per token.
+def _answers_s(task: Task, budget_s: float, reading_s: float, writing_s: float) -> float:
+    """Estimates the time of one model's sample answers and general chats, from the times per token.
 
     The prompts form one padded batch, which is done when the longest answer is.
     """
-    prompts = sample_prompts(task)
+    prompts = sample_prompts(task) if task.spec.traits.has_held_out else []
     if not prompts:
         return 0.0
     prompts_s = len(prompts) * max(len(each.tokens) for each in prompts) * reading_s
     num_wanted = max(each.answer_tokens_max for each in prompts)
-    num_tokens = affordable_tokens(num_wanted, answers_budget_s(run_s), writing_s)
+    num_tokens = affordable_tokens(num_wanted, budget_s, writing_s)
     whole_s = prompts_s + (TIMED_TOKENS + num_tokens) * writing_s
     # The time limit cannot interrupt the pass over the prompts.
-    return max(prompts_s, min(ANSWERS_S_MAX, whole_s))
+    return max(prompts_s, min(ANSWERS_S_MAX, whole_s)) + _general_tokens(task) * reading_s
+
+
+def _general_tokens(task: Task) -> int:
+    """Counts the tokens of the general chats, whose common prefix is read once."""
+    examples = task.general_examples()
+    if not examples:
+        return 0
+    return sum(len(each.tokens) for each in examples) - (len(examples) - 1) * usual_prefix(examples)

@@ -44,10 +44,11 @@ const TRAIN_WORDS = { title: "Loss", training: "training, on this machine", empt
 const SCRIPT_WORDS = { why: "The training loss that the script reports.", heldOut: null, unit: "loss" };
 const AWAITS_SCORE = "There is no evaluation yet: it waits until it fits into its share of the training time.";
 
-function sampleNote({ curve_sample_share: share, curve_num_examples: onCurve, num_examples: onResult }) {
+function sampleNote({ curve_sample_share: share, curve_num_examples: onCurve, num_examples: onResult, change_curve: changes }) {
   if (onCurve) {
     const result = onResult > onCurve ? `, and the final result on ${whole.format(onResult)}` : "";
-    return `The curve is measured on ${whole.format(onCurve)} example${onCurve === 1 ? "" : "s"}${result}.`;
+    const why = changes?.length ? " So few may be easier or harder than the rest, so the curve shows only the change." : "";
+    return `The curve is measured on ${whole.format(onCurve)} example${onCurve === 1 ? "" : "s"}${result}.${why}`;
   }
   return share < 1 && `The run is short, so this curve is measured on ${Math.round(100 * share)} % of the sample. The final result uses all of it.`;
 }
@@ -75,7 +76,9 @@ export const chart = {
     this.words = wordsFor(status);
     setText("chart-title", this.words.title);
     this.training = status.learning ? [] : known(status.overview?.training_curve ?? status.loss_curve);
-    this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
+    const changes = evaluation?.change_curve?.length ? evaluation.change_curve : null;
+    if (changes) this.words.heldOut += ", change from the base";
+    this.heldOut = known(changes ?? evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     const wait = this.words.heldOut && !this.heldOut.length && learnerScores(status) && AWAITS_SCORE;
     setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, sampleNote(evaluation ?? {}), precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
     const mayStayEmpty = status.run.is_script || status.learner?.is_script || onlyServes(status);

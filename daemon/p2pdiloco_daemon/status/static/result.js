@@ -2,15 +2,25 @@
 
 import { NONE, byId, clean, count, el, fill, setText } from "./text.js";
 
-export function drawResult({ overview, run }) {
+export function drawResult({ overview, run, general }) {
   const { comparison, comparison_problem: problem, earlier_model: earlier, samples = [] } = overview?.evaluation ?? {};
-  const sentences = [comparison, earlier].filter(Boolean).map(sentence);
+  const sentences = [comparison, earlier, general?.words].filter(Boolean).map(sentence);
   byId("result-card").hidden = !sentences.length;
   if (!sentences.length) return;
   setText("result-loss", sentences.join(" "));
-  setText("result-why", problem || (samples.length ? `Prompts of the ${run.scored_on === "training-set" ? "training" : "held-out"} data, with the likeliest answer of each model.` : ""));
-  fill(byId("samples"), samples.map(({ prompt, before, after }) => el("dl", "",
-    part("Prompt", "read", { text: prompt }), part("Before training", "written", before), part("After training", "written", after))));
+  fill(byId("result-warnings"), general?.warning ? [el("li", "warn", sentence(general.warning))] : []);
+  const kinds = [
+    samples.length && `prompts of the ${run.scored_on === "training-set" ? "training" : "held-out"} data`,
+    general && "a general prompt",
+  ].filter(Boolean);
+  setText("result-why", problem || (kinds.length ? sentence(`${kinds.join(" and ")}, with the likeliest answer of each model`) : ""));
+  fill(byId("samples"), [...samples.map((each) => sample("Prompt", each)), ...(general ? [sample("General prompt", general.sample)] : [])]);
+}
+
+function sample(title, { prompt, before, after, earlier }) {
+  const trained = earlier ? [["Best model, exported", earlier], ["Final model", after]] : [["After training", after]];
+  return el("dl", earlier ? "three" : "", part(title, "read", { text: prompt }),
+    ...[["Before training", before], ...trained].map(([model, answer]) => part(model, "written", answer)));
 }
 
 export function drawOwnResults({ results = [], run }) {

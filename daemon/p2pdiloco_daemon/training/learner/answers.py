@@ -1,4 +1,4 @@
-"""Generates a model's answers to a few held-out prompts, for the run's owner to read."""
+"""Generates a model's answers to a few prompts, and computes its loss on the general chats."""
 
 import time
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from p2pdiloco.learn.evaluate import evaluating
 from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens
 from p2pdiloco.tasks.base import Prompt, Task
 from p2pdiloco_daemon.system.memory import free_memory_bytes
-from p2pdiloco_daemon.training.learner.messages import Answers
+from p2pdiloco_daemon.training.learner.messages import Answers, Responses
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
@@ -24,15 +24,29 @@ NUM_PROMPTS = 3
 PROMPT_CHARS_MAX = 500
 """The most characters that are shown of a prompt."""
 PROMPTS_LOOKED_AT = 32
-"""The number of held-out prompts that are searched for `NUM_PROMPTS` distinct ones."""
+"""The number of held-out prompts that are searched for distinct ones with short answers."""
 TIMED_TOKENS = 2
 """The passes that are timed for the speed of the answers. The first may be slow."""
 
 
 def sample_prompts(task: Task) -> list[Prompt]:
-    """Returns the first few distinct held-out prompts."""
-    distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
-    return [each for each in distinct if each.text.strip()][:NUM_PROMPTS]
+    """Returns the general prompt, if the run has one, and then held-out prompts.
+
+    Those with the shortest answers are taken, since they are finished soonest. A member's own rows
+    are never taken, so that no log, page or model card can pass them on.
+    """
+    general = task.general_prompt()
+    prompts = [general] if general else []
+    if task.spec.data.source != "own":
+        distinct = dict.fromkeys(islice(task.prompts(), PROMPTS_LOOKED_AT))
+        readable = (each for each in distinct if each.text.strip())
+        prompts += sorted(readable, key=lambda each: each.answer_tokens_max)
+    return prompts[:NUM_PROMPTS]
+
+
+def responses_of(task: Task, model: "PreTrainedModel", budget_s: float) -> Responses:
+    losses = task.general_losses(model) if task.general_prompt() else ()
+    return Responses(answers_of(task, model, budget_s), tuple(losses))
 
 
 def answers_of(task: Task, model: "PreTrainedModel", budget_s: float = ANSWERS_S_MAX) -> Answers:

@@ -45,6 +45,14 @@ Answers = list[tuple[str, str, bool]]
 """Tuples of a prompt, the model's answer, and whether a limit cut that answer short."""
 
 
+class Responses(NamedTuple):
+    """What one model makes of the sample prompts and of the general chats."""
+
+    answers: Answers
+    """If there are `general_losses`, the first answer is to the general prompt."""
+    general_losses: tuple[ExampleLoss, ...] = ()
+
+
 class HeldOutScore(NamedTuple):
     """The result of an evaluation. Only results of the same `precision` may be compared."""
 
@@ -221,7 +229,7 @@ class ScoreIncoming:
     """
 
     wants_answers: bool = False
-    """Whether to answer held-out prompts instead of computing the loss."""
+    """Whether to give the model's `Responses` instead of computing the loss."""
     sample_share: float = 1.0
     """The size of the sample, relative to the standard one."""
     answers_s: float = ANSWERS_S_MAX
@@ -405,6 +413,13 @@ class Evaluated:
     accuracy: float = math.nan
     """The share of held-out examples that a classifier gets right."""
     num_examples: int = 0
+    examples: str = "[]"
+    """A list of `ExampleLoss` as JSON."""
+
+    def score(self, precision: str) -> HeldOutScore:
+        accuracy = None if math.isnan(self.accuracy) else self.accuracy
+        examples = _example_losses(self.examples)
+        return HeldOutScore(self.loss_per_token, accuracy, precision, self.num_examples, examples)
 
 
 @dataclass(frozen=True, slots=True)
@@ -433,13 +448,18 @@ class IncomingScored:
         accuracy = None if math.isnan(self.accuracy) else self.accuracy
         return HeldOutScore(self.loss, accuracy, self.precision, self.num_examples)
 
+    @property
+    def responses(self) -> Responses:
+        """The reply to a request for answers. A release before 0.8.0 sends no general losses."""
+        return Responses(json.loads(self.answers), self.score.examples)
+
 
 @dataclass(frozen=True, slots=True)
 class ExamplesScored(IncomingScored):
     """An `IncomingScored` with each example's loss, which releases before 0.7.0 cannot read."""
 
     examples: str = "[]"
-    """A list of `ExampleLoss` as JSON."""
+    """A list of `ExampleLoss` as JSON. Beside `answers`, they are those of the general chats."""
     has_reused: bool = False
     """Whether the learner knew some of the examples' losses already."""
 
@@ -449,8 +469,7 @@ class ExamplesScored(IncomingScored):
 
     @property
     def score(self) -> HeldOutScore:
-        examples = tuple(ExampleLoss(*each) for each in json.loads(self.examples))
-        return self.without_examples().score._replace(examples=examples)
+        return self.without_examples().score._replace(examples=_example_losses(self.examples))
 
     def without_examples(self) -> IncomingScored:
         values = asdict(self)
@@ -628,6 +647,10 @@ def episodes_in(share: bytes) -> list[bytes]:
         case [*episodes] if all(type(episode) is bytes for episode in episodes):
             return episodes
     raise ChannelError(f"a share of {len(share)} bytes is not a list of episodes")
+
+
+def _example_losses(text: str) -> tuple[ExampleLoss, ...]:
+    return tuple(ExampleLoss(*each) for each in json.loads(text))
 
 
 def _is_layer(name: object, row: object) -> bool:

@@ -128,6 +128,7 @@ class StatusBuilder:
     own_control: Callable[[], Control | None] = lambda: None
     deadline: Callable[[], whole_run.Deadline | None] = lambda: None
     results: Callable[[], Sequence[ResultRow]] = lambda: ()
+    general: Callable[[], whole_run.GeneralResult | None] = lambda: None
     final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
     """Returns what a member tells the owner once the run is finished."""
     remaining: Callable[[], view.Remaining | None] = lambda: None
@@ -225,6 +226,7 @@ class StatusBuilder:
             files=self.provision.files,
             access=access,
             results=self.results(),
+            general=self.general(),
             overview=whole_run.Overview() if self.is_observer else None,
             tokens=self._tokens(),
             uptime_s=self.now() - self._started,

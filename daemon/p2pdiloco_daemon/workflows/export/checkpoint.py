@@ -23,7 +23,7 @@ from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.thinking import thinking_off
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
 from p2pdiloco.export.asking import private_system_message
-from p2pdiloco.export.card import CARD_FILE, Outcome, write_card
+from p2pdiloco.export.card import CARD_FILE, GeneralChats, Outcome, write_card
 from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, SYSTEM_FILE
 from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.export.origin import Origin
@@ -60,6 +60,7 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     showing_load,
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.samples import answer_text
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.kept_states import KeptStates
@@ -71,6 +72,7 @@ from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
+from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.example_results import digest_of
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 
@@ -166,7 +168,7 @@ def export_checkpoint(
             warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
         if system:
             (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
-        outcome = _outcome(node_directory, exported, held_out)
+        outcome = _outcome(node_directory, exported, anchors, held_out)
         base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
         write_card(folder, spec, Origin(spec, files), outcome, base, system)
     if held_out is None and evaluates:
@@ -252,7 +254,9 @@ def _kept_model(spec: RunSpec, directory: Path, version: int) -> tuple[Exported,
     return exported, disk.anchors(kept)
 
 
-def _outcome(node_directory: Path, exported: Exported, held_out: str | None) -> Outcome:
+def _outcome(
+    node_directory: Path, exported: Exported, anchors: Sequence[Vector], held_out: str | None
+) -> Outcome:
     """Returns what the model card says about the result of the run."""
     book = read_members(node_directory)
     tokens = exported.tokens
@@ -263,6 +267,28 @@ def _outcome(node_directory: Path, exported: Exported, held_out: str | None) -> 
         tokens=tokens,
         held_out=held_out or _NOT_EVALUATED,
         members=credited_members(node_directory),
+        general=_general_chats(node_directory, exported, anchors),
+    )
+
+
+def _general_chats(
+    directory: Path, exported: Exported, anchors: Sequence[Vector]
+) -> GeneralChats | None:
+    """Returns the peer's result on the general chats, if it has one of exactly these weights."""
+    own = read_general(directory)
+    if own:
+        general = own.result if own.weights == digest_of(anchors) else None
+    else:
+        known = _evaluated_model(directory, exported, anchors)
+        general = read_scores(directory).general_of(known) if known else None
+    if general is None:
+        return None
+    return GeneralChats(
+        losses=general.words,
+        has_forgotten=general.warning is not None,
+        prompt=general.sample.prompt,
+        answer_before=answer_text(general.sample.before),
+        answer=answer_text(general.sample.after),
     )
 
 
@@ -444,20 +470,24 @@ def credited_members(directory: Path) -> tuple[str, ...] | None:
 def _stored_evaluation(
     directory: Path, exported: Exported, anchors: Sequence[Vector]
 ) -> str | None:
-    """Describes the bootstrap peer's evaluation of exactly these weights, if there is one.
-
-    Its best model and the last model that it evaluated are considered.
-    """
-    known = exported.scored or describe_best(directory, anchors)
-    scores = read_scores(directory)
-    last = scores.newest
-    if last and not last.is_average and last.digests == exported.digests:
-        known = known or last
+    """Describes the bootstrap peer's evaluation of exactly these weights, if there is one."""
+    known = _evaluated_model(directory, exported, anchors)
     if known is None:
         return None
-    known = scores.fullest_score(known)
+    known = read_scores(directory).fullest_score(known)
     words = _describe_evaluation(exported.scale, known.loss, known.accuracy, known.sample_words)
     return words if known.precision == "float32" else f"{words}, in {known.precision}"
+
+
+def _evaluated_model(
+    directory: Path, exported: Exported, anchors: Sequence[Vector]
+) -> ScoredModel | None:
+    """Returns the bootstrap peer's best or last evaluated model, if it has these weights."""
+    known = exported.scored or describe_best(directory, anchors)
+    last = read_scores(directory).newest
+    if last and not last.is_average and last.digests == exported.digests:
+        return known or last
+    return known
 
 
 def _why_not_evaluated(task: Task) -> str | None:

@@ -30,7 +30,7 @@ from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOut
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.status.whole_run import Answer, Sample
+from p2pdiloco_daemon.status.whole_run import GeneralResult, Sample
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.system.libraries import quiet_libraries
@@ -47,8 +47,9 @@ from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
 from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Count
+from p2pdiloco_daemon.training.learner.comparison import compare
 from p2pdiloco_daemon.training.learner.example_results import digest_of, keep_example_results
-from p2pdiloco_daemon.training.learner.messages import Answers, HeldOutScore
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore, Responses
 from p2pdiloco_daemon.training.learner.supervision.lending import mapped_anchors
 from p2pdiloco_daemon.training.memory.estimates import evaluation_bytes
 
@@ -90,7 +91,8 @@ class EvaluationOptions(NamedTuple):
     base: bool = False
     """Whether to evaluate the model before training too."""
     samples: bool = False
-    """Whether to generate the answers to held-out prompts, before and after training."""
+    """Whether to generate the answers to the sample prompts and the loss on the general chats,
+    before and after training."""
     is_urgent: bool = False
     """Whether the child runs at normal priority, instead of in the background."""
     is_final: bool = False
@@ -98,7 +100,9 @@ class EvaluationOptions(NamedTuple):
     sample_share: float = STANDARD_SAMPLE
     """The size of the sample, relative to the standard one."""
     answers_s: float = ANSWERS_S_MAX
-    """The time in which each model may write its answers."""
+    """The time in which the base may write its answers. A trained model has `ANSWERS_S_MAX`."""
+    loss: bool = True
+    """Whether to compute the loss of the given anchors."""
 
 
 class Findings(NamedTuple):
@@ -115,6 +119,8 @@ class Findings(NamedTuple):
     held_out: HeldOutSize = UNKNOWN_SIZE
     standard_sample_s: float = 0.0
     """The time of a loss on the standard sample. Only a child reports this and `held_out`."""
+    general: GeneralResult | None = None
+    """It comes with the samples, if the run has general chats."""
 
 
 class EvaluationRequest(NamedTuple):
@@ -247,13 +253,6 @@ async def weights_file(
         await asyncio.to_thread(file.close)
 
 
-def samples_of(before: Answers, after: Answers) -> tuple[Sample, ...]:
-    """Pairs each prompt's answer before training with its answer after training."""
-    pairs = zip(before, after, strict=True)
-    # Each entry is a prompt, followed by the fields of an `Answer`.
-    return tuple(Sample(old[0], Answer(*old[1:]), Answer(*new[1:])) for old, new in pairs)
-
-
 def _unnamed_file(directory: Path, anchors: Sequence[Vector], spare_bytes: int) -> IO[bytes]:
     num_bytes = sum(anchor.nbytes for anchor in anchors)
     if free_host_bytes() >= max(spare_bytes, num_bytes) + num_bytes:
@@ -333,6 +332,7 @@ class _Evaluation:
         if request.has_anchors:
             sizes = [fragment.size for fragment in fragments_of(spec)]
             anchors = mapped_anchors(sys.stdin.fileno(), sizes)
+        if request.has_anchors and request.wanted.loss:
             self._found = self._found._replace(merged=self._score(model, anchors, losses))
             self.beat()
         if request.wanted.base:
@@ -343,9 +343,11 @@ class _Evaluation:
             sample_s = fmean(self._timed_s) / request.wanted.sample_share
             self._found = self._found._replace(standard_sample_s=sample_s)
         if request.wanted.samples and request.has_anchors and model is not None:
-            before = self._answers(model, self._base(), count_of_answers(0))
-            after = self._answers(model, anchors, count_of_answers(1))
-            self._found = self._found._replace(samples=samples_of(before, after))
+            self._begin(count_of_answers(0))
+            before = self._responses(model, self._base(), request.wanted.answers_s)
+            self._begin(count_of_answers(1))
+            samples, general = compare(before, self._responses(model, anchors, ANSWERS_S_MAX))
+            self._found = self._found._replace(samples=samples, general=general)
         return self._found
 
     def _base(self) -> list[Vector]:
@@ -388,15 +390,14 @@ class _Evaluation:
             self._timed_s.append(time.monotonic() - began_at)
         return score
 
-    def _answers(
-        self, model: "PreTrainedModel", anchors: Sequence[Vector], count: Count
-    ) -> Answers:
+    def _responses(
+        self, model: "PreTrainedModel", anchors: Sequence[Vector], budget_s: float
+    ) -> Responses:
         from p2pdiloco.models.run_model import set_weights
-        from p2pdiloco_daemon.training.learner.answers import answers_of
+        from p2pdiloco_daemon.training.learner.answers import responses_of
 
-        self._begin(count)
         set_weights(model, self._task.spec, anchors)
-        return answers_of(self._task, model, self._request.wanted.answers_s)
+        return responses_of(self._task, model, budget_s)
 
 
 def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:

@@ -84,7 +84,8 @@ class _Check(NamedTuple):
 class EvaluationLoop:
     """Gathers the facts for `next_evaluation`, and carries out the jobs that it chooses.
 
-    `time_left_s` returns the time until a deadline needs the export to begin.
+    `time_left_s` returns the time until a deadline needs the export to begin, and `work` is
+    the forecast by which that deadline plans.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class EvaluationLoop:
         executors: Executors,
         forecast: EvaluationForecast | None = None,
         time_left_s: Callable[[], float] = lambda: math.inf,
+        work: Work | None = None,
     ) -> None:
         self.reason: str | None = None
         """The reason for the schedule's last decision."""
@@ -106,6 +108,7 @@ class EvaluationLoop:
         self._executors = executors
         self._forecast = forecast
         self._time_left_s = time_left_s
+        self._work = work
         self._checks: deque[_Check] = deque()
         self._prepared = _UNPREPARED
         """The last preparation that was tried."""
@@ -136,15 +139,34 @@ class EvaluationLoop:
         """Whether unwitnessed work is being checked, or waits for that."""
         return bool(self._checks)
 
-    def expected_result_s(self, work: Work) -> float:
+    @property
+    def has_small_curve(self) -> bool:
+        """Whether the curve has fewer examples than a result may rest on."""
+        return self._evaluator.scores.sample_share < self._executors.held_out.least_result_share
+
+    def expected_result_s(self) -> float:
         """Estimates how long the evaluation at the end of a run with a deadline will take."""
+        work = self._work
+        assert work
         left_s = min(self._node.read.speed().left_s or math.inf, self._time_left_s())
         run_s = self._evaluator.trained_s + left_s
         standard_sample_s = self._standard_sample_s or work.standard_sample_s
         share = result_share(run_s, standard_sample_s, self._executors.held_out)
         losses_s = standard_sample_s * (share + max(0.0, share - self._base_share()))
-        loading_s = (self._last_child_s or work.load_s) if self._executors.uses_child else 0.0
-        return loading_s + losses_s + 2 * work.answers_s
+        return self._loading_s() + losses_s + self._expected_answers_s()
+
+    def _loading_s(self) -> float:
+        """Estimates the time until an evaluation can begin, since a child must load the model."""
+        load_s = self._last_child_s or (self._work.load_s if self._work else 0.0)
+        return load_s if self._executors.uses_child else 0.0
+
+    def _expected_answers_s(self) -> float:
+        """Estimates the time of the answers, which an earlier best model may have to give too."""
+        work = self._work
+        if work is None:
+            return 0.0
+        earlier_s = self._loading_s() + work.trained_answers_s
+        return work.answers_s + work.trained_answers_s + self._evaluator.has_contender * earlier_s
 
     def wake_up(self) -> None:
         """Makes the loop consult the schedule now, instead of at the next poll."""
@@ -416,9 +438,11 @@ class EvaluationLoop:
         evaluator = self._evaluator
         done = evaluator.scores.sample_share if evaluator.scores.curve else 0.0
         sample_s = self._standard_sample_s
+        # The forecast is missing if this machine could not time the model beforehand.
+        answers_s = max(2 * evaluator.answers_s, self._expected_answers_s())
         while True:
             # An earlier best model is evaluated last, on all of the sample.
-            later_s = 2 * evaluator.answers_s + evaluator.has_contender * done * sample_s
+            later_s = answers_s + evaluator.has_contender * done * sample_s
             spare_s = max(0.0, self._time_left_s() - later_s)
             share = done + spare_s / 2 / ((2 + evaluator.has_contender) * sample_s)
             if share >= wanted.sample_share:

@@ -45,13 +45,14 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, Scored
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, write_model
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import (
+    EarlierAnswers,
     Result,
     ResultTiming,
     Scores,
     read_scores,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import KEPT_SHARE, CheckpointRetention
-from p2pdiloco_daemon.status.whole_run import Evaluation, LossJump
+from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, LossJump
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
@@ -126,7 +127,7 @@ class Evaluator:
 
     @property
     def answers_s(self) -> float:
-        """The time in which each model may write its sample answers."""
+        """The time in which the base may write its sample answers."""
         return answers_budget_s(self.trained_s)
 
     @property
@@ -161,15 +162,22 @@ class Evaluator:
 
     def status(self) -> Evaluation:
         """Returns the results so far, for the status page and the final message."""
-        is_concluded = self._is_finished and not self._is_concluding
-        is_final = is_concluded and self._is_evaluated(self._held_states())
         return replace(
-            self._scores.status(self.best, self._scale, is_final),
+            self._scores.status(self.best, self._scale, self._has_result),
             problem=self.problem,
             jump=self._jump(),
             earlier_model=self._earlier_model(),
             comparison_problem=self._comparison_problem,
         )
+
+    def general(self) -> GeneralResult | None:
+        """Returns the exported model's result on the general chats, once the run has one."""
+        return self._scores.exported_general() if self._has_result else None
+
+    @property
+    def _has_result(self) -> bool:
+        is_concluded = self._is_finished and not self._is_concluding
+        return is_concluded and self._is_evaluated(self._held_states())
 
     async def save_choice(self) -> None:
         """Waits until the scores file says that an earlier model is to be exported, if one is.
@@ -275,13 +283,45 @@ class Evaluator:
                 return
             if newest.sample_share >= result_share():
                 self._compare_with_best(states, self.best, newest)
-                return
-            try:
-                await self._evaluate_result(states, evaluate, result_share())
-            except Expected as error:
-                self._record_failure(states, error)
+            else:
+                try:
+                    await self._evaluate_result(states, evaluate, result_share())
+                except Expected as error:
+                    self._record_failure(states, error)
+            if (
+                self._scores.beaten == self._position_of(states)
+                and self._scores.samples is not None
+            ):
+                await self._add_earlier_answers(evaluate)
         finally:
             self._is_concluding = False
+
+    async def _add_earlier_answers(self, evaluate: EvaluationFunction) -> None:
+        """Has the best model answer too, since it is exported in place of the final one."""
+        of_final = {"samples": self._scores.samples, "general": self._scores.general}
+        compared_digests = self._compared_digests
+        self._withdraw_answers()
+        earlier = None
+        try:
+            best, anchors = await self._keeper.read()
+            if best is None:
+                raise UserError("the best model's file is damaged")
+            wanted = self._options(best.sample_share)._replace(loss=False, samples=True)
+            findings = await evaluate(anchors, wanted)
+            if findings.problem:
+                raise UserError(findings.problem)
+            earlier = EarlierAnswers(model=best, samples=findings.samples, general=findings.general)
+        except Expected as error:
+            self._report_comparison_failure(reason_of(error))
+        self._compared_digests = compared_digests
+        self._scores = self._scores.model_copy(update={**of_final, "earlier": earlier})
+        self._storage.disk.save("scores", write_model, self._path, self._scores)
+
+    def _withdraw_answers(self) -> None:
+        """Makes the result count as missing, so that it is begun again if it is interrupted."""
+        self._compared_digests = ()
+        self._scores = self._scores.model_copy(update={"samples": None, "general": None})
+        self._storage.disk.save("scores", write_model, self._path, self._scores)
 
     @property
     def has_contender(self) -> bool:
@@ -428,7 +468,7 @@ class Evaluator:
         is_inconclusive = may_have_improved(self.best, scored, num_candidates)
         scores = self._scores.followed_by(scored, is_inconclusive)
         if wanted.samples and not findings.problem:
-            scores = scores.model_copy(update={"samples": findings.samples})
+            scores = scores.model_copy(update=_answers_in(findings))
         self._diverged_epoch = None
         self.problem = None
         self._compared_digests = scored.digests if wanted.samples else ()
@@ -462,10 +502,7 @@ class Evaluator:
         """
         newest = self._scores.newest
         assert newest
-        # Without answers the result counts as missing, so an interrupted one is begun again.
-        self._compared_digests = ()
-        self._scores = self._scores.model_copy(update={"samples": None})
-        self._storage.disk.save("scores", write_model, self._path, self._scores)
+        self._withdraw_answers()
         anchors, _ = await self._anchors_of(states)
         wanted = self._options(sample_share)._replace(base=True, samples=True)
         findings = await evaluate(anchors, wanted)
@@ -493,9 +530,9 @@ class Evaluator:
         if findings.problem:
             self._report_comparison_failure(findings.problem)
         result = Result(base=base, final=final, best=best)
-        samples = None if findings.problem else findings.samples
+        answers = {} if findings.problem else _answers_in(findings)
         self._scores = self._scores.model_copy(
-            update={"result": result, "samples": samples, "beaten": None}
+            update={"result": result, "beaten": None, "earlier": None, **answers}
         )
         self._compared_digests = final.digests
         self._storage.disk.save("scores", write_model, self._path, self._scores)
@@ -575,6 +612,11 @@ class Evaluator:
         if findings.problem:
             self._report_comparison_failure(findings.problem)
         return findings
+
+
+def _answers_in(findings: Findings) -> dict[str, object]:
+    """Returns the fields of `Scores` that hold a final model's responses."""
+    return {"samples": findings.samples, "general": findings.general}
 
 
 def _digests(states: Sequence[FragmentState]) -> tuple[str, ...]:

@@ -10,7 +10,6 @@ changes. While the node is paused, there is neither, since a pause holds for the
 """
 
 import asyncio
-import json
 import logging
 import socket
 from collections.abc import AsyncIterator, Sequence
@@ -23,6 +22,7 @@ from typing import TypeVar
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import (
     STANDARD_SAMPLE,
     UNKNOWN_SIZE,
@@ -43,12 +43,13 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 from p2pdiloco_daemon.system.progress import Count, CountFollower
+from p2pdiloco_daemon.training.learner.comparison import compare
 from p2pdiloco_daemon.training.learner.handshake import Refused
 from p2pdiloco_daemon.training.learner.messages import (
-    Answers,
     ExamplesScored,
     HeldOutScore,
     IncomingScored,
+    Responses,
 )
 from p2pdiloco_daemon.training.learner.supervision.lending import (
     BEAT_S,
@@ -129,7 +130,7 @@ class OwnLearner:
         self._check_s = 0.0
         self._base_scores: dict[float, HeldOutScore] = {}
         """The results of the base, by their samples."""
-        self._base_answers: Answers | None = None
+        self._base_responses: Responses | None = None
 
     @property
     def uses_child(self) -> bool:
@@ -278,22 +279,22 @@ class OwnLearner:
             await asyncio.sleep(POLL_S)
         found = Findings(sample_share=wanted.sample_share)
         losses = evaluation_child.count_of_losses(bool(anchors), wanted)
-        if anchors:
+        if anchors and wanted.loss:
             found = found._replace(merged=await self._score_of(anchors, found.sample_share, losses))
         try:
             if wanted.base:
                 last = losses._replace(part=losses.num_parts - 1)
                 found = found._replace(base=await self._evaluate_base(found, last))
-            if wanted.samples and self._base_answers is None:
+            if wanted.samples and self._base_responses is None:
                 self.work.take(evaluation_child.count_of_answers(0))
-                self._base_answers = await self._answers(await self._base_anchors(), wanted)
+                base = await self._base_anchors()
+                self._base_responses = await self._responses(base, wanted.answers_s)
             if wanted.samples and anchors:
-                assert self._base_answers is not None
+                assert self._base_responses is not None
                 self.work.take(evaluation_child.count_of_answers(1))
-                samples = evaluation_child.samples_of(
-                    self._base_answers, await self._answers(anchors, wanted)
-                )
-                found = found._replace(samples=samples)
+                responses = await self._responses(anchors, ANSWERS_S_MAX)
+                samples, general = compare(self._base_responses, responses)
+                found = found._replace(samples=samples, general=general)
         except (OSError, P2PDilocoError) as error:
             return found._replace(problem=str(error))
         return found
@@ -309,10 +310,9 @@ class OwnLearner:
     async def _base_anchors(self) -> list[Vector]:
         return await asyncio.to_thread(evaluation_child.base_anchors, self._directory, self._spec)
 
-    async def _answers(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Answers:
-        request = Request.ANSWERS + SECONDS.pack(wanted.answers_s)
-        answers: Answers = json.loads((await self._ask(request, anchors)).answers)
-        return answers
+    async def _responses(self, anchors: Sequence[Vector], budget_s: float) -> Responses:
+        reply = await self._ask(Request.ANSWERS + SECONDS.pack(budget_s), anchors)
+        return reply.responses
 
     async def _score_of(
         self, anchors: Sequence[Vector], sample_share: float, count: Count

@@ -1,6 +1,7 @@
 """The stored results of the bootstrap peer's evaluations, and their summary for the owner."""
 
 from dataclasses import replace
+from itertools import zip_longest
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -9,7 +10,7 @@ from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, read_model
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
-from p2pdiloco_daemon.status.whole_run import Evaluation, Sample
+from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, Sample
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 
 _Curve = tuple[tuple[int, float], ...]
@@ -23,6 +24,14 @@ class Result(BaseModel, frozen=True):
     final: ScoredModel
     best: ScoredModel | None
     """The better of the final model and the curve's best model."""
+
+
+class EarlierAnswers(BaseModel, frozen=True):
+    """The responses of an earlier model that is exported in place of the final one."""
+
+    model: ScoredModel
+    samples: tuple[Sample, ...]
+    general: GeneralResult | None
 
 
 class ResultTiming(BaseModel, frozen=True):
@@ -44,6 +53,9 @@ class Scores(BaseModel, frozen=True):
     it."""
     samples: tuple[Sample, ...] | None = None
     """The answers of the `newest` model, if that was final. A task without prompts has none."""
+    general: GeneralResult | None = None
+    """That model's result on the general chats, if the run has them."""
+    earlier: EarlierAnswers | None = None
     precisions: tuple[str, ...] = ()
     """The precisions of all evaluations so far, in the order of their first use."""
     beaten: tuple[int, int] | None = None
@@ -69,6 +81,22 @@ class Scores(BaseModel, frozen=True):
         """Returns the model with its result on the largest sample that is known."""
         known = (self.result.final, self.result.best) if self.result else ()
         return next((each for each in known if each and each.has_weights_of(scored)), scored)
+
+    def general_of(self, scored: ScoredModel) -> GeneralResult | None:
+        """Returns this model's own result on the general chats, if there is one."""
+        if self.earlier and self.earlier.model.has_weights_of(scored):
+            return self.earlier.general
+        return self.general if self.newest and self.newest.has_weights_of(scored) else None
+
+    def exported_general(self) -> GeneralResult | None:
+        """Returns the exported model's result on the general chats, with all models' answers."""
+        if self.beaten is None or self.general is None:
+            return self.general
+        earlier = self.earlier and self.earlier.general
+        if earlier is None:
+            return None
+        sample = replace(self.general.sample, earlier=earlier.sample.after)
+        return replace(earlier, sample=sample, words=f"{earlier.words}, for the best model")
 
     def followed_by(self, scored: ScoredModel, is_inconclusive: bool = False) -> "Scores":
         """Returns the results with a new model added, and without what described the previous
@@ -137,9 +165,31 @@ class Scores(BaseModel, frozen=True):
             num_examples=_num_examples(newest or base),
             precisions=sorted(self.precisions, key=lambda each: each == last_precision),
             comparison=_comparison(base, newest, scale) if is_final and newest else None,
-            samples=(self.samples or ()) if is_final else (),
+            samples=self._all_samples() if is_final else (),
         )
         return _as_rewards(evaluation) if scale.is_reward else evaluation
+
+    def _all_samples(self) -> tuple[Sample, ...]:
+        """Returns the samples, with the answers of an earlier model that is exported."""
+        of_earlier = self.earlier.samples if self.earlier else ()
+        pairs = zip_longest(self.samples or (), of_earlier)
+        return tuple(
+            replace(final, earlier=other and other.after) for final, other in pairs if final
+        )
+
+
+def with_changes(evaluation: Evaluation) -> Evaluation:
+    """Adds the curve's changes from the base, for a curve of so few examples that it misleads.
+
+    A few examples may be far easier than the rest, but training changes their losses alike.
+    """
+    if not evaluation.curve or evaluation.curve[0][0]:  # The base's point is at 0 tokens.
+        return evaluation
+    _, base_loss = evaluation.curve[0]
+    changes = [(tokens, loss - base_loss) for tokens, loss in evaluation.curve]
+    is_newest = evaluation.loss is not None and not evaluation.comparison
+    newest = changes[-1][1] if is_newest else None
+    return replace(evaluation, change_curve=changes, loss_change=newest)
 
 
 def read_scores(directory: Path) -> Scores:

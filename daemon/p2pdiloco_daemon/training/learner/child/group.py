@@ -27,7 +27,7 @@ from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 from p2pdiloco_daemon.training.learner.child.interface import Evaluator, configure
-from p2pdiloco_daemon.training.learner.messages import Answers, LearnerSettings
+from p2pdiloco_daemon.training.learner.messages import LearnerSettings, Responses
 from p2pdiloco_daemon.training.learner.ranks import GroupTensors, Ranks
 
 COLLECTIVE_TIMEOUT = timedelta(minutes=10)
@@ -128,7 +128,7 @@ class Group(LocalFragments):
             self._ranks.shared_bytes(msgpack.packb((sample_share, digest)))
         return self._run_evaluation(partial(self._evaluator.score, sample_share, digest))
 
-    def answers(self, budget_s: float) -> Answers | None:
+    def answers(self, budget_s: float) -> Responses | None:
         """Returns rank 0's answers, or None if the model is sharded.
 
         Sharded ranks would fall out of step, because each would end an answer by its own clock.

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
-from p2pdiloco_daemon.training.learner.messages import Answers, LearnerSettings
+from p2pdiloco_daemon.training.learner.messages import LearnerSettings, Responses
 
 if TYPE_CHECKING:  # these import transformers, which an attached script may not need
     from p2pdiloco.learn.local_model import LocalModel, StepResult
@@ -56,7 +56,7 @@ class Evaluator(Protocol):
         `digest` names weights that may be evaluated again, on a sample of another size.
         """
 
-    def answers(self, budget_s: float) -> Answers | None:
+    def answers(self, budget_s: float) -> Responses | None:
         """Returns answers to held-out prompts, or None if this learner cannot generate them."""
 
     def predictions(self) -> bytes: ...

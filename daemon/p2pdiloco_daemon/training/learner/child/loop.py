@@ -200,23 +200,29 @@ class LearnerProcess:
             loss_per_token=score.nats_per_token,
             accuracy=score.accuracy,
             num_examples=score.num_examples,
+            examples=json.dumps(score.reported_examples()),
         )
 
     def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:
         """Evaluates the weights in `incoming` by swapping them in, which needs no second model."""
-        answers = None
+        responses = None
         score = None
         digest = self._server.incoming_digest()
         self._server.swap_with_incoming()
         if command.wants_answers:
-            answers = self._evaluator.answers(command.answers_s)
+            responses = self._evaluator.answers(command.answers_s)
         else:
             score = self._evaluator.score(command.sample_share, digest)
         self._server.swap_with_incoming()
         self._control.counts = (0, 0)
-        if answers is not None:
-            # A request for answers computes no loss, so NaN stands in for it.
-            return messages.IncomingScored(math.nan, was_scored=True, answers=json.dumps(answers))
+        if responses is not None:
+            # A request for answers computes no held-out loss, so NaN stands in for it.
+            return messages.ExamplesScored(
+                math.nan,
+                was_scored=True,
+                answers=json.dumps(responses.answers),
+                examples=json.dumps(responses.general_losses),
+            )
         if score is None:
             return messages.IncomingScored(math.nan, was_scored=False)
         return messages.ExamplesScored(

@@ -10,7 +10,7 @@ import torch
 from p2pdiloco.learn.evaluate import is_survivable
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.training.learner import messages
-from p2pdiloco_daemon.training.learner.answers import answers_of
+from p2pdiloco_daemon.training.learner.answers import responses_of
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 
 T = TypeVar("T")
@@ -28,8 +28,8 @@ class TaskEvaluator:
         score = partial(self._task.score_once, sample_share=sample_share, digest=digest)
         return self._if_it_fits("held-out evaluation", score)
 
-    def answers(self, budget_s: float) -> messages.Answers | None:
-        answer = partial(answers_of, self._task, budget_s=budget_s)
+    def answers(self, budget_s: float) -> messages.Responses | None:
+        answer = partial(responses_of, self._task, budget_s=budget_s)
         return self._if_it_fits("round of answers", answer)
 
     def predictions(self) -> bytes:

@@ -55,7 +55,8 @@ class Request(bytes, Enum):
     """Asks for an evaluation. `IncomingScored`, `Refused` or `Stopping` answers this request, and
     also `ANSWERS`."""
     ANSWERS = b"a"
-    """Asks for sample answers. Since 0.7.0, their time may follow, packed as `SECONDS`."""
+    """Asks for sample answers. Since 0.7.0, their time may follow, packed as `SECONDS`. Since
+    0.8.0, `ExamplesScored` then answers, with the losses of the general chats."""
     EVALUATE_PART = b"p"
     """Like `EVALUATE`, but followed by the size of the sample, packed as `SAMPLE_SHARE`."""
     COSTS = b"c"
@@ -156,7 +157,7 @@ class Lender:
             result = await self.learner.evaluate_anchors(
                 anchors, wants_answers, _sample_share(request), _answers_s(request)
             )
-            if isinstance(result, ExamplesScored) and request[:1] != Request.EVALUATE_EXAMPLES:
+            if isinstance(result, ExamplesScored) and not _reads_examples(request):
                 result = result.without_examples()
             return pack(result)
         except StoppedError:
@@ -180,6 +181,12 @@ def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
     """Maps a file of float32 values as fragments. Raises ValueError if it is too short."""
     weights = mmap.mmap(fd, 4 * sum(sizes), access=mmap.ACCESS_READ)
     return np.split(np.frombuffer(weights, np.float32), np.cumsum(sizes)[:-1])
+
+
+def _reads_examples(request: bytes) -> bool:
+    """Returns whether the request shows that its sender knows `ExamplesScored`, as 0.7.0 does."""
+    has_seconds = request[:1] == Request.ANSWERS and len(request) > 1
+    return has_seconds or request[:1] == Request.EVALUATE_EXAMPLES
 
 
 def _answers_s(request: bytes) -> float:

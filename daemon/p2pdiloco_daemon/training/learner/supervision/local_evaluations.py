@@ -27,6 +27,8 @@ class LocalEvaluations:
         """Whether the learner has reported `held_out`."""
         self.counts = (0, 0)
         """The examples that the evaluation under way has done and has in all, or else zeros."""
+        self.newest: messages.HeldOutScore | None = None
+        """The last finite result of the learner's own model, once that has been trained."""
         self._every_steps = every_steps
         self._has_own_data = has_own_data
         self._num_steps = 0

@@ -1,0 +1,87 @@
+"""Sets a trained model's responses beside the base's, for the people who judge the run."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from pydantic import BaseModel, ValidationError
+
+from p2pdiloco.learn.forgetting import Forgetting, forgetting_of
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
+from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
+from p2pdiloco_daemon.training.learner.messages import Responses
+
+GENERAL_FILE = "general.json"
+HAS_FORGOTTEN = (
+    "the model has forgotten how to answer everyday questions. That does no harm if it only has to "
+    "do your task, as a classifier does. To keep both, add general chats to the data"
+)
+
+
+class Comparison(NamedTuple):
+    """What two models have written. Only `general` is free of the run's data."""
+
+    samples: tuple[Sample, ...] = ()
+    general: GeneralResult | None = None
+
+
+class StoredGeneral(BaseModel, frozen=True):
+    """The final model's result on the general chats, in a run on own data."""
+
+    model: int
+    """The `model_tag` of that model."""
+    weights: str
+    """The digest of its weights, by which an export recognizes them."""
+    result: GeneralResult
+
+
+def compare(before: Responses, after: Responses) -> Comparison:
+    """Pairs the base's responses with those of a trained model."""
+    pairs = zip(before.answers, after.answers, strict=True)
+    # Each entry is a prompt, followed by the fields of an `Answer`.
+    samples = tuple(Sample(old[0], Answer(*old[1:]), Answer(*new[1:])) for old, new in pairs)
+    if not after.general_losses:
+        return Comparison(samples)
+    forgetting = forgetting_of(before.general_losses, after.general_losses)
+    return Comparison(samples[1:], _general_result(samples[0], forgetting))
+
+
+def read_general(directory: Path) -> StoredGeneral | None:
+    """Returns what the peer in this directory has stored, if anything. This blocks."""
+    path = _path(directory)
+    content = read_small(path) if path.exists() else None
+    try:
+        return None if content is None else StoredGeneral.model_validate_json(content)
+    except ValidationError:
+        warn_skipped(path, "is damaged")
+        return None
+
+
+def write_general(directory: Path, stored: StoredGeneral) -> None:
+    """Raises StoreError if the disk fails. This blocks."""
+    path = _path(directory)
+    with disk_access(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    write_whole(path, stored.model_dump_json().encode(), ())
+
+
+def _path(directory: Path) -> Path:
+    return RunFiles.in_directory(directory).data / GENERAL_FILE
+
+
+def _general_result(sample: Sample, forgetting: Forgetting | None) -> GeneralResult:
+    if forgetting is None:
+        return GeneralResult(sample=sample, words="general chats: the loss is not finite")
+    before, after, num_chats, is_clear = forgetting
+    return GeneralResult(
+        sample=sample,
+        words=(
+            f"general chats, loss of the answer's first token: {before:.2f} before training, "
+            f"{after:.2f} after, on {plural(num_chats, 'chat')}"
+        ),
+        loss_before=before,
+        loss=after,
+        num_chats=num_chats,
+        warning=HAS_FORGOTTEN if is_clear else None,
+    )
