@@ -188,8 +188,10 @@ class OwnResult:
         sample_share = baseline.sample_share if baseline else self._sample_share()
         final = await self._final_model()
         after, num_examples = await self._evaluate(final, sample_share)
-        if baseline and baseline.responses:
-            await self._keep_general(model, final, baseline.responses)
+        self._count = None
+        if baseline:
+            before = await self._base_responses(base) if base else baseline.responses
+            await self._keep_general(model, final, before)
         return MemberResult(
             model=model,
             before=baseline.scores if baseline else None,
@@ -210,9 +212,11 @@ class OwnResult:
             return lowest.rise_to(reply.score, self._shell.node.read.progress().tokens_merged)
         return None
 
-    async def _keep_general(self, model: int, final: Sequence[Vector], before: Responses) -> None:
-        after = await self._responses(final, ANSWERS_S_MAX)
-        result = compare(before, after).general if after else None
+    async def _keep_general(
+        self, model: int, final: Sequence[Vector], before: Responses | None
+    ) -> None:
+        after = await self._responses(final, ANSWERS_S_MAX) if before else None
+        result = compare(before, after).general if before and after else None
         if result is None:
             return
         weights = await self._storage.compute(partial(digest_of, final))
@@ -256,6 +260,10 @@ class OwnResult:
         except P2PDilocoError as error:
             logger.warning("the result will lack the scores before training: %s", error)
             return None
+        if is_base:
+            baseline = baseline.model_copy(
+                update={"responses": await self._base_responses(anchors)}
+            )
         await store_scores(self._folder / BASELINE_FILE, baseline)
         return baseline
 
@@ -283,11 +291,10 @@ class OwnResult:
     async def _baseline_of(self, anchors: Sequence[Vector], *, is_base: bool) -> _Baseline:
         sample_share = self._sample_share()
         scores, _ = await self._evaluate(anchors, sample_share)
-        budget_s = answers_budget_s(self._costs().elapsed_s)
-        responses = await self._responses(anchors, budget_s) if is_base else None
-        return _Baseline(
-            scores=scores, sample_share=sample_share, is_base=is_base, responses=responses
-        )
+        return _Baseline(scores=scores, sample_share=sample_share, is_base=is_base)
+
+    async def _base_responses(self, base: Sequence[Vector]) -> Responses | None:
+        return await self._responses(base, answers_budget_s(self._costs().elapsed_s))
 
     async def _evaluate(self, anchors: Sequence[Vector], sample_share: float) -> tuple[Scores, int]:
         """Returns the scores and their number of examples. Raises P2PDilocoError."""

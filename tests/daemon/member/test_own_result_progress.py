@@ -14,7 +14,7 @@ def test_the_final_model_continues_the_count_of_the_base(tmp_path: Path) -> None
 
     async def evaluate_anchors(*_: object, **__: object) -> IncomingScored:
         counts.extend((meter.done, meter.total) for meter in result.meters())
-        return IncomingScored(1.0, was_scored=True)
+        return IncomingScored(1.0, was_scored=True, answers="[]")
 
     node = Mock(average=None)
     node.shell.changes = AsyncMock()

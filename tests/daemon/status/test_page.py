@@ -405,6 +405,17 @@ def test_the_owner_sees_each_members_result_as_text(page: Page, node: Served) ->
 
 
 @pytest.mark.exhaustive
+def test_the_general_chats_are_shown_as_text_with_their_warning(page: Page, node: Served) -> None:
+    answers = (whole_run.Answer(text, is_cut=False) for text in ("base", "last", MARKUP))
+    sample = whole_run.Sample("Why?", *answers)
+    general = whole_run.GeneralResult(sample=sample, words="general chats", warning="it forgot")
+    running = replace(bootstrap_peer().reporter.status(), control=None)
+    assert MARKUP not in shows(page, node, replace(running, general=general))
+    expect(page.locator("#samples dd")).to_have_text(["Why?", "base", MARKUP, "last"])
+    expect(page.locator("#result-warnings")).to_have_text("It forgot.")
+
+
+@pytest.mark.exhaustive
 def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:
     running = replace(bootstrap_peer().reporter.status(), control=None)
     shows(page, node, running)

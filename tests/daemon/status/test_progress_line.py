@@ -14,6 +14,7 @@ from rich.console import Console
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.cli.status import brief
 from p2pdiloco_daemon.status import progress_line, view, whole_run
+from p2pdiloco_daemon.status.figures import render
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.progress_line import (
@@ -94,6 +95,15 @@ def test_the_line_shows_the_final_result_and_counts_its_examples() -> None:
     result = replace(status.overview.evaluation, loss=2.75, num_examples=16, curve_num_examples=2)
     status = replace(status, overview=replace(status.overview, evaluation=result))
     assert "held-out loss 2.750 on 16 examples, " in line_of(status)
+
+
+def test_a_small_curve_shows_its_change_in_place_of_its_level() -> None:
+    status = bootstrap_peer().reporter.status()
+    small = replace(status.overview.evaluation, loss_change=-0.4, num_examples=2)
+    status = replace(status, overview=replace(status.overview, evaluation=small))
+    assert "held-out loss -0.400 from the base on 2 examples, " in line_of(status)
+    texts = [each["text"] for each in render(type(status), status.to_json())["headline"]]
+    assert "-0.400" in texts and "2.500" not in texts
 
 
 def test_the_bootstrap_peer_of_train_shows_the_loss_of_its_own_node_too() -> None:

@@ -37,7 +37,7 @@ files.shards_total first_merge_s
 fragments[].digest fragments[].head_version fragments[].index fragments[].local_steps
 fragments[].damaged_times fragments[].mended_s_ago fragments[].merged_tokens
 fragments[].num_values fragments[].record_digest fragments[].state fragments[].version
-held_out_curve[] held_out_per_token_curve[] held_out_accuracy_curve[]
+general held_out_curve[] held_out_per_token_curve[] held_out_accuracy_curve[]
 experts.imbalance experts.layers[].name experts.layers[].shares[] experts.num_experts
 experts.num_idle experts.num_layers experts.step experts.steps
 learner.held_out_accuracy learner.is_script
@@ -123,7 +123,8 @@ accounts[].work refused_newcomers[]
 speed_up training_loss training_curve[]
 evaluation.base_loss evaluation.comparison evaluation.comparison_problem
 evaluation.samples[].prompt evaluation.samples[].before.text evaluation.samples[].before.is_cut
-evaluation.samples[].after.text evaluation.samples[].after.is_cut
+evaluation.samples[].after.text evaluation.samples[].after.is_cut evaluation.samples[].earlier
+evaluation.loss_change evaluation.change_curve[]
 """
 OVERVIEW = whole_run.Overview(
     evaluation=whole_run.Evaluation(
@@ -132,6 +133,7 @@ OVERVIEW = whole_run.Overview(
         best_loss=2.0,
         best_tokens=70,
         curve=[(70, 2.0)],
+        change_curve=[(70, -1.0)],
         reward=0.5,
         best_reward=0.5,
         reward_curve=[(70, 0.5)],

@@ -33,6 +33,7 @@ from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
+from p2pdiloco_daemon.training.learner.answers import sample_prompts
 
 EVERYTHING = EvaluationOptions(base=True, samples=True, is_urgent=True)
 LENGTH = 40
@@ -83,7 +84,7 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Run:
 def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:
     found = asyncio.run(evaluate(chat.spec, chat.directory, chat.trained, EVERYTHING))
     assert len(found.samples) == 3 and not found.problem
-    sample, prompt = found.samples[0], next(chat.task.prompts())
+    sample, prompt = found.samples[0], sample_prompts(chat.task)[0]
     assert sample.prompt == prompt.text and sample.before != sample.after
     pairs = (chat.base, found.base, sample.before), (chat.trained, found.merged, sample.after)
     for anchors, score, answer in pairs:
@@ -198,8 +199,11 @@ def test_an_answer_ends_with_its_turn_or_is_cut_by_length_or_time(chat: Run) -> 
 
     [letter] = chat.task.tokenizer.encode("z")
     model.lm_head.register_forward_hook(force)
-    twice = 2 * chat.task.held_out[0].num_targets
-    assert chat.task.answer(model, prompt, math.inf) == ("z" * twice, True)
+    thrice = 3 * chat.task.held_out[0].num_targets
+    assert chat.task.answer(model, prompt, math.inf) == (
+        "z" * min(thrice, LENGTH + 1 - len(prompt.tokens)),
+        True,
+    )
     prompt = replace(prompt, answer_tokens_max=LENGTH)
     room = LENGTH + 1 - len(prompt.tokens)
     assert chat.task.answer(model, prompt, math.inf) == ("z" * room, True)

@@ -31,7 +31,7 @@ LEARNER = "p2pdiloco_daemon.training.learner.child"
     [
         ("torch.autograd backward stopped", "taking its first step"),
         exhaustive(f"{LEARNER}.fragment_server:FragmentServer _send_snapshot holding_the_gil", ""),
-        exhaustive(f"{LEARNER}.task_evaluator answers_of spinning", "evaluating"),
+        exhaustive(f"{LEARNER}.task_evaluator responses_of spinning", "evaluating"),
         exhaustive("torch.nn.functional linear spinning", "warming up"),
         exhaustive("torch seed deadlocked", "loading"),
         exhaustive("torch.autograd backward rank", "taking its first step"),

@@ -197,6 +197,8 @@ def test_loss_gradient_and_answers_are_those_of_transformers(family: str) -> Non
     written = merged.generate(**asked, max_new_tokens=4, do_sample=False)[0, length:]
     answer, _ = task.answer(model, replace(prompt, answer_tokens_max=4), time_s=600)
     assert answer == processor.decode(written, skip_special_tokens=True)
+    assert task.answer(model, replace(task.general_prompt(), answer_tokens_max=2), time_s=600)
+    assert len(task.general_losses(model)) == 20
 
     loss, gradients = first_step(task, model)
     assert loss == pytest.approx(expected.item(), rel=1e-5)

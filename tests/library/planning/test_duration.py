@@ -28,7 +28,14 @@ def added_s(**changes: object) -> float:
 
 @pytest.mark.parametrize(
     ("part", "times"),
-    [("elapsed_s", 1), ("warm_up_s", 1), ("merge_s", 1), ("answers_s", 2), ("load_s", 3)],
+    [
+        ("elapsed_s", 1),
+        ("warm_up_s", 1),
+        ("merge_s", 1),
+        ("answers_s", 1),
+        ("trained_answers_s", 1),
+        ("load_s", 3),
+    ],
 )
 def test_each_part_counts_as_often_as_the_run_waits_for_it(part: str, times: int) -> None:
     assert added_s(**{part: getattr(SHORT, part) + 10}) == pytest.approx(10 * times)

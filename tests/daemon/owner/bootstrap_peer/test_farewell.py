@@ -7,7 +7,7 @@ import pytest
 from rich.cells import cell_len
 
 from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
-from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, Sample
+from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, GeneralResult, Sample
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
 
 SCORES = Evaluation(
@@ -35,6 +35,14 @@ def test_a_command_that_exports_gets_the_result_alone(tmp_path: Path) -> None:
     assert lines_of(tmp_path, SCORES, 100, exports=True)[-1] == SCORES.comparison
     earlier = replace(SCORES, best_loss=1.5, best_tokens=50)
     assert lines_of(tmp_path, earlier, 100, exports=True)[-1].endswith(" --best")
+
+
+def test_the_general_chats_have_a_line_a_warning_and_each_models_answer(tmp_path: Path) -> None:
+    sample = Sample("Why?", *(Answer(text, is_cut=False) for text in ("base", "last", "earlier")))
+    general = GeneralResult(sample=sample, words="general chats: 3, 9", warning="it has forgotten")
+    text = farewell(options_of(FOLLOWED, tmp_path), 100, "confirmed", SCORES, 50, (), general)
+    assert "prompt:  Why?\nbefore:  base\nbest:    earlier\nfinal:   last\n" in text
+    assert "general chats: 3, 9\nwarning: it has forgotten\n" in text
 
 
 def test_it_says_why_there_is_no_score(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import closing
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from random import Random
@@ -39,6 +40,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, re
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
+from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
 from p2pdiloco_daemon.status.progress_line import losses_of
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from tests.daemon.owner.bootstrap_peer.evaluation.test_evaluator import BASE_LOSS, SAMPLES, Run
@@ -109,8 +111,9 @@ class TrainingRun(Run):
         self.asked.append(wanted)
         if self.node.condition is Condition.FOLLOWING:
             self.costs_before.append(await self.learner_costs())
+        wants_loss = anchors and wanted.loss
         return Findings(
-            merged=await self._evaluate_loss(float(anchors[0][0]), wanted) if anchors else None,
+            merged=await self._evaluate_loss(float(anchors[0][0]), wanted) if wants_loss else None,
             base=await self._evaluate_loss(BASE_LOSS, wanted) if wanted.base else None,
             samples=SAMPLES if wanted.samples else (),
             sample_share=wanted.sample_share,
@@ -349,6 +352,19 @@ def test_a_deadline_shrinks_the_result_so_that_an_earlier_best_model_is_found_in
     assert chats.busy_until - chats.ended_at <= 360
     status = chats.follow([None]).status()
     assert least_examples <= status.num_examples < 100 and status.earlier_model
+
+
+def test_a_deadline_leaves_time_for_the_answers_of_all_three_models(run: TrainingRun) -> None:
+    chats = RememberedChats(run.directory, run.curves)
+    chats.work = replace(WorkForecast.of_loading(0.0).alone, answers_s=20, trained_answers_s=100)
+
+    def time_left_s() -> float:
+        since_end_s = asyncio.get_running_loop().time() - chats.ended_at
+        return 360 - since_end_s if chats.ended_at else math.inf
+
+    chats.time_left_s = time_left_s
+    assert chats.train([1.0] * 900 + [1.3] * 900).status().earlier_model
+    assert chats.busy_until - chats.ended_at <= 360 - (20 + 2 * 100)
 
 
 def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(

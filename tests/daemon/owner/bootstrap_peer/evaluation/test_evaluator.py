@@ -21,6 +21,7 @@ from p2pdiloco.features import features_of
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.duration import Work
 from p2pdiloco.planning.evaluation import (
     POINT_PERIOD_S,
     TIME_SHARE,
@@ -43,7 +44,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files import scores
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
-from p2pdiloco_daemon.status.whole_run import Answer, Sample
+from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
@@ -94,6 +95,7 @@ class Run:
         self.child_sample_s = 0.0
         self.forecast: EvaluationForecast | None = None
         self.time_left_s: Callable[[], float] = lambda: math.inf
+        self.work: Work | None = None
         self.fails_at: str | None = None
         self.precision, self.is_learner_starting = "float32", False
         self.account = TimeAccount()
@@ -127,7 +129,9 @@ class Run:
 
         async def main() -> None:
             async with asyncio.TaskGroup() as tasks:
-                loop = EvaluationLoop(self.node, evaluator, self, self.forecast, self.time_left_s)
+                loop = EvaluationLoop(
+                    self.node, evaluator, self, self.forecast, self.time_left_s, self.work
+                )
                 running = tasks.create_task(loop.run())
                 await scene(evaluator, loop)
                 running.cancel()
@@ -167,7 +171,15 @@ class Run:
         )
         if self.fails_at == "samples":
             return found._replace(problem="no cache")
-        return found._replace(samples=SAMPLES if wanted.samples else ())
+        if self.fails_at == "earlier answers" and not wanted.loss:
+            raise UserError("no memory")
+        general = general_of(float(anchors[0][0])) if wanted.samples and anchors else None
+        return found._replace(samples=SAMPLES if wanted.samples else (), general=general)
+
+
+def general_of(loss: float) -> GeneralResult:
+    sample = Sample("Why?", Answer("Because.", is_cut=False), Answer(f"{loss:g}", is_cut=False))
+    return GeneralResult(sample=sample, words=f"{loss:g}", loss=loss)
 
 
 @pytest.fixture
@@ -453,6 +465,39 @@ def test_a_clearly_better_earlier_model_replaces_the_final_one_of_a_new_run(
     words = run.follow([None]).status().earlier_model or ""
     assert ("at 50% of the run was clearly better (held-out loss 2.0000)" in words) == is_beaten
     assert scores.read_scores(run.directory).beaten == ((0, 4) if is_beaten else None)
+
+
+@pytest.mark.parametrize(("last", "exported", "earlier"), [(1.5, 1.5, None), (4, 2, "2")])
+def test_the_general_chats_are_those_of_the_exported_model(
+    run: Run, last: float, exported: float, earlier: str | None
+) -> None:
+    assert run.follow([3, 2], every_s=400).general() is None
+    run.node.condition = Condition.FINISHED
+    run.follow([last])
+    evaluator = run.follow([None])  # It has been started again.
+    general = evaluator.general()
+    assert general.loss == exported == evaluator.scores.general_of(evaluator.best).loss
+    assert evaluator.scores.general_of(evaluator.scores.newest).loss == last
+    assert general.sample.after.text == f"{last:g}"
+    assert (general.sample.earlier and general.sample.earlier.text) == earlier
+    assert bool(evaluator.status().samples[0].earlier) == bool(earlier)
+
+
+def test_the_final_models_general_loss_does_not_stand_in_for_the_exported_ones(run: Run) -> None:
+    run.follow([2])
+    run.node.condition, run.fails_at = Condition.FINISHED, "earlier answers"
+    evaluator = run.follow([4])
+    status = evaluator.status()
+    assert status.earlier_model and "no memory" in status.comparison_problem
+    assert evaluator.general() is None and evaluator.is_up_to_date
+
+
+def test_a_small_curve_is_a_change_from_the_base_until_the_result(run: Run) -> None:
+    during = scores.with_changes(run.follow([3]).status())
+    assert (during.change_curve, during.loss_change) == ([(0, 0), (100, -6)], -6)
+    run.node.condition = Condition.FINISHED
+    final = scores.with_changes(run.follow([2]).status())
+    assert (final.change_curve[-1], final.loss_change, final.loss) == ((200, -7), None, 2)
 
 
 def test_the_choice_of_an_earlier_model_is_written_once_the_disk_works_again(run: Run) -> None:

@@ -257,12 +257,25 @@ def test_the_curve_does_not_displace_the_base_of_the_result(play: Play) -> None:
 def test_the_learner_gets_the_time_for_answers_or_else_that_of_0_6(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node():
-            await machine.own.evaluate(MODEL, FINAL._replace(answers_s=7.0))
+            await machine.own.evaluate((), FINAL._replace(answers_s=7.0))
             assert machine.answers_s == 7
-            await machine.own._ask(Request.ANSWERS, MODEL)
+            assert type(await machine.own._ask(Request.ANSWERS, MODEL)) is IncomingScored
             assert machine.answers_s == 45
             with pytest.raises(ConnectionError, match="positive and finite"):
                 await machine.own._ask(Request.ANSWERS + SECONDS.pack(float("nan")), MODEL)
+
+    play(scene)
+
+
+def test_a_trained_model_may_finish_its_answers_which_come_with_the_general_loss(
+    play: Play,
+) -> None:
+    async def scene(machine: Machine) -> None:
+        machine.examples = "[[1.5, 1]]"
+        async with machine.node():
+            found = await machine.own.evaluate(MODEL, FINAL._replace(answers_s=7.0, loss=False))
+        assert machine.answers_s == 45 and found.merged is None
+        assert (found.general.loss, found.general.sample.after.text) == (1.5, "2.0")
 
     play(scene)
 
