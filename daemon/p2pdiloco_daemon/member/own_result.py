@@ -40,9 +40,9 @@ from p2pdiloco_daemon.training.learner.comparison import (
     read_general,
     write_general,
 )
-from p2pdiloco_daemon.training.learner.example_results import digest_of
 from p2pdiloco_daemon.training.learner.messages import Responses
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
+from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 
 RESULT_FILE = "result.json"
 BASELINE_FILE = "baseline.json"

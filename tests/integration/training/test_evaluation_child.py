@@ -14,6 +14,7 @@ from costly_cases import exhaustive
 from tiny_checkpoint import END_OF_TURN, write_checkpoint
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
@@ -102,6 +103,17 @@ def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
     found = asyncio.run(evaluate(run.spec, run.directory, diverged, EVERYTHING))
     assert math.isnan(found.merged.loss) and "0.state" in found.problem
     assert found.base is None and not found.samples
+
+
+@pytest.mark.loopback
+@pytest.mark.exhaustive
+def test_the_child_gives_the_general_chats_without_the_held_out_loss(tmp_path: Path) -> None:
+    run = Run(tmp_path, "chat", preamble="Let me think. " * 8)
+    wanted = EvaluationOptions(samples=True, loss=False, is_urgent=True)
+    found = asyncio.run(evaluate(run.spec, run.directory, run.trained, wanted))
+    expected = mean_loss(run.task.general_losses(run.model(run.trained)))
+    assert found.merged is None and len(found.samples) == 2
+    assert (found.general.loss, found.general.num_chats) == (pytest.approx(expected), 20)
 
 
 def test_the_base_is_scored_without_a_merged_model(chat: Run) -> None:

@@ -5,15 +5,12 @@ The file is beside the shards, with which it is removed if a member's own data c
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from importlib.metadata import version
 from typing import TYPE_CHECKING
 
-from blake3 import blake3
 from pydantic import BaseModel, JsonValue
 
-from p2pdiloco.optim.merge import Vector
-from p2pdiloco.optim.paging import pieces
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     logging_store_errors,
@@ -36,15 +33,6 @@ class _Saved(BaseModel):
     release: str
     precision: str
     by_digest: dict[str, list[JsonValue]]
-
-
-def digest_of(anchors: Sequence[Vector]) -> str:
-    """Returns the name under which the results of these weights are kept."""
-    hasher = blake3()
-    for anchor in anchors:
-        for piece in pieces(anchor):
-            hasher.update(piece.data.cast("B"))
-    return hasher.hexdigest()
 
 
 def restore_example_results(task: "Task", precision: str) -> None:

@@ -73,7 +73,7 @@ from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
-from p2pdiloco_daemon.training.learner.example_results import digest_of
+from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 
 SCORED_PARAMETERS_MAX = 500_000_000

@@ -48,9 +48,10 @@ from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
 from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Count
 from p2pdiloco_daemon.training.learner.comparison import compare
-from p2pdiloco_daemon.training.learner.example_results import digest_of, keep_example_results
+from p2pdiloco_daemon.training.learner.example_results import keep_example_results
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore, Responses
 from p2pdiloco_daemon.training.learner.supervision.lending import mapped_anchors
+from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.training.memory.estimates import evaluation_bytes
 
 if TYPE_CHECKING:

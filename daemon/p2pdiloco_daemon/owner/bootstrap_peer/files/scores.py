@@ -92,7 +92,7 @@ class Scores(BaseModel, frozen=True):
         """Returns the exported model's result on the general chats, with all models' answers."""
         if self.beaten is None or self.general is None:
             return self.general
-        earlier = self.earlier and self.earlier.general
+        earlier = self.earlier.general if self.earlier else None
         if earlier is None:
             return None
         sample = replace(self.general.sample, earlier=earlier.sample.after)
