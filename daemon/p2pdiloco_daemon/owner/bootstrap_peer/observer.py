@@ -528,7 +528,7 @@ class Observer:
         width = shutil.get_terminal_size().columns
         results = self._peer.status.results()
         scores = self._evaluator.status()
-        general = self._general()
+        general = self._peer.status.general()
         self._say(farewell(self._peer.options, tokens, how, scores, width, results, general))
         self._told_at_tokens = tokens
         if self._absences:

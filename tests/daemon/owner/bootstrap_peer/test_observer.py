@@ -36,7 +36,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     observer.results = None
     observer._absences = None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
-    observer._peer = Stub(options=options, status=Stub(results=list))
+    observer._peer = Stub(options=options, status=Stub(results=list, general=lambda: None))
     observer._evaluator = evaluator = Stub(
         save_choice=lambda: asyncio.sleep(0), is_up_to_date=False, status=Evaluation
     )
