@@ -10,7 +10,6 @@ Both models also respond to the general chats. That result stays on this machine
 import asyncio
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -40,7 +39,7 @@ from p2pdiloco_daemon.training.learner.comparison import (
     read_general,
     write_general,
 )
-from p2pdiloco_daemon.training.learner.messages import Responses
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore, Responses
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 
@@ -116,7 +115,8 @@ class OwnResult:
     async def follow_losses(self) -> None:
         """Keeps the lowest held-out loss for the result, until cancelled."""
         if self._is_held_out:
-            await keep_lowest(self._folder, self._shell, self._learner.evaluations)
+            evaluations = self._learner.evaluations
+            await keep_lowest(self._folder, self._shell, evaluations, self._standard_score)
 
     async def until_evaluated(self) -> None:
         """Waits for the outcome, or for the run to go on. The learner's watchdog bounds that."""
@@ -186,9 +186,10 @@ class OwnResult:
             baseline = await self._baseline_of(base, is_base=True)
         self._count = count._replace(part=count.num_parts - 1)
         sample_share = baseline.sample_share if baseline else self._sample_share()
-        final = await self._final_model()
+        final = await self._exported_model()
         after, num_examples = await self._evaluate(final, sample_share)
         self._count = None
+        rise = await self._rise()
         if baseline:
             before = await self._base_responses(base) if base else baseline.responses
             await self._keep_general(model, final, before)
@@ -199,18 +200,26 @@ class OwnResult:
             num_examples=num_examples,
             is_held_out=self._is_held_out,
             is_from_base=bool(baseline and baseline.is_base),
-            rise=await self._rise_to(final),
+            rise=rise,
         )
 
-    async def _rise_to(self, final: Sequence[Vector]) -> Rise | None:
+    async def _rise(self) -> Rise | None:
         """Compares the final model with the lowest loss, on examples that it has just done."""
         lowest = await read_lowest(self._folder)
         if lowest is None:
             return None
-        reply = await self._learner.evaluate_anchors(final, wants_answers=False)
-        with suppress(ValidationError):  # A loss is outside the range that a result can hold.
-            return lowest.rise_to(reply.score, self._shell.node.read.progress().tokens_merged)
-        return None
+        progress = self._shell.node.read.progress()
+        try:
+            final = await self._standard_score()
+            return lowest.rise_to(final, progress.tokens_merged, progress.epoch)
+        except (P2PDilocoError, ValidationError) as error:  # A result cannot hold every loss.
+            logger.warning("the final loss could not be compared with the lowest: %s", error)
+            return None
+
+    async def _standard_score(self) -> HeldOutScore:
+        """Evaluates what `export` would write now. Raises P2PDilocoError."""
+        anchors = await self._exported_model()
+        return (await self._learner.evaluate_anchors(anchors, wants_answers=False)).score
 
     async def _keep_general(
         self, model: int, final: Sequence[Vector], before: Responses | None
@@ -275,7 +284,7 @@ class OwnResult:
             raise P2PDilocoError("the learner keeps failing")
         return anchors
 
-    async def _final_model(self) -> list[Vector]:
+    async def _exported_model(self) -> list[Vector]:
         """Returns what `export` writes, which is an average if the run had no planned end."""
         anchors = await self._until_ready()
         states = [self._storage.replica.state(p) for p in range(len(anchors))]

@@ -52,6 +52,10 @@ class Responses(NamedTuple):
     """If there are `general_losses`, the first answer is to the general prompt."""
     general_losses: tuple[ExampleLoss, ...] = ()
 
+    @property
+    def prompts(self) -> list[str]:
+        return [prompt for prompt, _, _ in self.answers]
+
 
 class HeldOutScore(NamedTuple):
     """The result of an evaluation. Only results of the same `precision` may be compared."""
@@ -413,13 +417,6 @@ class Evaluated:
     accuracy: float = math.nan
     """The share of held-out examples that a classifier gets right."""
     num_examples: int = 0
-    examples: str = "[]"
-    """A list of `ExampleLoss` as JSON."""
-
-    def score(self, precision: str) -> HeldOutScore:
-        accuracy = None if math.isnan(self.accuracy) else self.accuracy
-        examples = _example_losses(self.examples)
-        return HeldOutScore(self.loss_per_token, accuracy, precision, self.num_examples, examples)
 
 
 @dataclass(frozen=True, slots=True)
@@ -469,7 +466,8 @@ class ExamplesScored(IncomingScored):
 
     @property
     def score(self) -> HeldOutScore:
-        return self.without_examples().score._replace(examples=_example_losses(self.examples))
+        examples = tuple(ExampleLoss(*each) for each in json.loads(self.examples))
+        return self.without_examples().score._replace(examples=examples)
 
     def without_examples(self) -> IncomingScored:
         values = asdict(self)
@@ -647,10 +645,6 @@ def episodes_in(share: bytes) -> list[bytes]:
         case [*episodes] if all(type(episode) is bytes for episode in episodes):
             return episodes
     raise ChannelError(f"a share of {len(share)} bytes is not a list of episodes")
-
-
-def _example_losses(text: str) -> tuple[ExampleLoss, ...]:
-    return tuple(ExampleLoss(*each) for each in json.loads(text))
 
 
 def _is_layer(name: object, row: object) -> bool:

@@ -200,7 +200,6 @@ class LearnerProcess:
             loss_per_token=score.nats_per_token,
             accuracy=score.accuracy,
             num_examples=score.num_examples,
-            examples=json.dumps(score.reported_examples()),
         )
 
     def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:

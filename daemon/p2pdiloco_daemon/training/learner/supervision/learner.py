@@ -11,7 +11,6 @@ methods return at once, and their docstrings name the event that answers.
 """
 
 import asyncio
-import math
 import signal
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
@@ -537,7 +536,7 @@ class Learner(Supervisor[Command, Message]):
             self.evaluations.account.charge(reply.seconds, sample_share)
 
     def _note(self, message: Message) -> None:
-        """Updates the learner's health, its newest loss, and the precision in which it evaluates.
+        """Updates the learner's health, and the precision in which it evaluates.
 
         Only an adapter's run holds its frozen base below float32, so any other run evaluates in
         float32 whatever its fit.
@@ -551,8 +550,6 @@ class Learner(Supervisor[Command, Message]):
             # An evaluation at step 0 does not show that the learner can train.
             case messages.Evaluated() if message.step:
                 self._forget_failures()
-                if math.isfinite(message.loss_per_token):
-                    self.evaluations.newest = message.score(self._evaluation_precision)
             case IncomingScored() if message.was_scored:
                 self._forget_failures()
             case messages.Fitted() if self._options.spec.adapter:

@@ -27,8 +27,8 @@ class LocalEvaluations:
         """Whether the learner has reported `held_out`."""
         self.counts = (0, 0)
         """The examples that the evaluation under way has done and has in all, or else zeros."""
-        self.newest: messages.HeldOutScore | None = None
-        """The last finite result of the learner's own model, once that has been trained."""
+        self.num_points = 0
+        """The number of evaluations of the learner's own model."""
         self._every_steps = every_steps
         self._has_own_data = has_own_data
         self._num_steps = 0
@@ -58,6 +58,7 @@ class LocalEvaluations:
                 self.counts = (message.num_done, message.num_total) if is_evaluating else (0, 0)
             case messages.Evaluated():
                 self.account.charge(message.seconds, STANDARD_SAMPLE)
+                self.num_points += 1
                 self._begin_period(now)
         return False
 
