@@ -129,11 +129,16 @@ class CheckpointRetention:
         kept = candidate.kept.model_copy(update={"loss": loss})
         self._has_score |= loss is not None
         same = [each for each in self._written if each.version == kept.version]
-        # A version that is already kept is offered again only to give it its first loss.
-        if same and (loss is None or same[0].loss is not None):
-            return
         disk = self._storage.disk
         candidate = replace(candidate, kept=kept)
+        if same and loss is None:
+            return
+        if same and same[0].loss is not None:
+            # After a rollback, the state's own loss replaces that of the average, which may have
+            # hidden the start of a jump.
+            if same[0].targets == kept.targets:
+                disk.save(KEPT, self._write, candidate)
+            return
         contenders = [self.best, kept] if self.best else [kept]
         if best_of(contenders) is kept:
             self._write_within_budget(candidate)

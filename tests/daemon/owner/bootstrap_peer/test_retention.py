@@ -242,6 +242,12 @@ def test_a_score_that_comes_late_is_added_to_its_state(run: Run) -> None:
     assert run.say().endswith("2.0000  best\n")
 
 
+def test_a_state_that_proves_spoilt_after_a_rollback_is_no_longer_the_best(run: Run) -> None:
+    run.merge(2.0, 1.9)
+    run.retention.offer(run.retention.candidate(), 7.0)
+    assert (run.retention.best.version, run.kept()) == (1, ["1", "2"])
+
+
 def test_after_a_change_of_precision_no_earlier_score_is_left(run: Run) -> None:
     run.merge(2)
     best = SimpleNamespace(digests=(run.state.digest,), loss=5.0)
