@@ -160,7 +160,9 @@ def _general_section(general: GeneralChats) -> Iterator[str]:
     yield "## Everyday questions"
     yield f"{general.losses[:1].upper()}{general.losses[1:]}."
     if general.has_forgotten:
+        # Its answer is not shown, because it is likely to be one from the training data.
         yield "The model is specialized in its task, and no longer answers them as its base does."
+        return
     yield f"The base's likeliest answer to {_code(general.prompt)}"
     yield _block(general.answer_before)
     yield "This model's answer:"

@@ -7,9 +7,11 @@ from statistics import fmean
 
 import numpy as np
 import torch
-from transformers import PreTrainedModel
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.general_chats import GeneralChat, general_chats
+from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
+from p2pdiloco.data.chat.thinking import thinking_off
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard
@@ -110,19 +112,26 @@ class TextTask(Task):
         if not self.general_examples():
             return None
         chat = general_chats()[0]
-        tokens = chat.prompt_tokens(self.asking_tokenizer)
+        tokens = chat.prompt_tokens(self._general_tokenizer)
         fits = 0 < len(tokens) < self.spec.data.sequence_length
         return Prompt(tuple(tokens), chat.question, GENERAL_ANSWER_TOKENS) if fits else None
 
     def general_examples(self) -> list[Example]:
-        """Renders the chats as the export will be asked, and returns those that fit a sequence."""
-        examples = (chat.opening(self.asking_tokenizer) for chat in self._general_chats())
+        """Renders the general chats, and returns those that fit a sequence."""
+        examples = (chat.opening(self._general_tokenizer) for chat in self._general_chats())
         length = self.spec.data.sequence_length
         return [each for each in examples if each and len(each.tokens) <= length]
 
     def general_losses(self, model: PreTrainedModel) -> list[ExampleLoss]:
         examples = self.general_examples()
         return [each.loss for each in self._loss_and_matches(model, examples)] if examples else []
+
+    @cached_property
+    def _general_tokenizer(self) -> PreTrainedTokenizerBase:
+        """Asks as the export does, but without thinking, for which the chats have no room."""
+        asking = self.asking_tokenizer
+        system = defaults_in(asking).system
+        return with_defaults(asking, PromptDefaults(system, thinking_off(asking)))
 
     def _general_chats(self) -> Sequence[GeneralChat]:
         """Returns no chats for a new model or one without a template, which has none to forget."""

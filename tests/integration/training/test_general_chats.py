@@ -5,9 +5,14 @@ from pathlib import Path
 
 import pytest
 import torch
+from family_templates import FAMILY_TEMPLATES
 from tiny_checkpoint import TEMPLATE
 
 from p2pdiloco.data.chat.general_chats import general_chats
+from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, with_defaults
+from p2pdiloco.data.chat.reasoning import open_think_block
+from p2pdiloco.data.chat.thinking import thinking_on
+from p2pdiloco.export.card import GeneralChats, _general_section
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.training.learner.answers import responses_of, sample_prompts
 from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, compare, write_general
@@ -48,6 +53,17 @@ def test_a_system_message_and_a_think_block_are_context(run: Run) -> None:
         context = task.tokenizer.decode(example.tokens[:-1])
         assert context.startswith("<turn>system\nBe brief.") and context.endswith("</think>")
     assert "Be brief." in task.tokenizer.decode(task.general_prompt().tokens)
+
+
+@pytest.mark.parametrize("name", FAMILY_TEMPLATES)
+def test_a_run_that_reasons_is_asked_without_thinking(run: Run, name: str) -> None:
+    task = variant(run, sequence_length=2000)
+    task.tokenizer = FAMILY_TEMPLATES[name].tokenizer()
+    thinking = thinking_on(task.tokenizer)
+    task.asking_tokenizer = with_defaults(task.tokenizer, PromptDefaults(thinking=thinking))
+    prompt = task.tokenizer.decode(task.general_prompt().tokens)
+    context = task.tokenizer.decode(task.general_examples()[0].tokens[:-1])
+    assert context.rstrip(" ") == prompt and not open_think_block(prompt)
 
 
 def test_only_the_chats_that_fit_a_sequence_are_used(run: Run) -> None:
@@ -91,6 +107,12 @@ def test_a_card_has_the_general_answers_of_exactly_its_weights(run: Run, tmp_pat
     shown = _general_chats(tmp_path, Exported(()), run.trained)
     assert (shown.prompt, shown.losses) == (general_chats()[0].question, general.words)
     assert _general_chats(tmp_path, Exported(()), run.base) is None
+
+
+@pytest.mark.parametrize("has_forgotten", [False, True])
+def test_a_card_has_no_answer_of_a_model_that_answers_from_its_data(has_forgotten: bool) -> None:
+    general = GeneralChats("losses", has_forgotten, "Why?", "Because.", answer="a private row")
+    assert ("a private row" in "".join(_general_section(general))) != has_forgotten
 
 
 def test_the_benchmark_does_not_train_on_what_it_measures() -> None:

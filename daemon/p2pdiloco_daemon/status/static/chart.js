@@ -77,7 +77,10 @@ export const chart = {
     setText("chart-title", this.words.title);
     this.training = status.learning ? [] : known(status.overview?.training_curve ?? status.loss_curve);
     const changes = evaluation?.change_curve?.length ? evaluation.change_curve : null;
-    if (changes) this.words.heldOut += ", change from the base";
+    if (changes) {
+      this.words.heldOut += ", change from the base";
+      this.words.why += " A change below zero is a gain over the base.";
+    }
     this.heldOut = known(changes ?? evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     const wait = this.words.heldOut && !this.heldOut.length && learnerScores(status) && AWAITS_SCORE;
     setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, sampleNote(evaluation ?? {}), precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));

@@ -15,12 +15,12 @@ from p2pdiloco_daemon.training.learner.messages import Responses
 GENERAL_FILE = "general.json"
 HAS_FORGOTTEN = (
     "the model has forgotten how to answer everyday questions. That does no harm if it only has to "
-    "do your task, as a classifier does. To keep both, add general chats to the data"
+    "do your task, as a classifier does. To keep both, add everyday examples to the data"
 )
 
 
 class Comparison(NamedTuple):
-    """What two models have written. Only `general` is free of the run's data."""
+    """What two models have written. Only the prompt of `general` is not from the run's data."""
 
     samples: tuple[Sample, ...] = ()
     general: GeneralResult | None = None

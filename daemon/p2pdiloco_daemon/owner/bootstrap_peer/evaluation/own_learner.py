@@ -285,19 +285,26 @@ class OwnLearner:
             if wanted.base:
                 last = losses._replace(part=losses.num_parts - 1)
                 found = found._replace(base=await self._evaluate_base(found, last))
-            if wanted.samples and self._base_responses is None:
-                self.work.take(evaluation_child.count_of_answers(0))
-                base = await self._base_anchors()
-                self._base_responses = await self._responses(base, wanted.answers_s)
+            if wanted.samples:
+                await self._ask_base(wanted.answers_s)
             if wanted.samples and anchors:
-                assert self._base_responses is not None
                 self.work.take(evaluation_child.count_of_answers(1))
                 responses = await self._responses(anchors, ANSWERS_S_MAX)
-                samples, general = compare(self._base_responses, responses)
+                # A node that has been upgraded in the meantime chooses other prompts.
+                if self._base_responses and self._base_responses.prompts != responses.prompts:
+                    self._base_responses = None
+                samples, general = compare(await self._ask_base(wanted.answers_s), responses)
                 found = found._replace(samples=samples, general=general)
         except (OSError, P2PDilocoError) as error:
             return found._replace(problem=str(error))
         return found
+
+    async def _ask_base(self, budget_s: float) -> Responses:
+        """Returns the base's responses, which are kept."""
+        if self._base_responses is None:
+            self.work.take(evaluation_child.count_of_answers(0))
+            self._base_responses = await self._responses(await self._base_anchors(), budget_s)
+        return self._base_responses
 
     async def _evaluate_base(self, found: Findings, count: Count) -> HeldOutScore:
         """Evaluates the base on the sample of `found`, unless a kept result is comparable."""

@@ -67,6 +67,7 @@ class Machine:
         self.precision = "4bit"
         self.examples = "[]"
         self.answers_s = 0.0
+        self.prompt = "?"
         self.sample_shares: list[float] = []
 
     async def child(self, *_: object) -> Findings:
@@ -82,7 +83,7 @@ class Machine:
         self.num_asked += 1
         await self.may_end.wait()
         loss = float(anchors[1][-1])
-        answers = json.dumps([("?", str(loss), False)]) if wants_answers else ""
+        answers = json.dumps([(self.prompt, str(loss), False)]) if wants_answers else ""
         return ExamplesScored(
             loss,
             True,
@@ -276,6 +277,17 @@ def test_a_trained_model_may_finish_its_answers_which_come_with_the_general_loss
             found = await machine.own.evaluate(MODEL, FINAL._replace(answers_s=7.0, loss=False))
         assert machine.answers_s == 45 and found.merged is None
         assert (found.general.loss, found.general.sample.after.text) == (1.5, "2.0")
+
+    play(scene)
+
+
+def test_the_base_answers_again_if_the_node_has_other_prompts_now(play: Play) -> None:
+    async def scene(machine: Machine) -> None:
+        async with machine.node():
+            await machine.own.evaluate(MODEL, FINAL)
+            machine.prompt = "Why?"
+            found = await machine.own.evaluate(MODEL, FINAL)
+        assert [sample.prompt for sample in found.samples] == ["Why?"]
 
     play(scene)
 
