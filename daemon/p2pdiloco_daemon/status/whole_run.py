@@ -195,10 +195,10 @@ class Evaluation:
     loss_change: Annotated[
         float | None,
         Figure(
-            "Held-out loss",
+            "Held-out loss change",
             "+.3f",
             "headline",
-            "change from the base",
+            "from the base",
             sample="num_examples",
             optional=True,
         ),

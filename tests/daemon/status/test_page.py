@@ -416,6 +416,18 @@ def test_the_general_chats_are_shown_as_text_with_their_warning(page: Page, node
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize(("earlier", "model"), [(None, "final"), ("one was better", "best")])
+def test_the_export_command_names_the_model_that_it_writes(
+    page: Page, node: Served, earlier: str | None, model: str
+) -> None:
+    running = replace(bootstrap_peer().reporter.status(), control=None)
+    done = replace(running.completion, export_command="p2pdiloco export", is_final=True)
+    overview = whole_run.Overview(evaluation=whole_run.Evaluation(earlier_model=earlier))
+    shows(page, node, replace(running, completion=done, overview=overview))
+    expect(page.locator("#export-words")).to_have_text(f"Export the {model} model with")
+
+
+@pytest.mark.exhaustive
 def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:
     running = replace(bootstrap_peer().reporter.status(), control=None)
     shows(page, node, running)

@@ -47,7 +47,7 @@ const AWAITS_SCORE = "There is no evaluation yet: it waits until it fits into it
 function sampleNote({ curve_sample_share: share, curve_num_examples: onCurve, num_examples: onResult, change_curve: changes }) {
   if (onCurve) {
     const result = onResult > onCurve ? `, and the final result on ${whole.format(onResult)}` : "";
-    const why = changes?.length ? " So few may be easier or harder than the rest, so the curve shows only the change." : "";
+    const why = changes?.length ? " So small a sample may be easier or harder than the rest, and may miss overfitting." : "";
     return `The curve is measured on ${whole.format(onCurve)} example${onCurve === 1 ? "" : "s"}${result}.${why}`;
   }
   return share < 1 && `The run is short, so this curve is measured on ${Math.round(100 * share)} % of the sample. The final result uses all of it.`;

@@ -24,7 +24,8 @@ export function drawHero(status) {
   document.title = `${first.label} · ${clean(status.run.name) || "p2pdiloco"}`;
   const command = status.remaining ? null : status.completion?.export_command;
   byId("export").hidden = !command;
-  setText("export-words", status.completion?.is_final ? "Export the final model with" : "Until then, export the present model with");
+  const exported = status.overview?.evaluation?.earlier_model ? "best" : "final";
+  setText("export-words", status.completion?.is_final ? `Export the ${exported} model with` : "Until then, export the present model with");
   setText("export-command", command || "");
   fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
     el("b", "", member.words), el("div", "", remedy(status, member)))));
