@@ -45,6 +45,8 @@ def test_a_small_card_answers_in_4_bits(
     monkeypatch.setattr(model_placement, "free_memory_bytes", free.get)
     prompts = [replace(each, answer_tokens_max=3) for each in task.prompts()]
     monkeypatch.setattr(task, "prompts", lambda: iter(prompts))
+    general = replace(task.general_prompt(), answer_tokens_max=3)
+    monkeypatch.setattr(task, "general_prompt", lambda: general)
     with imitating(AMPERE):
         gc.collect()
         before, merged = ledger.used_bytes, generate.Sampler(tmp_path / "merged", 3, 0, 0)

@@ -85,7 +85,7 @@ def test_every_note_names_fields_that_exist() -> None:
     shown |= rows(replace(status(), overview=OVERVIEW, learning=None))
     shown |= rows(replace(status(), learning=None))
     small_curve = replace(OVERVIEW.evaluation, loss_change=-0.4)
-    shown |= rows(replace(status(), overview=replace(OVERVIEW, evaluation=small_curve)))
+    shown = rows(replace(status(), overview=replace(OVERVIEW, evaluation=small_curve))) | shown
     for _, figure in declared(view.Status, Figure):
         assert not figure.note or shown[figure.label]["note"] != figure.fallback
 
