@@ -121,6 +121,13 @@ class Backend(Protocol):
         Replays use this method, and may call it while requests are running.
         """
 
+    def limit_cache(self, num_bytes: int) -> None:
+        """Keeps the KV cache within this size until the next call, and frees at once what it must.
+
+        No request is lost, and a sequence that runs alone may exceed the size. The cache never
+        grows beyond the size with which it was made.
+        """
+
     def shrink(self) -> None:
         """Reduces memory use after a call has run out of memory, so that the call can be repeated.
 

@@ -145,6 +145,8 @@ class Engine:
         self._num_swaps = 0
         self._num_halvings = 0
         """How often the limits are halved for lack of memory. New weights undo one halving."""
+        self._cache_bytes = limits.cache_bytes
+        """What `limit_cache` has left to the cache."""
         self._row_slots = 0.0
         """The moving average of the cache slots that rows take."""
         self.busy_s = 0.0
@@ -227,11 +229,15 @@ class Engine:
                 f"out of memory on {self.model.device} with one sequence at a time; close other "
                 "programs, choose a lower --precision, or join from a larger machine"
             )
-        if self._drafter is not None:
-            for running in self.scheduler.running:
-                self._drafter.stop(running.request.id)
-        self.scheduler.preempt()
+        self._preempt()
         self._limit(self._num_halvings + 1)
+
+    @torch.inference_mode()
+    def limit_cache(self, num_bytes: int) -> None:
+        self._cache_bytes = min(num_bytes, self._limits.cache_bytes)
+        self._limit(self._num_halvings)
+        if self.cache.num_slots > self.cache.num_slots_allowed:
+            self._preempt()
 
     def logits(
         self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
@@ -359,10 +365,18 @@ class Engine:
     def _chunk_tokens(self) -> int:
         return max(1, self._limits.chunk_tokens >> self._num_halvings)
 
+    def _preempt(self) -> None:
+        """Empties the cache. The running sequences wait, and are then computed again."""
+        if self._drafter is not None:
+            for running in self.scheduler.running:
+                self._drafter.stop(running.request.id)
+        self.scheduler.preempt()
+
     def _limit(self, num_halvings: int) -> None:
         """Sets the limits on the cache, the rows and the prompt chunks, halved this many times."""
         self._num_halvings = num_halvings
-        self.cache.num_slots_allowed = self.cache.num_slots_max >> num_halvings
+        num_slots = self._cache_bytes // self.cache.rows.slot_bytes
+        self.cache.num_slots_allowed = num_slots >> num_halvings
         self.scheduler.num_rows_max = max(1, self._limits.num_rows_max >> num_halvings)
 
     def _forward(self, segments: Sequence[Segment], wanted: Sequence[int]) -> Tensor:

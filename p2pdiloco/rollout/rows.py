@@ -23,9 +23,8 @@ class Rows:
         self._shapes = list(map(_head_shape, model.config.get_text_config().per_layer_config))
         """K and D of each layer. In Gemma 4, the global layers differ from the others."""
         self._layer_scalars = [2 * num_heads * head_size for num_heads, head_size in self._shapes]
-        parameter = next(model.parameters())
-        self.dtype: torch.dtype = parameter.dtype
-        self.device: torch.device = parameter.device
+        self.dtype: torch.dtype = model.dtype
+        self.device: torch.device = model.device
         self.num_rows = 0
         self.length = 0
         self.layers = [(self._empty(*shape), self._empty(*shape)) for shape in self._shapes]

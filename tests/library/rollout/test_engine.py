@@ -1,5 +1,5 @@
 from dataclasses import replace
-from itertools import count
+from itertools import count, cycle
 
 import pytest
 import torch
@@ -65,6 +65,28 @@ def test_chunks_of_prompts_do_not_change_tokens(
 ) -> None:
     engine = small_engine(num_rows_max=12, chunk_tokens=chunk_tokens)
     assert tokens_of(generate(engine, workload())) == one_by_one
+
+
+def test_a_cache_that_is_limited_for_a_while_keeps_the_limit_and_changes_no_token(
+    one_by_one: dict[str, list[int]],
+) -> None:
+    engine = small_engine(drafter=SuffixDrafter(), num_rows_max=8)
+    slot_bytes = engine.cache.rows.slot_bytes
+    answers: dict[str, list[int]] = {request.id: [] for request in workload()}
+    for request in workload():
+        engine.submit(request)
+    most_running = {}
+    for num_slots in cycle([engine.cache_tokens, 256]):
+        engine.limit_cache(num_slots * slot_bytes)
+        for _ in range(20):
+            assert engine.cache.num_slots <= num_slots
+            for progress in engine.step():
+                answers[progress.id] += [token.token for token in progress.tokens]
+            most_running[num_slots] = max(most_running.get(num_slots, 0), engine.num_running)
+        if not engine.has_work:
+            break
+    assert answers == one_by_one
+    assert most_running == {engine.cache_tokens: 8, 256: 2}
 
 
 def test_reused_prefixes_do_not_change_tokens(one_by_one: dict[str, list[int]]) -> None:

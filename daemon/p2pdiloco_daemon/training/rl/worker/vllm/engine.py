@@ -192,6 +192,9 @@ class VllmEngine:
     def learn(self, tokens: Sequence[int]) -> None:
         """Does nothing: vLLM drafts only from the text of its own requests."""
 
+    def limit_cache(self, num_bytes: int) -> None:
+        """Does nothing: vLLM's cache has a fixed size, so the plan never lends out its memory."""
+
     def shrink(self) -> None:
         raise UserError(
             "a replay ran out of memory, and vLLM cannot give up part of its cache; close other "
