@@ -100,7 +100,7 @@ def _cost(part_tokens: int, folder: Path) -> dict[str, object]:
     task = _task(part_tokens, folder)
     model = task.model("float32")
     start = Start("", "", "node", "cpu", 1, Preferences(precision="float32").model_dump_json())
-    fit, _ = choose_fit(task.spec, start, task.prefix_tokens(), task.tree_tokens())
+    fit = choose_fit(task.spec, start, task.prefix_tokens(), task.tree_tokens()).fit
     trainer = task.trainer(model, "node", "cpu", fit)
     trainer.steer(0.0, 1)
     trainer.step()  # The first step also probes the model.

@@ -159,7 +159,8 @@ class Daemon:
         return self._child("p2pdiloco_daemon.training.learner.child.process")
 
     def rollout_worker(self) -> psutil.Process | None:
-        return self._child("p2pdiloco_daemon.training.rl.worker.process")
+        """Returns the process in which the worker runs."""
+        return self._child("p2pdiloco_daemon.training.rl.worker.process") or self.learner()
 
     def _child(self, word: str) -> psutil.Process | None:
         return next((c for c in self.children() if is_running(c) and _runs(c, word)), None)

@@ -14,7 +14,7 @@ from p2pdiloco_daemon.training.learner.child import process
 from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
 
 
-def main(control_fd: int, memory_fd: int) -> None:
+def main(control_fd: int, memory_fd: int, threads_fd: int) -> None:
     probe = Probe.inherited()
     trainer = InnerLoop if probe.trains else PacedTrainer
     step, timed_step, wait_once = trainer.step, LearnerProcess._step, cache(probe.wait_for_start)
@@ -29,10 +29,10 @@ def main(control_fd: int, memory_fd: int) -> None:
         patch.object(process, "work_in_background", lambda: None),
     ):
         if probe.trains:
-            process.main(control_fd, memory_fd)
+            process.main(control_fd, memory_fd, threads_fd)
         else:
             run_learner(control_fd, memory_fd, step_s=0.0)
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]))
+    main(*map(int, sys.argv[1:]))

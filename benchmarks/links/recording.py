@@ -11,6 +11,7 @@ from benchmarks.links.probe import Probe
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.signed.lineage import Record
+from p2pdiloco_daemon.member.workloads import serving
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training import assembly
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
@@ -29,6 +30,8 @@ def recording() -> Iterator[None]:
     with (
         patch.object(Learner, "module", "benchmarks.links.learner"),
         patch.object(Learner, "_evaluate_if_due", lambda *_: None),
+        # A learner that only adds noise has no base, so a rollout worker loads its own.
+        patch.object(serving, "shares_base", lambda *_: Probe.inherited().trains),
         patch.object(Replica, "put", logged_put),
         patch.object(assembly, "NodeStorage", _LoggedStorage),
     ):

@@ -7,4 +7,4 @@ from p2pdiloco_daemon.system.processes.priority import work_in_background
 
 if __name__ == "__main__":
     work_in_background()
-    main(int(sys.argv[1]), int(sys.argv[2]))
+    main(*map(int, sys.argv[1:]))

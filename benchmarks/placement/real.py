@@ -36,7 +36,7 @@ from benchmarks.rollouts.policies import practise, preset
 from benchmarks.rollouts.workload import ByteCodec
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.engine import Engine
-from p2pdiloco_daemon.training.rl.worker.trajectories import ROWS_MAX
+from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 
 OUTPUT = RESULTS / "placement_real"
 NUM_REPLICAS = 3

@@ -22,7 +22,8 @@ from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl.dispatch.turns import Load
-from p2pdiloco_daemon.training.rl.worker.trajectories import ROWS_MAX, TURNS_MAX
+from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
+from p2pdiloco_daemon.training.rl.worker.trajectories import TURNS_MAX
 
 
 def scaled(workload: Workload, divisor: int, length_max: int) -> Workload:
@@ -131,7 +132,7 @@ class RealReplica:
         return self._clock if self.engine.has_work else math.inf
 
     def load(self) -> Load:
-        """See `RolloutProcess._report_speeds`."""
+        """See `RolloutLoop._report_speeds`."""
         engine = self.engine
         num_rows = engine.num_rows_of(self._length_max)
         return Load(

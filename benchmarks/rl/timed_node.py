@@ -20,8 +20,8 @@ from benchmarks.rl.arms import repeat_tasks_within_blocks
 from benchmarks.rl.two_nodes import NODES
 from p2pdiloco.tasks.rl.dispatch.placement import INSTALL_WAIT_S_MAX
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 from p2pdiloco_daemon.training.rl.dispatch.step_rollout import POLL_S, StepRollout
-from p2pdiloco_daemon.training.rl.worker.worker import Rollouts
 from p2pdiloco_daemon.training.shell.interface import Expected
 
 _run = StepRollout.run
@@ -64,5 +64,5 @@ if __name__ == "__main__":
     repeat_tasks_within_blocks(journal.schedule())
     agent_environment.register()
     patch.object(StepRollout, "run", timed_run).start()
-    patch.object(Rollouts, "module", "benchmarks.rl.timed_worker").start()
+    patch.object(Learner, "module", "benchmarks.rl.timed_worker").start()
     sys.exit(main(sys.argv[8:]))

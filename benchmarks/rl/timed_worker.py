@@ -1,4 +1,4 @@
-"""The rollout worker of `timed_node`, which drafts as each step's arm says, and notes its passes.
+"""The learner of `timed_node`, whose worker drafts as each step's arm says, and notes its passes.
 
 Each step begins with an empty drafter. A shared one would already know the answers, since the arms
 of a block generate the same text. A block is thus also the same whether or not others ran before.
@@ -15,7 +15,7 @@ from torch import Tensor
 
 from benchmarks.rl import agent_environment, journal
 from benchmarks.rl.arms import repeat_tasks_within_blocks
-from p2pdiloco.models.memory.fit import Device, Preferences
+from p2pdiloco.models.memory.fit import Device, Fit
 from p2pdiloco.rollout.costs import Reliability, Searching
 from p2pdiloco.rollout.engine import Engine
 from p2pdiloco.rollout.request import Progress, Request
@@ -30,11 +30,12 @@ _step = Engine.step
 
 
 def plan_with_small_cache(
-    spec: RunSpec, device: Device, wanted: Preferences, backend: str, num_rows: int
+    spec: RunSpec, device: Device, fit: Fit, backend: str, *, has_own_base: bool = False
 ) -> worker_needs.WorkerPlan:
-    plan = _plan_worker(spec, device, wanted, backend, num_rows)
+    plan = _plan_worker(spec, device, fit, backend, has_own_base=has_own_base)
     each_bytes = worker_needs.trajectory_bytes(spec, plan.precision, device.traits)
-    return replace(plan, cache_bytes=int(os.environ[journal.CACHED]) * each_bytes)
+    cache_bytes = int(os.environ[journal.CACHED]) * each_bytes
+    return replace(plan, cache_bytes=cache_bytes, learning_cache_bytes=cache_bytes)
 
 
 def swap_with_arm(self: Engine, weights: Mapping[str, Tensor], version: int) -> None:
@@ -73,4 +74,4 @@ if __name__ == "__main__":
     patch.object(Engine, "swap", swap_with_arm).start()
     patch.object(Engine, "submit", noted_submit).start()
     patch.object(Engine, "step", timed_step).start()
-    runpy.run_module("p2pdiloco_daemon.training.rl.worker.process", run_name="__main__")
+    runpy.run_module("p2pdiloco_daemon.training.learner.child.process", run_name="__main__")

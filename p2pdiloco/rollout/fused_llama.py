@@ -6,9 +6,8 @@ the same kernels without the modules. Normalization is one call. Queries, keys a
 matrix product, as are the gate and up projections.
 
 The weights become views of joint tensors, so nothing is stored twice, and the pass sees any
-in-place update of a parameter. LoRA matrices are joined in the same way. A frozen 16-bit base on
-the CPU is not joined, because it is mapped from the checkpoint's file, whose pages the learner
-shares.
+in-place update of a parameter. LoRA matrices are joined in the same way. A frozen base is not
+joined, because the learner shares its memory.
 
 The logits differ from the modules' only in the last bits, which the tie-breaker (verify.py) allows
 for. `lean_pass` returns None for any model that it does not recognize exactly.
@@ -60,11 +59,11 @@ class FusedLlama:
         decoder = model.model
         self._rotary = decoder.rotary_emb
         head = _weight(model.lm_head)
-        is_mapped = has_adapter(model) and head.is_cpu and head.itemsize == 2
-        if not is_mapped:
+        is_frozen = has_adapter(model)
+        if not is_frozen:
             head.data = _column_major(head.data)
         self._embedding = _weight(decoder.embed_tokens)
-        self._layers = [_Layer(layer, model.config, is_mapped) for layer in decoder.layers]
+        self._layers = [_Layer(layer, model.config, is_frozen) for layer in decoder.layers]
         self._norm = _Norm(decoder.norm, model.config)
         self._head = Matrix(head)
         self.matrices = [matrix for layer in self._layers for matrix in layer.matrices]
@@ -85,7 +84,7 @@ class FusedLlama:
 class _Layer:
     """One fused decoder layer. `turns` are the cosines and sines of the rotary embedding."""
 
-    def __init__(self, layer: nn.Module, config: PretrainedConfig, is_mapped: bool) -> None:
+    def __init__(self, layer: nn.Module, config: PretrainedConfig, is_frozen: bool) -> None:
         attention = layer.get_submodule("self_attn")
         mlp = layer.get_submodule("mlp")
         self._head_size: int = (
@@ -95,10 +94,10 @@ class _Layer:
         self._num_turned: int = config.num_attention_heads + config.num_key_value_heads
         self._before_attention = _Norm(layer.get_submodule("input_layernorm"), config)
         self._before_mlp = _Norm(layer.get_submodule("post_attention_layernorm"), config)
-        self._qkv = _Projection(is_mapped, attention, "q_proj", "k_proj", "v_proj")
-        self._output = _Projection(is_mapped, attention, "o_proj")
-        self._gate_up = _Projection(is_mapped, mlp, "gate_proj", "up_proj")
-        self._down = _Projection(is_mapped, mlp, "down_proj")
+        self._qkv = _Projection(is_frozen, attention, "q_proj", "k_proj", "v_proj")
+        self._output = _Projection(is_frozen, attention, "o_proj")
+        self._gate_up = _Projection(is_frozen, mlp, "gate_proj", "up_proj")
+        self._down = _Projection(is_frozen, mlp, "down_proj")
         projections = self._qkv, self._output, self._gate_up, self._down
         self.matrices = [matrix for projection in projections for matrix in projection.matrices]
 
@@ -124,10 +123,10 @@ class _Layer:
 class _Projection:
     """Linear layers that share an input, computed as one product, plus two for all LoRA terms."""
 
-    def __init__(self, is_mapped: bool, parent: nn.Module, *names: str) -> None:
+    def __init__(self, is_frozen: bool, parent: nn.Module, *names: str) -> None:
         layers = [parent.get_submodule(name) for name in names]
         bases = [_weight(getattr(layer, "base_layer", layer)) for layer in layers]
-        weights: Sequence[Tensor] = bases if is_mapped else [_joined(bases)]
+        weights: Sequence[Tensor] = bases if is_frozen else [_joined(bases)]
         self.matrices = [Matrix(weight) for weight in weights]
         starts = accumulate(map(len, bases), initial=0)
         adapted = []

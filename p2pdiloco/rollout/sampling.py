@@ -46,6 +46,9 @@ _QUIET_MAX = 5.55
 set."""
 _LOGITS_AT_ONCE = 1 << 17
 """Logits per chunk on a CPU. This many stay in its cache between operations."""
+_LOGITS_AT_ONCE_ON_GPU = 1 << 23
+"""Logits per chunk on an accelerator. They cover 32 rows of the largest vocabularies, and take
+270 MB with their noise."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +161,8 @@ def compare(
 
 def _spans(logits_NV: Tensor) -> Iterator[slice]:
     num_rows, vocabulary = logits_NV.shape
-    at_once = max(1, _LOGITS_AT_ONCE // vocabulary if logits_NV.is_cpu else num_rows)
+    num_logits = _LOGITS_AT_ONCE if logits_NV.is_cpu else _LOGITS_AT_ONCE_ON_GPU
+    at_once = max(1, num_logits // vocabulary)
     return (slice(first, first + at_once) for first in range(0, num_rows, at_once))
 
 

@@ -88,5 +88,5 @@ def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) 
     assert answer_beyond(owner, old["policy_versions"][0])["logprobs"] != old["logprobs"]
     status = own_node(owner)
     assert setup_of(status) == ("cuda", "bf16", 0) and status["rollouts"]["restarts"] == 0
-    worker = owner.rollout_worker()
-    assert worker and homes.card("3090").used_bytes(worker.pid)
+    card = homes.card("3090")
+    assert card.used_bytes() == card.used_bytes(owner.learner().pid), "one process has the base"

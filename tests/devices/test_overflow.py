@@ -124,7 +124,7 @@ def test_the_next_learner_keeps_the_4_bits_and_its_memory_plan(
     run: SampleRun, ledger: Ledger
 ) -> None:
     wanted = Preferences(precision="4bit").model_dump_json()
-    fit, why = choose_fit(run.spec, Start("", "", "a", DEVICE, 1, wanted, avoids_fp16=True))
+    fit, why, _ = choose_fit(run.spec, Start("", "", "a", DEVICE, 1, wanted, avoids_fp16=True))
     assert fit.precision == "4bit" and "overflows fp16" in why
     task, traits, before = run.task(), traits_of(DEVICE), ledger.used_bytes
     trainer = task.trainer(task.model("4bit", DEVICE), "a", DEVICE, fit)
@@ -146,15 +146,14 @@ def test_a_score_of_a_4_bit_base_is_finite(run: SampleRun) -> None:
     assert math.isfinite(task.score_part(model, 0.1).nats_per_token)
 
 
-def test_a_rollout_worker_does_without_fp16(
+def test_a_rollout_worker_with_its_own_base_does_without_fp16(
     run: SampleRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "Engine", lambda policy, *_, **__: policy)
     monkeypatch.setattr(worker, "keep_kernels_in", lambda _: None)
-    sizes = {"threads": 1, "rows_max": 4, "waiting_max": 4}
-    start = SimpleNamespace(device=DEVICE, preferences="{}", directory="", backend="torch", **sizes)
+    start = SimpleNamespace(device=DEVICE, preferences="{}", directory="", threads=1)
     notes: list[object] = []
-    policy = worker._backend(start, run.task(), SimpleNamespace(post=notes.append))
+    resources = worker.own_resources(start, run.task(), SimpleNamespace(post=notes.append))
+    policy = resources.new_policy(resources.plan("torch").precision)
     assert policy.dtype == torch.float32 and "overflows fp16" in str(notes)
 
 

@@ -88,7 +88,12 @@ def initial_values(fragments: tuple[Fragment, ...]) -> list[np.ndarray]:
 
 @asynccontextmanager
 async def open_stage(
-    directory: Path, spec: RunSpec, *, is_forked: bool = True, compiles: bool = False
+    directory: Path,
+    spec: RunSpec,
+    *,
+    is_forked: bool = True,
+    compiles: bool = False,
+    worker: str = "",
 ) -> AsyncIterator[Stage]:
     """A learner that is not forked takes seconds to import, and has this process's environment."""
     stage = Stage(
@@ -98,6 +103,7 @@ async def open_stage(
             directory=directory,
             node_key="node",
             forkserver=shared_forkserver() if is_forked else None,
+            worker=worker,
             eval_every_steps=1_000_000,
             preferences=Preferences(compiles=compiles),
         )

@@ -120,7 +120,7 @@ def _take_steps(spec: RunSpec, case: Case) -> Outcome:
         patch.object(gpu_allocator, "is_wsl", return_value=case.is_wsl),
     ):
         start = Start("", "", "node", "cuda", 1, case.preferences.model_dump_json())
-        fit, _ = fitting.choose_fit(spec, start, PREFIX_TOKENS)
+        fit = fitting.choose_fit(spec, start, PREFIX_TOKENS).fit
     loop = loop_of(spec, fit, [], "cuda")
     chats = loop._stream = _Chats([PREFIX_TOKENS])
     loop.step()  # probes the model, and makes the moments

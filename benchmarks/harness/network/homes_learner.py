@@ -18,7 +18,7 @@ def as_learner() -> AbstractContextManager[object]:
     return patch.object(Learner, "module", "benchmarks.harness.network.homes_learner")
 
 
-def main(control_fd: int, memory_fd: int) -> None:
+def main(control_fd: int, memory_fd: int, threads_fd: int) -> None:
     step = InnerLoop.step
 
     def paced_step(self: InnerLoop) -> StepResult:
@@ -27,8 +27,8 @@ def main(control_fd: int, memory_fd: int) -> None:
         return result
 
     with patch.object(InnerLoop, "step", paced_step):
-        process.main(control_fd, memory_fd)
+        process.main(control_fd, memory_fd, threads_fd)
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]))
+    main(*map(int, sys.argv[1:]))

@@ -244,11 +244,11 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
         core_task = node.start()
         learner = await stack.enter_async_context(_learning(context, run, worker))
         shell.learner = learner
-        if context.lender:
-            context.lender.learner = learner
         budget_bytes = _budget(context, run)
         resources = Resources(threads=control.threads, budget_bytes=budget_bytes, executor=worker)
         await stack.enter_async_context(workload.running(shell, learner, resources))
+        if context.lender:
+            context.lender.learner = workload.evaluator(learner)
         background = [
             node.tasks.create_task(work, name=name)
             for name, work in _background_tasks(context, run, learner).items()

@@ -17,8 +17,6 @@ class WorkloadNeeds:
     """Whether every node has a rollout worker, and not only one that was asked to serve."""
     num_step_trajectories: int = 0
     """The trajectories of one step, whose prefixes a worker's cache should hold."""
-    replays: bool = False
-    """Whether a worker replays the turns of others, for which it needs the model in torch."""
     has_reference_policy: bool = False
     """Whether the learner keeps an older copy of the trained weights, for a KL term."""
 
@@ -30,6 +28,5 @@ def workload_needs(spec: RunSpec) -> WorkloadNeeds:
     return WorkloadNeeds(
         has_worker=True,
         num_step_trajectories=rl.num_groups * rl.group_size,
-        replays=True,
         has_reference_policy=bool(rl.kl_weight),
     )

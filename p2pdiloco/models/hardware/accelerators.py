@@ -87,16 +87,21 @@ def float_type(precision: str) -> torch.dtype:
     return _HALF_TYPES.get(precision, torch.float32)
 
 
+def select(device: torch.device | str) -> None:
+    """Makes this the calling thread's current device."""
+    device = torch.device(device)
+    module = torch.get_device_module(device)
+    if device.index is not None and hasattr(module, "set_device"):
+        module.set_device(device)
+
+
 def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
     """Makes this the process's current device, so that libraries take no memory on the first GPU.
 
     Products in float32 may round their inputs to TF32, unless `is_exact` is set. A GPU gets no more
     than the VRAM that is free now.
     """
-    device = torch.device(device)
-    module = torch.get_device_module(device)
-    if device.index is not None and hasattr(module, "set_device"):
-        module.set_device(device)
+    select(device)
     limit_vram(device)
     if traits_of(device).has_tf32:
         torch.backends.cuda.matmul.allow_tf32 = not is_exact

@@ -10,30 +10,52 @@ from p2pdiloco.tasks.rl.episodes import Episode
 
 
 def play_step(engine: Backend, rules: RolloutConfig) -> list[Episode]:
-    """Returns all episodes of a step, ordered by trajectory.
+    """Returns all episodes of a step, ordered by trajectory."""
+    rollout = LocalRollout(engine, rules)
+    while not rollout.is_done:
+        rollout.step()
+    return sorted(rollout.episodes, key=lambda episode: episode.trajectory)
+
+
+class LocalRollout:
+    """Plays the trajectories of a step, one pass of the engine at a time.
 
     Tasks without a usable prompt are left out. The engine's queue must have room for one request
     per trajectory.
     """
-    open_ones = []
-    for trajectory in range(rules.tasks.num_trajectories):
-        with suppress(ValueError):
-            open_ones.append(rules.conversation(trajectory))
-    episodes: list[Episode] = []
-    while open_ones:
-        _play_turn(engine, open_ones)
-        episodes += [c.episode for c in open_ones if c.episode is not None]
-        open_ones = [c for c in open_ones if c.episode is None]
-    return sorted(episodes, key=lambda episode: episode.trajectory)
 
+    def __init__(self, engine: Backend, rules: RolloutConfig) -> None:
+        self.engine = engine
+        self.episodes: list[Episode] = []
+        """The episodes that have ended, in that order."""
+        self._playing: dict[str, tuple[Conversation, list[Token]]] = {}
+        """Each open conversation with its answer so far, by request id."""
+        conversations = []
+        for trajectory in range(rules.tasks.num_trajectories):
+            with suppress(ValueError):
+                conversations.append(rules.conversation(trajectory))
+        for conversation in conversations:
+            self._begin_turn(conversation)
 
-def _play_turn(engine: Backend, conversations: list[Conversation]) -> None:
-    by_id = {conversation.request().id: conversation for conversation in conversations}
-    answers: dict[str, list[Token]] = {name: [] for name in by_id}
-    for conversation in conversations:
-        engine.submit(conversation.request())
-    while engine.has_work:
-        for progress in engine.step():
-            answers[progress.id] += progress.tokens
-    for name, conversation in by_id.items():
-        conversation.answered(answers[name])
+    @property
+    def is_done(self) -> bool:
+        return not self._playing
+
+    def step(self) -> None:
+        """Runs one pass, and has the environment reply to the answers that it completes."""
+        for progress in self.engine.step():
+            conversation, answer = self._playing[progress.id]
+            answer += progress.tokens
+            if progress.finish is None:
+                continue
+            del self._playing[progress.id]
+            conversation.answered(answer)
+            if conversation.episode is None:
+                self._begin_turn(conversation)
+            else:
+                self.episodes.append(conversation.episode)
+
+    def _begin_turn(self, conversation: Conversation) -> None:
+        request = conversation.request()
+        self.engine.submit(request)
+        self._playing[request.id] = conversation, []

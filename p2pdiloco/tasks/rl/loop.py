@@ -10,7 +10,6 @@ is multiplied by sqrt(M). And the schedule counts a learner's own updates: Adam'
 full length whatever the gradient, so steps without advantages must not use up the warm-up.
 """
 
-import copy
 import math
 from collections.abc import Sequence
 
@@ -20,6 +19,7 @@ from p2pdiloco.learn.inner_loop import FittedLoop
 from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.models.memory.fit import BATCH_TOKENS_MAX as BATCH_TOKENS_MAX  # a released name
 from p2pdiloco.models.memory.fit import Fit, rl_micro_batch_size, rl_pass_tokens
+from p2pdiloco.models.sharing import with_own_weights
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.losses import Totals
@@ -130,5 +130,4 @@ class RlLoop(FittedLoop):
         if self._reference_period != version // self._reference_steps:
             self._reference_period = version // self._reference_steps
             self._reference = None  # frees the old copy first
-            frozen = {id(each): each for each in self.model.parameters() if not each.requires_grad}
-            self._reference = copy.deepcopy(self.model, frozen).requires_grad_(False)
+            self._reference = with_own_weights(self.model).requires_grad_(False)

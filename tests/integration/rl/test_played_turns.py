@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import random
 import signal
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,24 +9,20 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from itertools import cycle
 
-import numpy as np
 import pytest
-import torch
-from torch.nn.functional import cross_entropy
+from guessing_model import taught_digits
 
 from benchmarks.harness.launchers import shared_forkserver
 from benchmarks.harness.unsigned_run import made_up_spec
-from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.checks import Verdict, check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.system.processes.shared_memory import Vector
+from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, TurnRefused
 from p2pdiloco_daemon.training.rl.worker.messages import Installed, Speeds
-from p2pdiloco_daemon.training.rl.worker.trajectories import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.worker import (
     Policy,
     RolloutEvent,
@@ -56,30 +51,6 @@ SPEC = made_up_spec(
 )
 [FRAGMENT] = fragments_of(SPEC)
 RULES = rulebook_of(SPEC, RUN_ID, STEP)
-
-
-def weights() -> Vector:
-    """Of a model that has learnt to say digits, so that trajectories have several turns."""
-    model = build_model(SPEC.model, SPEC.seed, SPEC.data.sequence_length)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-    rng = random.Random(1)
-    for _ in range(30):
-        batch = torch.tensor([list(_game(rng).encode()) for _ in range(8)])
-        logits = model(input_ids=batch[:, :-1]).logits
-        loss = cross_entropy(logits.flatten(0, 1), batch[:, 1:].flatten())
-        loss.backward()  # type: ignore[no-untyped-call]
-        optimizer.step()
-        optimizer.zero_grad()
-    values: Vector = np.empty(FRAGMENT.size, np.float32)
-    parameters = dict(model.named_parameters())
-    for slot in FRAGMENT.slots:
-        values[slot.span] = parameters[slot.name].detach().numpy().ravel()
-    return values
-
-
-def _game(rng: random.Random) -> str:
-    guesses = (f"{rng.randrange(10)}{rng.choice(('more', 'less'))}" for _ in range(3))
-    return "Guess 0 to 9.\n" + "\n".join(guesses)
 
 
 @dataclass
@@ -134,7 +105,7 @@ async def trajectory(number: int, *workers: Worker) -> list[Played]:
 
 def test_a_trajectory_is_the_same_at_one_worker_and_at_two() -> None:
     async def run() -> None:
-        newest = Policy(STEP, [weights()])
+        newest = Policy(STEP, [taught_digits(SPEC)])
         async with working() as one, working() as two:
             await asyncio.gather(one.serve(newest), two.serve(newest))
             alone = [await trajectory(number, one) for number in range(4)]
@@ -171,7 +142,7 @@ async def move_on(worker: Worker) -> None:
     assert [number for number, _seconds in load.token_s] == [1, 2, 4, 8, 16, 32]
     assert all(seconds > 0 for _number, seconds in load.token_s)
     assert load.prefill_tokens_per_s > 0
-    await worker.serve(Policy(STEP + 1, [weights()]))
+    await worker.serve(Policy(STEP + 1, [taught_digits(SPEC)]))
     with pytest.raises(RolloutsBusy):
         await rollouts.held(STEP, 0)
     with pytest.raises(TurnRefused, match="is none of step 4"):
@@ -183,7 +154,7 @@ async def move_on(worker: Worker) -> None:
 def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
     async def run() -> None:
         async with working() as worker:
-            await worker.serve(Policy(STEP, [weights()]))
+            await worker.serve(Policy(STEP, [taught_digits(SPEC)]))
             pid = worker.rollouts.pid
             assert pid is not None
             os.kill(pid, signal.SIGSTOP)

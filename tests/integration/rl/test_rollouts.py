@@ -183,7 +183,7 @@ def test_a_killed_worker_is_told_of_and_comes_back(node: NodeProcess) -> None:
     wait_until("the worker to be back", lambda: state_of(node) == "serving")
     assert node.get()["rollouts"]["restarts"] == 1
     assert len(choice_of(node)["token_ids"]) == 8
-    assert node.get()["learner"]["restarts"] == 0
+    assert node.get()["learner"]["restarts"] == 1, "they share a process"
 
 
 def test_nothing_is_left_of_a_node_that_serves(node: NodeProcess) -> None:

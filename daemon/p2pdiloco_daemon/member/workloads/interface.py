@@ -13,6 +13,7 @@ from p2pdiloco_daemon.member.provision.provisioner import Fetch
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
+from p2pdiloco_daemon.training.learner.supervision.lending import Evaluator
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
@@ -36,14 +37,14 @@ class MemberParts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resources:
-    """What a node grants the processes of its workload."""
+    """What a node grants the worker of its workload."""
 
     threads: int
-    """The threads of each process."""
+    """The threads of a worker that has a process of its own."""
     budget_bytes: int
-    """The host memory that they share with the learner."""
+    """The host memory that it shares with the learner."""
     executor: YieldingThread
-    """The daemon's worker thread, which merges, and copies tensors to them."""
+    """The daemon's worker thread, which merges, and copies tensors to it."""
 
 
 class Workload(WorkloadReport):
@@ -70,16 +71,20 @@ class Workload(WorkloadReport):
     async def running(
         self, shell: NodeShell, learner: Learner, resources: Resources
     ) -> AsyncIterator[None]:
-        """Runs the workload's processes beside the learner."""
+        """Runs the workload's worker beside the learner."""
         yield
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         """Returns, by name, the work that runs until the node leaves."""
         return {}
 
+    def evaluator(self, learner: Learner) -> Evaluator:
+        """Returns what evaluates for a bootstrap peer on this machine, once the workload runs."""
+        return learner
+
     def serving_load(self) -> Serves | None:
         """Returns the load of the workload's requests, which pacing must not delay."""
         return None
 
     async def stop(self) -> None:
-        """Asks the workload's processes to end, before the node says goodbye."""
+        """Asks the workload's worker to end, before the node says goodbye."""

@@ -15,6 +15,7 @@ from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
+from p2pdiloco_daemon.training.learner.supervision.lending import Evaluator
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport, ShareReport
 from p2pdiloco_daemon.training.rl.dispatch.service import RlService
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
@@ -22,6 +23,7 @@ from p2pdiloco_daemon.training.rl.results import add_results, with_results
 from p2pdiloco_daemon.training.rl.user_code.consent import require_consent
 from p2pdiloco_daemon.training.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.training.rl.user_code.task import code_of, open_rl_task, require_loadable
+from p2pdiloco_daemon.training.rl.worker.evaluator import WorkerEvaluator
 from p2pdiloco_daemon.training.rl.worker.report import RecentEpisodes, RolloutReport
 from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
@@ -43,6 +45,7 @@ class RlWorkload(ServingWorkload):
     def __init__(self, parts: MemberParts, completions: Completions) -> None:
         super().__init__(parts, completions)
         self._episodes = RecentEpisodes()
+        self._evaluator: WorkerEvaluator | None = None
 
     async def prepare(self, fetch: Fetch) -> None:
         """Fetches the owner's code, if the run has any, and starts it once the member agrees."""
@@ -87,6 +90,11 @@ class RlWorkload(ServingWorkload):
             self._service.rollouts = self._rollouts
             yield
 
+    def evaluator(self, learner: Learner) -> Evaluator:
+        assert self._rollouts
+        self._evaluator = WorkerEvaluator(learner, self._rollouts)
+        return self._evaluator
+
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         return {"dispatching": self._service.dispatch(self._parts.exchange, self._parts.session)}
 
@@ -97,3 +105,5 @@ class RlWorkload(ServingWorkload):
     def _on_worker(self, report: RolloutReport, event: RolloutEvent) -> None:
         super()._on_worker(report, event)
         self._episodes.take(event)
+        if self._evaluator:
+            self._evaluator.on_worker(event)

@@ -15,6 +15,7 @@ from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
+from p2pdiloco_daemon.training.memory.worker_needs import shares_base
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.training.rl.worker.worker import (
@@ -32,11 +33,13 @@ from p2pdiloco_daemon.training.shell.pressure import Serves
 class ServingWorkload(Workload):
     """Runs a rollout worker, which answers the requests that `completions` receives."""
 
-    num_processes = 1
-
     def __init__(self, parts: MemberParts, completions: Completions) -> None:
         self.worker_report: RolloutReport | None = None
         """None until the worker has been started."""
+        options = parts.options
+        spec = parts.signed.spec
+        is_thread = not options.attaches and shares_base(spec, options.device, options.is_sharded)
+        self.num_processes = 0 if is_thread else 1
         self._parts = parts
         self._completions = completions
         self._rollouts: Rollouts | None = None
@@ -51,7 +54,7 @@ class ServingWorkload(Workload):
         self, shell: NodeShell, learner: Learner, resources: Resources
     ) -> AsyncIterator[None]:
         report = RolloutReport()
-        options = self._worker_options(shell.storage, resources)
+        options = self._worker_options(shell.storage, learner, resources)
         on_event = partial(self._on_worker, report)
         should_yield = await self._should_merges_yield(resources.threads)
         async with running_rollouts(options, on_event, resources.executor) as rollouts:
@@ -101,7 +104,9 @@ class ServingWorkload(Workload):
     def _on_worker(self, report: RolloutReport, event: RolloutEvent) -> None:
         report.take(event, asyncio.get_running_loop().time())
 
-    def _worker_options(self, storage: NodeStorage, resources: Resources) -> RolloutOptions:
+    def _worker_options(
+        self, storage: NodeStorage, learner: Learner, resources: Resources
+    ) -> RolloutOptions:
         signed = self._parts.signed
         options = self._parts.options
         return RolloutOptions(
@@ -115,6 +120,7 @@ class ServingWorkload(Workload):
             preferences=options.preferences,
             budget_bytes=resources.budget_bytes,
             directory=str(self._parts.directory),
+            host=None if self.num_processes else learner.thread_host,
             forkserver=options.forkserver,
         )
 

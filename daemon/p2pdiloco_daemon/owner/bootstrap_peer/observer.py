@@ -365,10 +365,8 @@ class Observer:
             background["waits"] = self._absences.tell_of_waits()
         background |= self.workload.background_tasks()
         if not self.why_not_evaluated:
-            # A learner computes only losses, so the reward of an RL run is evaluated in a child.
-            background["own learner"] = self._learner.watch(
-                self.concluded, self._peer.options.starts_node, self.workload.evaluates_loss
-            )
+            starts_node = self._peer.options.starts_node
+            background["own learner"] = self._learner.watch(self.concluded, starts_node)
             background["evaluation"] = self._evaluations.run()
             patience = self._peer.options.patience
             if patience:

@@ -34,6 +34,10 @@ STOP_TERMINATED_S = 0.8
 EXIT_S = 10.0
 """The time that a process has to exit after closing its socket. torch is slow to shut down."""
 
+REAP_PERIOD_S = 0.05
+REAP_S = 3.0
+"""The time that the killed processes of a child's group have to give back their memory."""
+
 STDERR_TAIL_BYTES = 8192
 """How much of the end of stderr is kept. A traceback through torch takes about 4 kB."""
 
@@ -89,10 +93,13 @@ class Child(Connection[C]):
         """Logs the process's stderr until it closes, and keeps its end."""
         stderr = self.process.stderr
         while stderr and (data := await stderr.read(STDERR_TAIL_BYTES)):
-            logger.debug("%s: %s", self.name, data.decode(errors="replace").rstrip())
-            self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
-            if self._dump is not None:
-                self._dump = (self._dump + data)[:DUMP_BYTES_MAX]
+            self._note_stderr(data)
+
+    def _note_stderr(self, data: bytes) -> None:
+        logger.debug("%s: %s", self.name, data.decode(errors="replace").rstrip())
+        self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
+        if self._dump is not None:
+            self._dump = (self._dump + data)[:DUMP_BYTES_MAX]
 
     async def log_stacks(self, headline: str) -> None:
         """Logs the stacks of the process and its descendants.
@@ -110,7 +117,9 @@ class Child(Connection[C]):
 
     def death(self) -> Death:
         """Describes how the process ended, with the last lines of its stderr."""
-        code = self.process.returncode
+        return self._death_by(self.process.returncode)
+
+    def _death_by(self, code: int | None) -> Death:
         if code is not None and code < 0:
             how = f"killed by {_signal_name(-code)}"
             if self.was_killed_here:
@@ -120,15 +129,15 @@ class Child(Connection[C]):
         else:
             how = f"exit code {code}"
         lines = self.stderr_tail.decode(errors="replace").strip().splitlines()[-5:]
-        return Death(how, self.name, tuple(map(str.strip, lines)), self._may_lack_memory(lines))
+        may_lack_memory = self._may_lack_memory(code, lines)
+        return Death(how, self.name, tuple(map(str.strip, lines)), may_lack_memory)
 
-    def _may_lack_memory(self, last_lines: Sequence[str]) -> bool:
+    def _may_lack_memory(self, code: int | None, last_lines: Sequence[str]) -> bool:
         """Returns whether the process may have ended for lack of memory.
 
         The exit code decides. stderr is read only for native code that ends the process itself, and
         so leaves no code of ours.
         """
-        code = self.process.returncode
         if code == -signal.SIGKILL:
             return not self.was_killed_here
         if code == -signal.SIGABRT:
@@ -155,6 +164,16 @@ class Child(Connection[C]):
         with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie
             os.killpg(self.process.pid, signal.SIGKILL)
 
+    async def reap(self) -> None:
+        """Reaps a dead child's children, such as a learner's ranks, which we have adopted."""
+        # No process is left, or one is stuck in a driver.
+        with suppress(ChildProcessError, TimeoutError):
+            async with asyncio.timeout(REAP_S):
+                while True:
+                    # A negative pid stands for any process of that group.
+                    if not os.waitpid(-self.process.pid, os.WNOHANG)[0]:  # noqa: ASYNC222 (no wait)
+                        await asyncio.sleep(REAP_PERIOD_S)
+
 
 def _signal_name(number: int) -> str:
     """Returns a signal's name, or its number if it is a real-time signal without a name."""
@@ -171,8 +190,9 @@ async def start_child(
     data_fd: int,
     forkserver: Forkserver | None,
     shares_stderr: bool = False,
+    more_fds: Sequence[int] = (),
 ) -> Child[C]:
-    """Starts `python -m MODULE CONTROL_FD DATA_FD` as a child that dies with this process.
+    """Starts `python -m MODULE CONTROL_FD DATA_FD MORE_FDS` as a child that dies with this process.
 
     The child is forked from the forkserver if possible, and otherwise executed. Raises OSError.
     """
@@ -180,7 +200,7 @@ async def start_child(
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     try:
         with theirs:
-            fds = (theirs.fileno(), data_fd)
+            fds = (theirs.fileno(), data_fd, *more_fds)
             forked = forkserver and await _forked(name, module, fds, forkserver, shares_stderr)
             process = forked or await _executed(module, threads, fds, shares_stderr)
             return Child(name, process, reader=reader, writer=writer)

@@ -10,13 +10,13 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
-from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
+from p2pdiloco_daemon.system.processes.child import EXIT_S, REAP_S, Child, start_child
 from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
@@ -33,10 +33,6 @@ imports for 4 s."""
 HEALTHY_S = 60.0
 """A process that has run for this long did not crash at its start, so the next delay is 1 s
 again."""
-
-REAP_PERIOD_S = 0.05
-REAP_S = 3.0
-"""The time that the killed processes of a child's group have to give back their memory."""
 
 UNKILLABLE = "but it does not exit: if it is stuck in a driver, restart this machine"
 
@@ -80,6 +76,10 @@ class Supervisor(ABC, Generic[C, M]):
     def pid(self) -> int | None:
         return self._child.process.pid if self._child else None
 
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping.is_set()
+
     async def keep_alive(self) -> None:
         """Runs and restarts the process until `stop`."""
         deaths = 0
@@ -113,10 +113,14 @@ class Supervisor(ABC, Generic[C, M]):
             if self._child:
                 self._child.kill()
 
-    def _give_up(self, child: Child[C], reason: str) -> None:
-        """Kills the process, and reports `reason` as the cause of its death."""
-        self._kill_reason = reason
-        child.kill()
+    def give_up(self, reason: str) -> None:
+        """Kills the process, if there is one, and reports `reason` as the cause of its death."""
+        if self._child:
+            self._kill_reason = reason
+            self._child.kill()
+
+    def _on_hang(self, reason: str) -> None:
+        """Is called before a child that hangs is killed."""
 
     def _has_work(self) -> bool:
         """Returns whether a message is expected from the process, so that silence counts as a
@@ -173,7 +177,7 @@ class Supervisor(ABC, Generic[C, M]):
                     problem = f"{problem or self.name + ' has left'}, {UNKILLABLE}"
                 await asyncio.wait((stderr,), timeout=REAP_S)
                 stderr.cancel()
-            await _reap_group(child.process.pid)
+            await child.reap()
             reason = self._kill_reason or problem
             death = Death(reason) if reason else await self._cause_of_death(child)
         finally:
@@ -186,11 +190,14 @@ class Supervisor(ABC, Generic[C, M]):
     async def _cause_of_death(self, child: Child[C]) -> Death:
         return child.death()
 
+    async def _start_child(self) -> Child[C]:
+        return await start_child(
+            self.name, self.module, self._threads, self._memory_fd, self._forkserver
+        )
+
     async def _started(self) -> Child[C] | None:
         """Starts the process, or returns None if `stop` is called first."""
-        starting: asyncio.Task[Child[C]] = asyncio.create_task(
-            start_child(self.name, self.module, self._threads, self._memory_fd, self._forkserver)
-        )
+        starting = asyncio.create_task(self._start_child())
         stopping = asyncio.create_task(self._stopping.wait())
         try:
             await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -219,7 +226,9 @@ class Supervisor(ABC, Generic[C, M]):
             # The hang may come from a lock that every fork inherits.
             self._forkserver.retire()
         await child.log_stacks(f"{self.name} hangs, and is restarted: {hang.result()}")
-        return f"{self.name} hung: {hang.result()}, so its node killed it"
+        reason = f"{self.name} hung: {hang.result()}, so its node killed it"
+        self._on_hang(reason)
+        return reason
 
     async def _receive(self, child: Child[C]) -> str | None:
         """Delivers messages until the socket closes. Returns the error if one is invalid."""
@@ -238,17 +247,6 @@ class Supervisor(ABC, Generic[C, M]):
         finally:
             self._is_delivering = False
         return None
-
-
-async def _reap_group(leader: int) -> None:
-    """Reaps a dead child's children, such as a learner's ranks, which the daemon has adopted."""
-    # No process is left, or one is stuck in a driver.
-    with suppress(ChildProcessError, TimeoutError):
-        async with asyncio.timeout(REAP_S):
-            while True:
-                # A negative pid stands for any process of that group.
-                if not os.waitpid(-leader, os.WNOHANG)[0]:  # noqa: ASYNC222 (it never waits)
-                    await asyncio.sleep(REAP_PERIOD_S)
 
 
 @asynccontextmanager

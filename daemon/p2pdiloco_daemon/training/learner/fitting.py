@@ -4,6 +4,7 @@ import math
 import time
 from dataclasses import replace
 from itertools import compress
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -37,7 +38,7 @@ from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, t
 from p2pdiloco_daemon.training.learner.fit_reason import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory.estimates import bytes_saved_by_sharding, daemon_bytes
-from p2pdiloco_daemon.training.memory.worker_needs import plan_learner, shares_memory
+from p2pdiloco_daemon.training.memory.worker_needs import plan_learner, shares_base, shares_memory
 
 KERNEL_BYTES = 500_000_000
 """The memory that a learner on a Mac may always use beyond its plan, for Metal's own buffers."""
@@ -46,10 +47,17 @@ _PRECISIONS: tuple[FloatType, ...] = ("float32", "fp16", "bf16")
 """The precisions in order of ability. A GPU that is fast in one can compute in all before it."""
 
 
-def choose_fit(
-    spec: RunSpec, start: Start, prefix_tokens: int = 0, tree_tokens: int = 0
-) -> tuple[Fit, str]:
-    """Returns the fit with which this learner trains, and the reason in words.
+class Choice(NamedTuple):
+    """The fit with which a learner trains."""
+
+    fit: Fit
+    reason: str
+    device: Device
+    """The device as it was before the model was loaded."""
+
+
+def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0, tree_tokens: int = 0) -> Choice:
+    """Measures the device, and returns the fit for this learner with the reason in words.
 
     Each earlier learner that ran out of memory makes the fit smaller. If an earlier learner
     overflowed fp16, this whole process avoids fp16.
@@ -81,10 +89,10 @@ def choose_fit(
     if allocator_warning:
         preface += f"{allocator_warning}; "
     if start.num_oom_kills:
-        return fit, f"{preface}an earlier learner ran out of memory"
+        return Choice(fit, f"{preface}an earlier learner ran out of memory", device)
     free = f"{device.free_bytes / 1e9:.1f} GB"
     why = f"the memory limit leaves {free} for it" if is_limited else f"{free} were free on {where}"
-    return fit, preface + why + consequences(spec, fit, wanted, device.traits)
+    return Choice(fit, preface + why + consequences(spec, fit, wanted, device.traits), device)
 
 
 def measure_device(spec: RunSpec, name: str, threads: int) -> Device:
@@ -175,5 +183,7 @@ def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> F
     failures = set(range(start.num_oom_kills))
     have_shrunk = set() if start.is_sharded else failures.difference(start.system_kills)
     if start.worker and shares_memory(spec, start.device):
-        return plan_learner(spec, device, wanted, start.worker, start.num_oom_kills, have_shrunk)
+        has_own_base = not shares_base(spec, start.device, start.is_sharded)
+        history = start.num_oom_kills, have_shrunk
+        return plan_learner(spec, device, wanted, start.worker, *history, has_own_base=has_own_base)
     return plan_fit(spec, device, wanted, start.num_oom_kills, have_shrunk)

@@ -41,14 +41,19 @@ from p2pdiloco.strategies.gossip.settings import mixing_bytes_per_parameter
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, seconds_to_earn
-from p2pdiloco_daemon.training.memory.worker_needs import beside_worker, shares_memory, worker_bytes
+from p2pdiloco_daemon.training.memory.worker_needs import (
+    beside_worker,
+    shares_base,
+    shares_memory,
+    worker_bytes,
+)
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 
 DAEMON_FIXED_BYTES = 500_000_000
 """The memory of the daemon, the forkserver and p2pd with their libraries, for any model."""
 LEARNER_FIXED_BYTES = 250_000_000
-"""The memory of a learner process, for any model. A rollout worker takes the same amount."""
+"""The memory of a learner process, for any model. A worker's own process takes the same."""
 EVALUATION_FIXED_BYTES = 500_000_000
 """The memory of an evaluation process with torch and transformers loaded."""
 
@@ -174,11 +179,12 @@ def estimate_memory(
         other += _gathered_on_host_bytes(spec, fit)
     if worker or (workload_needs(spec).has_worker and worker is not None):
         preferences = beside_worker(preferences)
-        other += _worker_host_bytes(spec)
+        has_own_base = not shares_base(spec, devices[0], is_sharded)
+        other += _worker_host_bytes(spec) + (LEARNER_FIXED_BYTES if has_own_base else 0)
         if shares_memory(spec, devices[0]):
-            beside = worker_bytes(spec, fit.precision, traits, worker or TORCH)
+            beside = worker_bytes(spec, fit.precision, traits, worker or TORCH, has_own_base)
         else:
-            other += worker_bytes(spec, fit.precision, CPU, worker or TORCH)
+            other += worker_bytes(spec, fit.precision, CPU, worker or TORCH, has_own_base)
     num_on_host = len(devices) if traits.shares_host_memory else 0
     # If the smallest fit relies on 4 bits, the estimate without them is attached for `given`.
     plain = preferences.model_copy(update={"may_quantize": False})
@@ -213,7 +219,7 @@ def node_bytes(spec: RunSpec, fit: Fit) -> int:
 
 def _worker_host_bytes(spec: RunSpec) -> int:
     assert spec.genesis
-    return LEARNER_FIXED_BYTES + ROLLOUTS_BYTES_PER_PARAMETER * spec.genesis.num_parameters
+    return ROLLOUTS_BYTES_PER_PARAMETER * spec.genesis.num_parameters
 
 
 def bytes_saved_by_sharding(spec: RunSpec, fit: Fit, num_ranks: int) -> int:

@@ -1,11 +1,12 @@
-"""Plans the rollout worker's device, precision and KV cache, given that a learner runs beside it.
+"""Plans the memory of a rollout worker, and leaves room for it in the learner's fit.
 
-The worker and the learner each make the same plan when they start, so they agree on a precision
-without waiting for each other. Whichever starts later sees the other's memory as used and also
-reserves room for it, and so takes less than it could.
+The worker normally shares the learner's base, and so adds only its own trained weights, its logits
+and its KV cache. An RL learner rests while a step is generated, so the cache then also gets the
+memory of the learner's passes.
+
+A worker that `has_own_base` is a process of its own, and cannot borrow the learner's memory.
 """
 
-import sys
 from collections.abc import Container
 from dataclasses import dataclass, replace
 
@@ -18,15 +19,18 @@ from p2pdiloco.models.memory.fit import (
     Precision,
     Preferences,
     frozen_bytes,
+    host_embedding_bytes,
     learner_bytes,
     product_type,
-    stored_precision,
+    state_bytes,
 )
-from p2pdiloco.models.memory.ladder import plan_fit
+from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 
+ROWS_MAX = 32
+"""The most sequences that a worker generates at once."""
 CACHE_BYTES_MIN = 1 << 28
 """The smallest size limit of the KV cache. The cache is allocated only as it is needed."""
 CACHED_TRAJECTORIES = 2
@@ -39,19 +43,25 @@ _SPARE_TOKENS = 64
 """Rows are rounded up to multiples of this."""
 _LOGIT_ROWS = 256
 """The positions whose logits a replay, a step with drafts or a scored chunk holds at once."""
-_LOGIT_BYTES_ON_CPU = 8
-_LOGIT_BYTES = 32
-"""The bytes per logit on an accelerator, which computes the sampling noise of all rows at once."""
+_LOGIT_BYTES = 8
+_SAMPLING_BYTES = 270_000_000
+"""The most memory for the noise of a chunk of logits on an accelerator; see `rollout.sampling`."""
+_SAMPLING_BYTES_PER_LOGIT = 24
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerPlan:
     """The rollout worker's precision, and the memory that it may take."""
 
     precision: Precision
     cache_bytes: int
+    """The size of the KV cache while the learner rests."""
+    learning_cache_bytes: int
+    """Its size while the learner steps."""
+    evaluation_cache_bytes: int
+    """The cache for held-out tasks, which are played while the learner rests."""
     total_bytes: int
-    """The most memory that the worker may take on its device, including the cache."""
+    """The most memory that the worker may take beside the learner's passes, with its cache."""
     prepacked_bytes: int = 0
     """The part of it in which the built-in engine may prepack the base."""
 
@@ -69,44 +79,73 @@ def shares_memory(spec: RunSpec, device: str) -> bool:
     return best_traits(device).shares_host_memory or rollout_device(spec, device) == device
 
 
-def plan_worker(
-    spec: RunSpec, device: Device, wanted: Preferences, backend: str, num_rows: int
-) -> WorkerPlan:
-    """Plans the worker's precision and cache size.
+def shares_base(spec: RunSpec, device: str, is_sharded: bool = False) -> bool:
+    """Returns whether the worker can generate on the base of a learner on this device."""
+    return rollout_device(spec, device) == device and not is_sharded
 
-    The cache gets a share of the spare memory, but no more than it can use: `num_rows` rows and the
-    prefixes of a whole step. Outside RL, it may instead hold one request that fills the model's
-    context, if that is larger. Prepacked weights get the same share of what the cache leaves.
+
+def plan_worker(
+    spec: RunSpec, device: Device, fit: Fit, backend: str, *, has_own_base: bool = False
+) -> WorkerPlan:
+    """Plans the cache beside a learner with this fit. `device` has nothing loaded yet.
+
+    While the learner steps, the cache gets a share of the spare memory, and prepacked weights the
+    same share of what that leaves. A cache is never larger than is useful.
     """
-    fit = plan_learner(spec, device, wanted, backend)
     precision = fit.precision
     traits = device.traits
-    worker_bytes_min = worker_bytes(spec, precision, traits, backend)
-    usable_bytes = USABLE_SHARE * device.free_bytes
-    spare_bytes = usable_bytes - learner_bytes(spec, fit, traits) - worker_bytes_min
+    trajectory = trajectory_bytes(spec, precision, traits)
+    least_bytes = CACHED_TRAJECTORIES * trajectory
+    fixed_bytes = worker_bytes(spec, precision, traits, backend, has_own_base) - least_bytes
+    room_bytes = int(USABLE_SHARE * device.free_bytes) - fixed_bytes
+    spare_bytes = max(0, room_bytes - learner_bytes(spec, fit, traits) - least_bytes)
 
-    # The worker's minimum already includes a small cache.
-    included_bytes = CACHED_TRAJECTORIES * trajectory_bytes(spec, precision, traits)
-    affordable_bytes = included_bytes + int(SPARE_SHARE * max(0, spare_bytes))
-    useful_bytes = _useful_cache_bytes(spec, precision, traits, backend, num_rows)
-    cache_bytes = max(CACHE_BYTES_MIN, included_bytes, min(affordable_bytes, useful_bytes))
-    added_bytes = cache_bytes - included_bytes
+    useful_bytes = _useful_cache_bytes(spec, precision, traits, backend)
+    affordable_bytes = least_bytes + int(SPARE_SHARE * spare_bytes)
+    learning_bytes = max(CACHE_BYTES_MIN, least_bytes, min(affordable_bytes, useful_bytes))
 
     prepacked_bytes = 0
     if backend == TORCH and traits.kind == "cpu" and precision == "float32":
-        left_bytes = int(SPARE_SHARE * max(0, spare_bytes - added_bytes))
+        left_bytes = int(SPARE_SHARE * max(0, spare_bytes + least_bytes - learning_bytes))
         # This bound covers the copies with their padding, and the making of the largest one.
         prepacked_bytes = min(left_bytes, frozen_bytes(spec, precision, traits) * 3 // 2)
-    total_bytes = worker_bytes_min + added_bytes + prepacked_bytes
-    return WorkerPlan(precision, cache_bytes, total_bytes, prepacked_bytes)
+
+    lent_bytes = 0
+    if spec.traits.rolls_out and not has_own_base:
+        resting_bytes = state_bytes(spec, precision, traits)
+        resting_bytes -= host_embedding_bytes(spec, precision, traits)
+        lent_bytes = max(0, room_bytes - resting_bytes - prepacked_bytes - learning_bytes)
+    resting_cache_bytes = max(learning_bytes, min(learning_bytes + lent_bytes, useful_bytes))
+    return WorkerPlan(
+        precision=precision,
+        # The size of vLLM's cache is fixed.
+        cache_bytes=resting_cache_bytes if backend == TORCH else learning_bytes,
+        learning_cache_bytes=learning_bytes,
+        evaluation_cache_bytes=max(
+            CACHE_BYTES_MIN, trajectory, min(lent_bytes, resting_cache_bytes // 2)
+        ),
+        total_bytes=fixed_bytes + learning_bytes + prepacked_bytes,
+        prepacked_bytes=prepacked_bytes,
+    )
+
+
+def num_rows(spec: RunSpec, device: Device, fit: Fit, has_own_base: bool = False) -> int:
+    """Returns how many of the longest trajectories the built-in engine generates at once."""
+    plan = plan_worker(spec, device, fit, TORCH, has_own_base=has_own_base)
+    trajectory = trajectory_bytes(spec, fit.precision, device.traits)
+    return min(ROWS_MAX, plan.cache_bytes // max(1, trajectory))
 
 
 def _useful_cache_bytes(
-    spec: RunSpec, precision: Precision, traits: DeviceTraits, backend: str, num_rows: int
+    spec: RunSpec, precision: Precision, traits: DeviceTraits, backend: str
 ) -> int:
-    """Returns the size beyond which a larger cache does not help the worker."""
+    """Returns the size beyond which a larger cache does not help the worker.
+
+    That is all rows, and the prefixes of a whole step. Outside RL, the cache may instead hold one
+    request that fills the model's context, if that is larger.
+    """
     num_step_trajectories = workload_needs(spec).num_step_trajectories
-    num_trajectories = num_rows + (num_step_trajectories or num_rows)
+    num_trajectories = ROWS_MAX + (num_step_trajectories or ROWS_MAX)
     useful_bytes = num_trajectories * trajectory_bytes(spec, precision, traits)
     if backend == TORCH and not num_step_trajectories:
         context_length = config_sizes(spec).num_positions
@@ -126,46 +165,55 @@ def plan_learner(
     backend: str,
     num_failures: int = 0,
     have_shrunk: Container[int] = (),
+    *,
+    has_own_base: bool = False,
 ) -> Fit:
-    """Works like `plan_fit`, but leaves room for a worker in the same precision."""
+    """Works like `plan_fit`, but leaves room for a worker in the same precision.
+
+    A 4-bit base of an RL run is unpacked only if that costs the worker no rows.
+    """
+    wanted = beside_worker(wanted)
+    traits = device.traits
 
     def beside(precision: Precision, preferences: Preferences) -> Fit:
-        taken = int(worker_bytes(spec, precision, device.traits, backend) / USABLE_SHARE)
+        taken = int(worker_bytes(spec, precision, traits, backend, has_own_base) / USABLE_SHARE)
         left = replace(device, free_bytes=device.free_bytes - taken)
-        return plan_fit(spec, left, beside_worker(preferences), num_failures, have_shrunk)
+        return plan_fit(spec, left, preferences, num_failures, have_shrunk)
 
-    # Choose the fastest precision that fits beside a worker, and 4 bits only if 16 do not fit.
-    unlimited = replace(device, free_bytes=sys.maxsize)
-    fastest = plan_fit(spec, unlimited, wanted).precision
+    # A worker in a lower precision leaves more room, so 4 bits are taken only if 16 do not fit.
     unquantized = wanted.model_copy(update={"may_quantize": False})
-    precision = beside(fastest, unquantized).precision
+    precision = beside(plan_fit(spec, device, unquantized).precision, unquantized).precision
     if beside(precision, wanted).precision == "4bit":
         precision = "4bit"
-    return beside(precision, wanted.in_precision(precision))
+    fits = [beside(precision, wanted.in_precision(precision))]
+    if spec.traits.rolls_out and smallest_fit(spec, wanted, traits).precision == "4bit":
+        fits.append(beside("4bit", wanted.in_precision("4bit")))
+    return max(fits, key=lambda fit: num_rows(spec, device, fit, has_own_base))
 
 
 def worker_bytes(
-    spec: RunSpec, precision: Precision, traits: DeviceTraits = CPU, backend: str = TORCH
+    spec: RunSpec,
+    precision: Precision,
+    traits: DeviceTraits = CPU,
+    backend: str = TORCH,
+    has_own_base: bool = False,
 ) -> int:
-    """Returns the least memory that a worker needs on its device.
-
-    Memory that the worker shares with the learner is not counted.
-    """
+    """Returns the least memory that a worker needs on its device, beside the learner's."""
     assert spec.genesis
     sizes = config_sizes(spec)
-    is_cpu = traits.kind == "cpu"
     weights = spec.genesis.num_parameters * _value_bytes(precision, traits)
-    is_mapped = is_cpu and precision == stored_precision(spec) == "bf16"
-    has_own_base = not is_mapped and (backend == TORCH or workload_needs(spec).replays)
-    num_bases = int(has_own_base) + int(backend == VLLM)
-    weights += num_bases * frozen_bytes(spec, precision, traits)
+    if has_own_base or backend == VLLM:
+        weights += frozen_bytes(spec, precision, traits)
     if precision == "4bit" and traits.precision == "float32":
-        # The worker holds the embedding and the head in float32, at 2 more bytes for each value.
-        weights += 2 * sizes.num_end_values
+        # The worker holds the embedding and the head in float32.
+        weights += (2 if has_own_base else 4) * sizes.num_end_values
     if spec.rolls_out_exactly:
         # The tie-breaker has a copy of the head in float64, at 8 bytes for each value.
         weights += 8 * sizes.vocabulary_size * sizes.width
-    logits = _LOGIT_ROWS * sizes.vocabulary_size * (_LOGIT_BYTES_ON_CPU if is_cpu else _LOGIT_BYTES)
+    num_logits = _LOGIT_ROWS * sizes.vocabulary_size
+    logits = _LOGIT_BYTES * num_logits
+    if traits.kind != "cpu":
+        logits += min(_SAMPLING_BYTES, _SAMPLING_BYTES_PER_LOGIT * num_logits)
     return weights + logits + CACHED_TRAJECTORIES * trajectory_bytes(spec, precision, traits)
 
 

@@ -134,7 +134,7 @@ class SampleRun:
             preferences=Preferences(precision=precision).model_dump_json(),
         )
         task = self.task()
-        fit, _ = choose_fit(self.spec, start)
+        fit = choose_fit(self.spec, start).fit
         trainer = task.trainer(task.fitted_model(fit, device), start.node_key, device, fit)
         for p, values in enumerate(self.first_weights()):
             trainer.overwrite_fragment(p, np.array(values))

@@ -275,7 +275,7 @@ def test_each_restart_after_a_lack_of_vram_descends_one_rung(
 
     def rung(num_failures: int, kills: tuple[int, ...] = ()) -> tuple[str, bool, bool]:
         start = Start("", "", "node", "cpu", 1, num_oom_kills=num_failures, system_kills=kills)
-        fit, _ = fitting.choose_fit(spec, start)
+        fit = fitting.choose_fit(spec, start).fit
         return fit.precision, fit.offloads_activations, bool(fit.num_streamed_layers)
 
     assert [rung(num_failures) for num_failures in range(5)] == [
@@ -298,7 +298,7 @@ def test_a_learner_streams_more_after_a_lack_of_vram_and_less_after_one_of_ram(
     monkeypatch.setattr(fitting, "prepare_attention", lambda *_: card(8).traits)
 
     def streamed(**history: Any) -> int:
-        fit, _ = fitting.choose_fit(spec, Start("", "", "node", "cpu", 1, **history))
+        fit = fitting.choose_fit(spec, Start("", "", "node", "cpu", 1, **history)).fit
         assert learner_bytes(spec, fit, card(8).traits) <= card(8).free_bytes
         return fit.num_streamed_layers
 

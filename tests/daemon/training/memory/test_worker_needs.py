@@ -11,7 +11,13 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.hardware.devices import AMPERE, CPU
-from p2pdiloco.models.memory.fit import USABLE_SHARE, Device, Preferences, learner_bytes
+from p2pdiloco.models.memory.fit import (
+    USABLE_SHARE,
+    Device,
+    Preferences,
+    learner_bytes,
+    state_bytes,
+)
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.spec import (
     AdapterSpec,
@@ -26,18 +32,27 @@ from p2pdiloco.spec import (
     TensorLayout,
 )
 from p2pdiloco_daemon.training.memory import resources
-from p2pdiloco_daemon.training.memory.estimates import estimate_memory
-from p2pdiloco_daemon.training.memory.worker_needs import plan_learner, plan_worker, rollout_device
+from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES, estimate_memory
+from p2pdiloco_daemon.training.memory.worker_needs import (
+    ROWS_MAX,
+    WorkerPlan,
+    num_rows,
+    plan_learner,
+    plan_worker,
+    rollout_device,
+)
 from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM
 
 GB = 10**9
-BASE, ADAPTER, ROWS = 1_711_000_000, 18_000_000, 32
+BASE, ADAPTER = 1_711_000_000, 18_000_000
 SHAPE = {"hidden_size": 2048, "num_hidden_layers": 24, "num_attention_heads": 32}
 AUTO = Preferences()
 
 
-def run(verification: str | None, model_type: str = "llama", length: int = 1024) -> RunSpec:
+def run(
+    verification: str | None, model_type: str = "llama", length: int = 1024, is_4bit: bool = False
+) -> RunSpec:
     """Without `verification` it is a run on text."""
     config = AutoConfig.for_model(model_type, vocab_size=49152, **SHAPE)
     footprint = Footprint(
@@ -46,6 +61,7 @@ def run(verification: str | None, model_type: str = "llama", length: int = 1024)
         activation_bytes_per_token=5_000_000,
         checkpointed_bytes_per_token=400_000,
         example_tokens_max=length,
+        base_is_4bit=is_4bit,
     )
     manifest = Manifest.model_construct(
         task="rl" if verification else "text",
@@ -73,6 +89,10 @@ def card(free_gb: int) -> Device:
     return Device(free_gb * GB, "bf16", traits=AMPERE)
 
 
+def planned(spec: RunSpec, device: Device, wanted: Preferences = AUTO) -> WorkerPlan:
+    return plan_worker(spec, device, plan_learner(spec, device, wanted, TORCH), TORCH)
+
+
 def test_only_an_exact_worker_avoids_a_device_without_float64() -> None:
     devices = ["mps", "cuda:1", "cpu"]
     assert [rollout_device(run("exact"), each) for each in devices] == ["cpu", "cuda:1", "cpu"]
@@ -83,7 +103,7 @@ def test_only_an_exact_worker_avoids_a_device_without_float64() -> None:
 @pytest.mark.parametrize("model_type", ["llama", "gpt2", "qwen3"])
 def test_the_least_cache_holds_two_of_the_longest_trajectories(model_type: str) -> None:
     spec = run("exact", model_type, 8000)
-    plan = plan_worker(spec, card(0), AUTO, TORCH, ROWS)
+    plan = planned(spec, card(0))
     with torch.device("meta"):
         config = AutoConfig.for_model(model_type, **SHAPE)
         cache = Cache(AutoModelForCausalLM.from_config(config), plan.cache_bytes)
@@ -95,12 +115,34 @@ def test_the_cache_grows_with_the_card_and_both_fit(verification: str | None) ->
     spec, caches = run(verification), []
     for device in map(card, (12, 80, 800, 8000)):
         fit = plan_learner(spec, device, AUTO, TORCH)
-        plan = plan_worker(spec, device, AUTO, TORCH, ROWS)
+        plan = planned(spec, device)
         taken = learner_bytes(spec, fit, AMPERE) + plan.total_bytes
         assert taken <= USABLE_SHARE * device.free_bytes
+        lent_bytes = plan.cache_bytes - plan.learning_cache_bytes
+        resting = state_bytes(spec, fit.precision, AMPERE) + plan.total_bytes + lent_bytes
+        assert resting <= USABLE_SHARE * device.free_bytes
         assert plan.precision == fit.precision == "bf16"
         caches.append(plan.cache_bytes)
     assert 4 * caches[0] < caches[1] <= caches[2] == caches[3]
+
+
+def test_only_a_learner_that_rests_lends_its_memory_and_only_to_the_built_in_engine() -> None:
+    def lent_bytes(spec: RunSpec, backend: str) -> int:
+        plan = plan_worker(spec, card(12), plan_learner(spec, card(12), AUTO, backend), backend)
+        return plan.cache_bytes - plan.learning_cache_bytes
+
+    assert lent_bytes(run("tolerant"), TORCH) > GB
+    assert lent_bytes(run("tolerant"), VLLM) == lent_bytes(run(None), TORCH) == 0
+
+
+@pytest.mark.parametrize("is_4bit", [False, True])
+def test_a_larger_card_never_gets_fewer_rows(is_4bit: bool) -> None:
+    spec = run("tolerant", is_4bit=is_4bit)
+    cards = [card(gb) for gb in range(6, 25)]
+    fits = [plan_learner(spec, each, AUTO, TORCH) for each in cards]
+    rows = [num_rows(spec, each, fit) for each, fit in zip(cards, fits, strict=True)]
+    assert rows == sorted(rows) and rows[0] < rows[-1] == ROWS_MAX
+    assert fits[-1].precision == "bf16"
 
 
 def test_spare_memory_holds_the_models_context_although_the_examples_are_short() -> None:
@@ -108,8 +150,7 @@ def test_spare_memory_holds_the_models_context_although_the_examples_are_short()
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model("qwen3", **SHAPE)).bfloat16()
     lengths = [
-        Cache(model, plan_worker(spec, card(free_gb), AUTO, TORCH, ROWS).cache_bytes).length_max
-        for free_gb in (12, 80)
+        Cache(model, planned(spec, card(free_gb)).cache_bytes).length_max for free_gb in (12, 80)
     ]
     assert lengths[0] < model.config.max_position_embeddings <= lengths[1]
 
@@ -117,27 +158,27 @@ def test_spare_memory_holds_the_models_context_although_the_examples_are_short()
 def test_precision_holds_for_both_unless_the_run_is_exact() -> None:
     for verification, expected in (("tolerant", "fp16"), ("exact", "float32")):
         arguments = run(verification), card(80), Preferences(precision="fp16"), TORCH
-        assert plan_worker(*arguments, ROWS).precision == expected
+        assert planned(*arguments[:3]).precision == expected
         assert plan_learner(*arguments).precision == expected
 
 
-def test_a_cpu_takes_the_stored_base_where_two_in_float32_do_not_fit() -> None:
-    devices = [Device(gb * GB, "float32", 1, CPU) for gb in (12, 64)]
-    plans = [plan_worker(run("tolerant"), each, AUTO, TORCH, ROWS) for each in devices]
+def test_a_cpu_takes_the_stored_base_where_float32_does_not_fit() -> None:
+    devices = [Device(gb * GB, "float32", 1, CPU) for gb in (8, 12)]
+    plans = [planned(run("tolerant"), each) for each in devices]
     assert [plan.precision for plan in plans] == ["bf16", "float32"]
 
 
 def test_only_a_cpu_in_float32_prepacks_and_only_in_spare_memory() -> None:
     spec = run("tolerant")
     allowed = []
-    for gb in (12, 32, 64):
+    for gb in (8, 24, 64):
         device = Device(gb * GB, "float32", 1, CPU)
-        plan = plan_worker(spec, device, AUTO, TORCH, ROWS)
+        plan = planned(spec, device)
         learner = learner_bytes(spec, plan_learner(spec, device, AUTO, TORCH), CPU)
         assert learner + plan.total_bytes <= USABLE_SHARE * device.free_bytes
         allowed.append(plan.prepacked_bytes)
     assert 0 == allowed[0] < allowed[1] < 2 * BASE < allowed[2]
-    assert plan_worker(run("exact"), card(80), AUTO, TORCH, ROWS).prepacked_bytes == 0
+    assert planned(run("exact"), card(80)).prepacked_bytes == 0
 
 
 def test_estimates_count_the_worker_where_it_runs() -> None:
@@ -146,15 +187,16 @@ def test_estimates_count_the_worker_where_it_runs() -> None:
         found = estimate_memory(run(verification), [device], wanted, False, worker)
         return found.host_bytes, found.gpu_bytes
 
-    assert needs("exact", "cuda")[1] > 2 * 4 * BASE
-    assert min(needs("exact", "xpu")) > 4 * BASE, "the worker is on the CPU"
-    assert 2 * 2 * BASE < needs("tolerant", "cuda")[1] < 9 * GB
+    assert 4 * BASE < needs("exact", "cuda")[1] < 2 * 4 * BASE
+    assert min(needs("exact", "xpu")) > 4 * BASE, "the worker is on the CPU, with its own base"
+    assert 2 * BASE < needs("tolerant", "cuda")[1] < 2 * 2 * BASE
     assert needs("tolerant", "cuda")[0] < 2 * GB
-    assert needs("tolerant", "cpu")[0] < 7 * GB, "learner and worker map one file"
-    assert needs("tolerant", "cpu", VLLM)[0] == needs("tolerant", "cpu")[0] + 2 * BASE
-    assert needs("tolerant", "cuda", VLLM)[1] >= needs("tolerant", "cuda")[1] + 2 * BASE, "replays"
-    assert needs(None, "cuda", VLLM) == needs(None, "cuda")
-    assert needs(None, "cuda")[1] > needs(None, "cuda", "")[1] + 2 * BASE
+    assert needs("tolerant", "cpu")[0] < 7 * GB
+    for device, where in (("cpu", 0), ("cuda", 1)):
+        for verification in ("tolerant", None):
+            built_in = needs(verification, device)[where]
+            assert needs(verification, device, VLLM)[where] == built_in + 2 * BASE
+    assert needs(None, "cuda")[1] < needs(None, "cuda", "")[1] + GB
 
 
 def test_a_member_may_not_quantize_a_base_whose_rollouts_are_verified(tmp_path: Path) -> None:
@@ -179,7 +221,8 @@ def test_a_member_of_a_released_run_is_warned_of_its_worker_and_not_locked_out(
         directory=tmp_path, listen=("127.0.0.1", 0), device="cpu", preferences=wanted, rollouts=True
     )
     old, new = (run(verification).model_copy(update={"protocol_version": n}) for n in (5, 6))
-    monkeypatch.setattr(resources, "free_host_bytes", lambda: 10 * GB)  # one base fits, not two
+    free_bytes = resources.memory_to_join(old, options).host_bytes - DAEMON_FIXED_BYTES - 1
+    monkeypatch.setattr(resources, "free_host_bytes", lambda: free_bytes)
     monkeypatch.setattr(resources, "_require_disk", lambda *_: None)
     asyncio.run(resources.require_resources_to_join(old, options))
     assert "with its rollout worker, this node may need" in caplog.text

@@ -62,11 +62,6 @@ if TYPE_CHECKING:
 
 DRY_TIMEOUTS = Timeouts(total_s=300.0)
 """The time limit of a child that only checks whether the model fits in memory."""
-HELD_OUT_TASKS = 64
-"""The number of tasks in an RL evaluation, which are played with fixed sampling noise.
-
-For rewards of 0 or 1, the mean then has a standard error of at most about 0.06.
-"""
 
 _LOADING = Count("Loading the model to evaluate it", TENSOR)
 
@@ -437,7 +432,7 @@ def _evaluate_reward(
     """
     from p2pdiloco.models.hardware.accelerators import avoiding_fp16
     from p2pdiloco.models.run_model import set_weights
-    from p2pdiloco_daemon.training.rl.held_out import play_unseen
+    from p2pdiloco_daemon.training.rl.held_out import HELD_OUT_TASKS, play_unseen
 
     with avoiding_fp16():
         policy = task.policy(placement.precision, placement.device)

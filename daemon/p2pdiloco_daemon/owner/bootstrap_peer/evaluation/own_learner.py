@@ -1,8 +1,8 @@
 """Evaluates for the bootstrap peer in the learner of the owner's node, whenever that node runs.
 
 That learner already holds the model, so the machine needs no memory for a second copy. Its side of
-the exchange is `training/learner/supervision/lending.py`. Without the learner, evaluations run in a
-child process; see `evaluation_child.py`.
+the exchange is `training/learner/supervision/lending.py`, and in an RL run its rollout worker plays
+the held-out tasks. Without the learner, evaluations run in a child; see `evaluation_child.py`.
 
 `OwnLearner.watch` follows the heartbeats of that node on a Unix socket, and keeps its `Presence`
 current. `OwnLearner.evaluate` chooses the learner or a child by that presence, and gives way if it
@@ -94,7 +94,7 @@ class Presence(Enum):
     PAUSED = "Evaluation waits while this machine's node is paused."
     READY = "This machine's learner evaluates between its steps."
     FAILING = "This machine's learner does not respond, so the bootstrap peer evaluates instead."
-    OUTDATED = "This machine's node is older than 0.7.0, so the bootstrap peer evaluates instead."
+    OUTDATED = "This machine's node runs an older release, so the bootstrap peer evaluates instead."
 
 
 _PRESENCE_BY_BEAT = {READY: Presence.READY, BUSY: Presence.READY, FAILING: Presence.FAILING}
@@ -159,21 +159,18 @@ class OwnLearner:
         """
         return learner_check_period_s(self._check_s) if self.presence is Presence.READY else 0.0
 
-    async def watch(
-        self, concluded: asyncio.Event, is_expected: bool, can_lend: bool = True
-    ) -> None:
+    async def watch(self, concluded: asyncio.Event, is_expected: bool) -> None:
         """Keeps `presence` current, until cancelled.
 
         The open connection also keeps a finished node running until `concluded` is set.
         `is_expected` says that the node is about to start, so that evaluations wait for it.
-        Unless the node `can_lend` its learner in this kind of run, only its pauses matter.
         """
         now = asyncio.get_running_loop().time
-        expected_until = now() + (RETURN_S if is_expected and can_lend else 0)
+        expected_until = now() + (RETURN_S if is_expected else 0)
         self.presence = Presence.EXPECTED
         while True:
             absence = Presence.ABSENT
-            if can_lend and not concluded.is_set():
+            if not concluded.is_set():
                 with suppress(OSError):
                     if await self._is_outdated():
                         absence = Presence.OUTDATED
@@ -193,10 +190,15 @@ class OwnLearner:
         return await asyncio.to_thread(self._probe.is_paused) if self._probe else False
 
     async def _is_outdated(self) -> bool:
-        """Whether the node hangs up on a request of 0.7.0. Raises OSError if there is no node."""
+        """Whether the node hangs up on a request of the first release that can evaluate this run.
+
+        Raises OSError if there is no node.
+        """
+        request = Request.COUNT if self._spec.traits.rolls_out else Request.SIZE
         with suppress(TimeoutError):  # The heartbeats tell whether it hangs.
             async with asyncio.timeout(COSTS_S):
-                return await self._reply_to(Request.SIZE, [HeldOutSize]) is None
+                kinds: list[type[HeldOutSize | ExamplesCounted]] = [HeldOutSize, ExamplesCounted]
+                return await self._reply_to(request, kinds) is None
         return False
 
     async def _follow_beats(self, node: socket.socket, concluded: asyncio.Event) -> None:

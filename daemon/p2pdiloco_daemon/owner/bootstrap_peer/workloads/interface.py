@@ -17,8 +17,7 @@ class BootstrapWorkload(WorkloadReport):
     """The bootstrap peer's part in a kind of run."""
 
     evaluates_loss = True
-    """Whether an evaluation computes a held-out loss. Only then can the owner's learner evaluate
-    for the bootstrap peer, and only then can evaluations judge unwitnessed merges."""
+    """Whether an evaluation computes a held-out loss. Only then can it judge unwitnessed merges."""
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         """Returns, by name, the work that runs until the bootstrap peer leaves."""

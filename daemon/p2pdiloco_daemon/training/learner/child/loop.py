@@ -29,6 +29,7 @@ from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.child.feed import Feed
 from p2pdiloco_daemon.training.learner.child.fragment_server import FragmentServer
 from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer
+from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
 from p2pdiloco_daemon.training.learner.child.stopwatch import Clock, Stopwatch
 
 CHECKPOINT_PERIOD_S = 60.0
@@ -45,7 +46,8 @@ class LearnerProcess:
 
     `queued` is a clock of the time that this thread has waited for a core. `configure` applies the
     daemon's `LearnerSettings` to the trainer. `write_limit` is the user's budget for disk writes in
-    bytes per day, if there is one. `stepping` is the activity of all steps but the first.
+    bytes per day, if there is one. `stepping` is the activity of all steps but the first. The
+    calling thread holds `device`, which it may share with a rollout worker.
     """
 
     def __init__(
@@ -62,7 +64,9 @@ class LearnerProcess:
         write_limit: int | None = None,
         configure: Callable[[messages.LearnerSettings], None] = lambda _: None,
         stepping: Activity = Activity.TRAINING,
+        device: SharedDevice | None = None,
     ) -> None:
+        self._device = device or SharedDevice()
         self._control = control
         self._server = FragmentServer(control, memory, trainer, self._handle, clock)
         self._feed = feed or Feed()
@@ -113,7 +117,9 @@ class LearnerProcess:
         self._report_idle()
         self._control.activity = Activity.WAITING
         self._control.beat()
-        self._control.wait(HEARTBEAT_S)
+        self._device.set_learning(False)
+        with self._device.released():
+            self._control.wait(HEARTBEAT_S)
 
     def _may_step(self) -> bool:
         return self._is_free() and self._feed.has_batch
@@ -239,7 +245,9 @@ class LearnerProcess:
         self._control.announce(self._stepping if self._has_stepped else Activity.FIRST_STEP)
         self._is_idle = False
         self._has_stepped = True
+        self._device.set_learning(True)
         with self._steps.running():
+            self._device.offer()
             result = self._trainer.step()
         self._server.tokens_trained += result.tokens
         step_s, step_queued_s = self._steps.take()

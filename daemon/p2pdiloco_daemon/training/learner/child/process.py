@@ -1,7 +1,8 @@
 """The entry point of the learner process, which builds the trainer and runs `learner.child.loop`.
 
-Its arguments are CONTROL_FD MEMORY_FD, and the first message that it receives is `Start`. It exits
-on `Stop`, or when the control socket closes.
+Its arguments are CONTROL_FD MEMORY_FD THREADS_FD, and the first message that it receives is
+`Start`. It exits on `Stop`, or when the control socket closes. The daemon starts the node's rollout
+worker as a thread of this process, through the last descriptor.
 
 The process chooses its fit, builds the model and the trainer, and reports `Ready`. With several
 devices it forks one rank for each further device, and only rank 0 talks to the daemon. Special exit
@@ -20,6 +21,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 
@@ -55,15 +57,17 @@ from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
 from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
 from p2pdiloco_daemon.training.learner.child.out_of_memory import lacks_memory
+from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
 from p2pdiloco_daemon.training.learner.child.stopwatch import queued_clock
 from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
 from p2pdiloco_daemon.training.learner.example_results import (
     keep_example_results,
     restore_example_results,
 )
-from p2pdiloco_daemon.training.learner.fitting import choose_fit
+from p2pdiloco_daemon.training.learner.fitting import Choice, choose_fit
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE, running_ranks
+from p2pdiloco_daemon.training.memory.worker_needs import shares_base
 
 CHECKPOINT_NAME = "inner.safetensors"
 """The inner checkpoint in the node's directory. It holds Adam's moments, the position in the data
@@ -78,6 +82,9 @@ class _Rank:
     task: Task
     trainer: LocalModel
     why_fit: str
+    device: SharedDevice
+    start_worker: Callable[[int], None] | None
+    """Starts the thread of the rollout worker, if that shares this rank's model."""
     checkpoint_problem: str | None
     """Why the inner checkpoint could not be loaded, if that failed."""
     compiled: CompiledLayers | None
@@ -86,18 +93,25 @@ class _Rank:
     batch already."""
 
 
-def main(control_fd: int, memory_fd: int) -> None:
+class _Descriptors(NamedTuple):
+    memory: int
+    threads: int | None
+    """None under a daemon of 0.7.0 or earlier, which may outlive an upgrade."""
+
+
+def main(control_fd: int, memory_fd: int, threads_fd: int | None = None) -> None:
     """Runs one learner, and returns when it is told to stop or the daemon is gone."""
     # Ctrl-C is left to the daemon, which then stops the learner in an orderly way.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    for fd in (control_fd, memory_fd):
+    fds = _Descriptors(memory_fd, threads_fd)
+    for fd in filter(None, (control_fd, *fds)):
         os.set_inheritable(fd, False)
     control = LearnerSocket(socket.socket(fileno=control_fd))
     with suppress(EOFError), heartbeats(control.beat):
         start = receive_start(control)
         control.beat()  # The daemon times the load from here.
         run = _run_group if start.more_devices else _run_alone
-        run(start, control, memory_fd)
+        run(start, control, fds)
 
 
 def receive_start(control: LearnerSocket) -> Start:
@@ -133,9 +147,10 @@ def _as_memory_error() -> Iterator[None]:
 
 
 @_as_memory_error()
-def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
+def _run_alone(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
     spec, task = _open(start)
-    fit, why_fit = choose_fit(spec, start, task.prefix_tokens(), task.tree_tokens())
+    choice = choose_fit(spec, start, task.prefix_tokens(), task.tree_tokens())
+    fit = choice.fit
     with _counting_load(control):
         model = task.fitted_model(fit, start.device)
     if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
@@ -143,11 +158,11 @@ def _run_alone(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         raise NotFiniteError("the model overflows fp16")
     trainer = task.trainer(model, start.node_key, start.device, fit)
     overhead_s = _warm_up(control, task, trainer)
-    local = _prepare(start, spec, task, trainer, why_fit)
+    local = _prepare(start, spec, task, trainer, choice)
     local = replace(local, overhead_s=overhead_s)
     keep_example_results(task, fit.precision, control.count)
     evaluator = TaskEvaluator(control, task, model)
-    _lead(start, control, memory_fd, local, trainer, evaluator, partial(configure, trainer))
+    _lead(start, control, fds, local, trainer, evaluator, partial(configure, trainer))
 
 
 @contextmanager
@@ -183,7 +198,7 @@ def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
     return overhead_s
 
 
-def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
+def _run_group(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
     """Runs a learner on several devices, with this process as rank 0."""
     devices = [start.device, *start.more_devices.split(",")]
     # The ranks inherit this empty file, and find each other through it.
@@ -193,10 +208,11 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         own = replace(start, device=devices[rank])
         spec, task = _open(own)
         join_group(rank, len(devices), own.device, store_fd)
-        fit, why_fit = choose_fit(spec, own, task.prefix_tokens(), task.tree_tokens())
+        choice = choose_fit(spec, own, task.prefix_tokens(), task.tree_tokens())
+        fit = choice.fit
         with nullcontext() if rank else _counting_load(control):
             trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
-        local = _prepare(own, spec, task, trainer, why_fit)
+        local = _prepare(own, spec, task, trainer, choice)
         if rank:  # Sharded ranks evaluate together, so all must know the same examples.
             restore_example_results(task, fit.precision)
         else:
@@ -215,7 +231,7 @@ def _run_group(start: Start, control: LearnerSocket, memory_fd: int) -> None:
         _lead(
             start,
             control,
-            memory_fd,
+            fds,
             local,
             trainer=group,
             evaluator=group,
@@ -236,8 +252,15 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
     return spec, open_task(spec, RunFiles.in_directory(Path(start.directory)))
 
 
-def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_fit: str) -> _Rank:
-    """Reseeds torch, compiles the layers if that is wanted, and loads the inner checkpoint."""
+def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, choice: Choice) -> _Rank:
+    """Shares the model with a rollout worker, reseeds torch, compiles the layers if that is wanted,
+    and loads the inner checkpoint."""
+    device = SharedDevice()
+    start_worker = None
+    if start.worker and shares_base(spec, start.device, start.is_sharded):
+        from p2pdiloco_daemon.training.rl.worker.thread import WorkerThread  # Few nodes need it.
+
+        start_worker = WorkerThread(trainer.model, choice, device).start
     # Forked ranks, and GPUs that were seeded while the model was built, would otherwise all use the
     # same dropout masks.
     torch.seed()
@@ -245,7 +268,9 @@ def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, why_f
     if Preferences.model_validate_json(start.preferences).compiles:
         compiled = CompiledLayers(trainer.model, start.device)
     checkpoint_problem = _restore(trainer, start)
-    return _Rank(spec, task, trainer, why_fit, checkpoint_problem, compiled)
+    return _Rank(
+        spec, task, trainer, choice.reason, device, start_worker, checkpoint_problem, compiled
+    )
 
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:
@@ -262,7 +287,7 @@ def _restore(trainer: LocalModel, start: Start) -> str | None:
 def _lead(
     start: Start,
     control: LearnerSocket,
-    memory_fd: int,
+    fds: _Descriptors,
     local: _Rank,
     trainer: Trainer,
     evaluator: Evaluator,
@@ -273,7 +298,7 @@ def _lead(
     `local` is this process's own rank. `trainer` and `evaluator` act for the whole learner, so with
     several devices they are the group of all ranks.
     """
-    memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(local.spec)])
+    memory = SharedTensors(fds.memory, [fragment.size for fragment in fragments_of(local.spec)])
     if local.checkpoint_problem:
         control.post(messages.CheckpointFailed(local.checkpoint_problem))
     size = num_parameters(local.trainer.model)
@@ -298,9 +323,12 @@ def _lead(
         write_limit=start.write_limit,
         configure=on_settings,
         stepping=Activity.TRAINING if is_observed else Activity.TRAINING_UNOBSERVED,
+        device=local.device,
     )
     # The priority is lowered only now, because everything else waits for the learner's start.
     work_in_background()
+    if local.start_worker and fds.threads is not None:
+        local.start_worker(fds.threads)
     process.run()
 
 
@@ -328,7 +356,7 @@ def _describe_devices(start: Start) -> str:
 if __name__ == "__main__":
     enable_stack_dumps()
     try:
-        main(int(sys.argv[1]), int(sys.argv[2]))
+        main(*map(int, sys.argv[1:]))
     except NotFiniteError as error:
         os.write(2, f"{error}\n".encode())
         os._exit(OVERFLOW_CODE)

@@ -30,7 +30,8 @@ from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.memory import count_oom_kills
-from p2pdiloco_daemon.system.processes.child import Child, Connection
+from p2pdiloco_daemon.system.processes.child import Child, Connection, start_child
+from p2pdiloco_daemon.system.processes.child_thread import ThreadHost
 from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE, Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
@@ -185,6 +186,8 @@ class Learner(Supervisor[Command, Message]):
         self._options = options
         self._on_event = on_event
         self.sizes = tuple(fragment.size for fragment in options.fragments)
+        self.thread_host = ThreadHost(self.give_up)
+        """Starts the rollout worker in the process, if `LearnerOptions.worker` names one."""
         self._transfers = Transfers(SharedTensors(memory_fd, self.sizes), executor)
         self._starts: dict[int, Weights] = {}
         """The weights of each fragment's newest install. The storage holds them anyway."""
@@ -429,6 +432,17 @@ class Learner(Supervisor[Command, Message]):
         self._oom_count_at_start = await asyncio.to_thread(count_oom_kills)
         return await super()._live()
 
+    async def _start_child(self) -> Child[Command]:
+        with self.thread_host.connecting() as requests_fd:
+            return await start_child(
+                self.name,
+                self.module,
+                self._threads,
+                self._memory_fd,
+                self._forkserver,
+                more_fds=[requests_fd],
+            )
+
     async def _cause_of_death(self, child: Child[Command]) -> Death:
         """Explains the exit, and notes an fp16 overflow or a lack of memory for the restart."""
         if child.process.returncode == OVERFLOW_CODE:
@@ -461,6 +475,7 @@ class Learner(Supervisor[Command, Message]):
 
     def _on_exit(self, reason: str) -> None:
         """Forgets the transfers, installs and snapshots of the process that has ended."""
+        self.thread_host.close()
         self._transfers.clear()
         self._starts.clear()
         self._last_snapshots.clear()
@@ -507,6 +522,8 @@ class Learner(Supervisor[Command, Message]):
             case Ready():
                 child.is_ready = True
                 child.send(messages.SetPaused(self._paused))
+                if isinstance(child, Child):  # An attached script is no child.
+                    self.thread_host.open(child)
             case messages.Installed() | messages.Blended():
                 self._transfers.was_read(child, message.fragment)
         self._note(message)

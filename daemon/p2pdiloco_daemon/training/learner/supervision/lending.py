@@ -1,5 +1,7 @@
 """Lets a bootstrap peer on the same machine evaluate models with this node's learner.
 
+In an RL run, the node's rollout worker takes the learner's place.
+
 The bootstrap peer then need not load a model itself. The socket is in the node's directory, and
 only the node's user can connect. A caller sends one `Request` per connection. Weights come with the
 request, as the descriptor of a file of float32 values.
@@ -16,6 +18,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
+from typing import Protocol
 
 import numpy as np
 
@@ -26,9 +29,10 @@ from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 from p2pdiloco_daemon.training.learner.handshake import Refused
-from p2pdiloco_daemon.training.learner.messages import ExamplesScored
-from p2pdiloco_daemon.training.learner.supervision.learner import Learner, StoppedError
+from p2pdiloco_daemon.training.learner.messages import ExamplesScored, IncomingScored
+from p2pdiloco_daemon.training.learner.supervision.learner import StoppedError
 from p2pdiloco_daemon.training.learner.supervision.listener import listening
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 
 # The states of the learner that answer `Request.WATCH`.
 STARTING = b"0"
@@ -68,7 +72,8 @@ class Request(bytes, Enum):
     """Asks for the `HeldOutSize`. A node of 0.6.0 or earlier disconnects instead. It knows neither
     `EVALUATE_EXAMPLES` nor samples above the standard one."""
     COUNT = b"k"
-    """Asks for `ExamplesCounted`. A node of an earlier release disconnects instead."""
+    """Asks for `ExamplesCounted`. A node of 0.7.0 or earlier disconnects instead, and cannot
+    evaluate the reward of an RL run either."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,11 +89,28 @@ class Stopping:
     """The node does not evaluate because it is pausing or leaving. This is not a failure."""
 
 
+class Evaluator(Protocol):
+    """What a `Lender` needs of a `Learner`, which documents the members."""
+
+    sizes: tuple[int, ...]
+    evaluations: LocalEvaluations
+
+    @property
+    def is_up(self) -> bool: ...
+
+    @property
+    def is_failing(self) -> bool: ...
+
+    async def evaluate_anchors(
+        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
+    ) -> IncomingScored: ...
+
+
 class Lender:
     """Answers a bootstrap peer's requests with `learner`, which is None while there is none."""
 
     def __init__(self) -> None:
-        self.learner: Learner | None = None
+        self.learner: Evaluator | None = None
         self.callers: set[asyncio.Task[None]] = set()
         self._num_evaluating = 0
 
@@ -123,8 +145,9 @@ class Lender:
             if request == Request.SIZE:
                 held_out = self.learner.evaluations.held_out if self.learner else UNKNOWN_SIZE
                 await send(connection, pack(held_out))
-            if request == Request.COUNT and self.learner:
-                await send(connection, pack(ExamplesCounted(*self.learner.evaluations.counts)))
+            if request == Request.COUNT:
+                counts = self.learner.evaluations.counts if self.learner else (0, 0)
+                await send(connection, pack(ExamplesCounted(*counts)))
             if request == Request.WATCH:
                 await self._send_beats(connection)
 

@@ -43,6 +43,7 @@ class LocalEvaluations:
         """Notes a message, and returns whether the learner should now evaluate its model."""
         match message:
             case messages.Ready():
+                self.counts = (0, 0)
                 return self._decide(now, lacks_base=self._has_own_data and message.step == 0)
             case messages.StepsDone():
                 self.account.add_steps(now, message.step_s, message.tokens)
@@ -53,10 +54,10 @@ class LocalEvaluations:
                 self.account.sample_tokens = message.num_tokens
                 self.held_out = HeldOutSize(*message.held_out)
                 self.is_counted = True
-            case messages.Alive():
-                is_evaluating = message.activity == Activity.SCORING.name
-                self.counts = (message.num_done, message.num_total) if is_evaluating else (0, 0)
+            case messages.Alive(activity=Activity.SCORING.name):
+                self.counts = (message.num_done, message.num_total)
             case messages.Evaluated():
+                self.counts = (0, 0)
                 self.account.charge(message.seconds, STANDARD_SAMPLE)
                 self.num_points += 1
                 self._begin_period(now)

@@ -10,6 +10,7 @@ import json
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import count
@@ -21,6 +22,8 @@ REMEMBERED_BYTES_MAX = 32 << 20
 """The size of the cache, which holds the replies in a thousand trajectories of 8,000 tokens."""
 _ENTRY_BYTES = 1000
 """Python's approximate overhead for a reply, beside its text."""
+
+Waiting = Callable[[], AbstractContextManager[object]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -38,15 +41,12 @@ class History:
 
 
 class ReplyCache:
-    """A thread-safe cache of the process's replies. `on_call` is called before each wait for the
-    process."""
+    """A thread-safe cache of the process's replies. Each wait for one is within `waiting()`."""
 
-    def __init__(
-        self, process: CodeProcess, attempts_max: int, on_call: Callable[[], None]
-    ) -> None:
+    def __init__(self, process: CodeProcess, attempts_max: int, waiting: Waiting) -> None:
         self._process = process
         self._attempts_max = attempts_max
-        self._on_call = on_call
+        self._waiting = waiting
         self._lock = threading.Lock()
         self._numbers = count()
         self._attempts: OrderedDict[bytes, int] = OrderedDict()
@@ -64,8 +64,8 @@ class ReplyCache:
                 return self._replies[history.key][0]
             if not self._process.is_running:
                 self._attempts.clear()
-                self._on_call()
-                self._process.start()
+                with self._waiting():
+                    self._process.start()
             return self._play(history)
 
     def _play(self, history: History) -> Reply:
@@ -89,11 +89,11 @@ class ReplyCache:
         return reply
 
     def _ask(self, history: History, number: int) -> Reply:
-        self._on_call()
         dropped = self._dropped
         self._dropped = []
         own = {"number": number, "seed": history.key.hex(), "forget": dropped}
-        reply = self._process.ask({**history.request, **own})
+        with self._waiting():
+            reply = self._process.ask({**history.request, **own})
         if abs(reply.reward or 0) > REWARD_MAX:
             raise self._process.failure(f"the reward {reply.reward:g} is beyond {REWARD_MAX:g}")
         if history.key not in self._replies:

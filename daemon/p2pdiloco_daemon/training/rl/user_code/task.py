@@ -12,7 +12,7 @@ import logging
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from copy import copy
 from functools import cached_property
 from pathlib import Path, PurePath
@@ -44,7 +44,7 @@ from p2pdiloco_daemon.training.rl.user_code.contents import (
     TRAINING,
     read_row,
 )
-from p2pdiloco_daemon.training.rl.user_code.reply_cache import History, ReplyCache
+from p2pdiloco_daemon.training.rl.user_code.reply_cache import History, ReplyCache, Waiting
 
 NO_REWARD = Failed("every reward is None")
 
@@ -57,7 +57,7 @@ logger = logging.getLogger(__name__)
 
 @contextmanager
 def open_rl_task(spec: RunSpec, files: RunFiles, *, held_out: bool = False) -> Iterator[Task]:
-    """Opens the task of any RL run, or raises UserError.
+    """Opens the task of any RL run.
 
     With `held_out`, seeds pick the rows that training never draws. In a task without rows, only the
     seeds distinguish held-out tasks.
@@ -66,8 +66,6 @@ def open_rl_task(spec: RunSpec, files: RunFiles, *, held_out: bool = False) -> I
         yield task_of(spec)
         return
     with closing(OwnTask(rl_of(spec), code_of(spec, files), held_out=held_out)) as task:
-        if held_out and task.contents.num_training_rows and not task.contents.num_held_out_rows:
-            raise UserError("the run has too few prompts to hold any out; add more prompts")
         yield task
 
 
@@ -109,7 +107,7 @@ class OwnTask:
     """A task in the owner's code. It reads no file and starts no process before its first use.
 
     Seed s selects row s modulo the number of rows. `tell` receives the causes of failures, at a
-    limited rate. `on_call` is called before each wait for the code, as a sign of life.
+    limited rate. Each wait for the code takes place within `waiting()`.
     """
 
     def __init__(
@@ -119,13 +117,13 @@ class OwnTask:
         *,
         held_out: bool = False,
         tell: Callable[[str], None] = logger.warning,
-        on_call: Callable[[], None] = lambda: None,
+        waiting: Waiting = nullcontext,
     ) -> None:
         self._folder = code.path.parent
         self._part = HELD_OUT if held_out else TRAINING
         self._process = CodeProcess(code)
         # The process may keep a whole step's dialogues open, and one more for each group.
-        self._replies = ReplyCache(self._process, rl.num_groups * (rl.group_size + 1), on_call)
+        self._replies = ReplyCache(self._process, rl.num_groups * (rl.group_size + 1), waiting)
         self._failures = _FailureLog(tell)
         self._step = 0
 

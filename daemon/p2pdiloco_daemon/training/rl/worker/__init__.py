@@ -1,6 +1,7 @@
-"""The rollout worker process, and the daemon's side of it.
+"""The rollout worker, and the daemon's side of it.
 
-`worker.py` supervises the process and updates its policy, and `messages.py` defines what the two
-sides exchange. `process.py` is the process's main loop, which uses `answers.py` for API requests
-and `turns.py` for RL. The dispatcher sees a worker through `interface.py`.
+`worker.py` supervises the worker and updates its policy, and `messages.py` defines what the two
+sides exchange. `assembly.py` builds the worker, whose main loop is `loop.py`. That uses
+`answers.py` for API requests, and `turns.py` and `evaluations.py` for RL. The dispatcher sees a
+worker through `interface.py`.
 """

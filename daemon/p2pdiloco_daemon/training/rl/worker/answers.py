@@ -1,4 +1,4 @@
-"""Answers the API's requests inside the rollout process.
+"""Answers the API's requests inside the rollout worker.
 
 Each `Submit` from the daemon is tokenized, checked against the context length, and queued in the
 engine, which generates for all requests in batches. After each engine step, `Answers.take` turns

@@ -1,6 +1,6 @@
 """The dispatcher's view of a rollout worker.
 
-`trajectories.LocalWorker` implements it over the control socket of this node's rollout process, and
+`trajectories.LocalWorker` implements it over the control socket of this node's rollout worker, and
 `rl.dispatch.client.RemoteWorker` over the network.
 """
 

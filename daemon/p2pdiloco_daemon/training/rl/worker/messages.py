@@ -1,7 +1,7 @@
-"""Messages between the daemon (`worker`) and its rollout process.
+"""Messages between the daemon (`worker`) and its rollout worker (`loop`).
 
-The process serves two kinds of work. `Submit` asks for a completion for the OpenAI API. In an RL
-run, `Play` generates one turn of a trajectory, and `Check` verifies episodes. The version of a
+`Submit` asks for a completion for the OpenAI API. In an RL run, `Play` generates one turn of a
+trajectory, `Check` verifies episodes, and `Evaluate` plays the held-out tasks. The version of a
 policy is the number of merges in its weights. A reply carries the `id` of its command.
 
 Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes.
@@ -108,6 +108,16 @@ class Check:
 
 
 @dataclass(frozen=True, slots=True)
+class Evaluate:
+    """Requests the held-out reward of some weights; answered by `Evaluated` or `RequestRefused`.
+
+    The weights are in the `outgoing` vectors, which a worker has no other use for.
+    """
+
+    id: int
+
+
+@dataclass(frozen=True, slots=True)
 class Cancel:
     """Cancels a request. A response may already be in flight."""
 
@@ -123,10 +133,10 @@ class InstallWeights:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Asks the process to exit."""
+    """Asks the worker to end."""
 
 
-Command = Start | Submit | Play | Check | Cancel | InstallWeights | Stop
+Command = Start | Submit | Play | Check | Evaluate | Cancel | InstallWeights | Stop
 
 
 # Events, from the worker to the daemon.
@@ -216,7 +226,7 @@ class Transcribed:
 
 @dataclass(frozen=True, slots=True)
 class Noted:
-    """A warning for the node's log. An empty one only shows that the process is not hung."""
+    """A warning for the node's log. An empty one only shows that the worker is not hung."""
 
     text: str
 
@@ -232,6 +242,25 @@ class Checked:
     is_borderline: bool = False
     evidence: float = 0.0
     result: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluating:
+    """The held-out tasks that have been played so far."""
+
+    num_done: int
+    num_tasks: int
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluated:
+    id: int
+    reward: float
+    """The mean reward."""
+    num_tasks: int
+    precision: str
+    seconds: float
+    """The time that the worker has spent on the tasks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,7 +281,7 @@ class Installed:
 
 @dataclass(frozen=True, slots=True)
 class EngineLoad:
-    """The engine's utilization. Counters run from the start of the process."""
+    """The engine's utilization. Counters run from the start of the worker."""
 
     running: int
     waiting: int
@@ -292,6 +321,8 @@ Message = (
     | Transcribed
     | Noted
     | Checked
+    | Evaluating
+    | Evaluated
     | RequestRefused
     | Installed
     | EngineLoad

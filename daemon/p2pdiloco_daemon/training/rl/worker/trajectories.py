@@ -1,7 +1,7 @@
-"""The daemon's side of the RL work in its rollout process: playing turns and checking episodes.
+"""The daemon's side of the RL work in its rollout worker: playing turns and checking episodes.
 
 The dispatcher, which may be this node or a peer, hands out the turns of a step. Each turn or check
-is a numbered command to the process, whose reply carries the same number.
+is a numbered command to the worker, whose reply carries the same number.
 
 The last result of each trajectory is held until the weights change. The dispatcher then need not
 send the history again, and a dispatcher that takes over can collect the results. Callers that ask
@@ -20,6 +20,7 @@ from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
 from p2pdiloco_daemon.system.processes.child import Child
+from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker import messages
 from p2pdiloco_daemon.training.rl.worker.held_turns import HeldTurns
 from p2pdiloco_daemon.training.rl.worker.interface import (
@@ -34,25 +35,24 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
     Check,
     Checked,
     Command,
+    Evaluate,
+    Evaluated,
     Installed,
     Play,
     RequestRefused,
     Speeds,
 )
 
-ROWS_MAX = 32
-"""Sequences that the worker runs at once."""
 TURNS_MAX = QUEUED_PER_ROW * ROWS_MAX
 """The limit on running and queued turns, which matches the dispatcher's."""
 HISTORY_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
 """A history, like an episode, travels to the worker in one frame."""
 UNSENT_BYTES_MAX = 8 << 20
-"""The limit on commands that the process has not read, including those of withdrawn turns."""
+"""The limit on commands that the worker has not read, including those of withdrawn turns."""
 CHECKS_AT_ONCE = 16
 """More checks in flight would only wait in the socket."""
 
-
-_Reply = messages.TurnPlayed | Checked | RequestRefused
+_Reply = messages.TurnPlayed | Checked | Evaluated | RequestRefused
 
 
 @dataclass(eq=False, slots=True)
@@ -69,31 +69,31 @@ class _PendingTurn:
 
 
 class LocalWorker(Worker):
-    """Sends turns and checks to the rollout process. The subclass `Rollouts` supervises it."""
+    """Sends turns and checks to the rollout worker. The subclass `Rollouts` supervises it."""
 
     def __init__(self) -> None:
         self.version: int | None = None
-        """The policy version of the running process; None until it has weights."""
+        """The policy version of the running worker; None until it has weights."""
         self._ids = count(1)
         self._waiting: dict[int, asyncio.Future[_Reply]] = {}
         self._playing: list[_PendingTurn] = []
         self._held = HeldTurns()
         self._held_version: int | None = None
-        """The policy version of `_held`. Both outlast a restart of the process."""
+        """The policy version of `_held`. Both outlast a restart of the worker."""
         self._speeds: Speeds | None = None
 
     @abstractmethod
     def _serving_child(self) -> Child[Command]:
-        """Returns the process, or raises RolloutsBusy."""
+        """Returns the worker, or raises RolloutsBusy."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether the process has weights that are still valid, and has reported its speeds."""
+        """Whether the worker has weights that are still valid, and has reported its speeds."""
         return None not in (self.version, self._held_version, self._speeds)
 
     @property
     def num_unsent(self) -> int:
-        """Bytes of commands that the process has not read yet."""
+        """Bytes of commands that the worker has not read yet."""
         return 0 if self.version is None else self._serving_child().num_unsent
 
     async def load(self) -> WorkerLoad:
@@ -163,10 +163,23 @@ class LocalWorker(Worker):
             found += await self._check(step, part, some, ended)
         return found
 
+    async def _evaluate(self) -> Evaluated:
+        """Has the worker play the held-out tasks. Raises RolloutsBusy or TurnRefused."""
+        worker = self._serving_child()
+        number, future = self._new_request()
+        worker.send(Evaluate(number))
+        try:
+            reply = await future
+        finally:
+            self._cancel(number)
+        if not isinstance(reply, Evaluated):
+            raise _refusal(reply)
+        return reply
+
     def _on_message(self, message: messages.Message) -> None:
-        """Handles a message from the process that concerns turns, checks or the policy version."""
+        """Handles a message from the worker that concerns turns, checks or the policy version."""
         match message:
-            case messages.TurnPlayed() | Checked() | RequestRefused() if (
+            case messages.TurnPlayed() | Checked() | Evaluated() | RequestRefused() if (
                 message.id in self._waiting
             ):
                 self._resolve(message)
@@ -186,7 +199,7 @@ class LocalWorker(Worker):
         self._held.clear()
 
     def _fail_pending(self, reason: str) -> None:
-        """Fails all requests after the process has exited. Held turns are kept."""
+        """Fails all requests after the worker has exited. Held turns are kept."""
         self.version = None
         self._speeds = None
         for number in list(self._waiting):
@@ -231,7 +244,7 @@ class LocalWorker(Worker):
                 waiting.append((number, reply))
                 if len(episode) <= HISTORY_BYTES_MAX:
                     worker.send(Check(number, step, episode, ended, index in replayed))
-                else:  # It cannot be sent to the process, so it is refused here.
+                else:  # It cannot be sent to the worker, so it is refused here.
                     self._resolve(Checked(number, f"it has {len(episode)} bytes"))
             return [_checked(await reply) for _number, reply in waiting]
         finally:
@@ -245,7 +258,7 @@ class LocalWorker(Worker):
         return number, future
 
     def _cancel(self, number: int) -> None:
-        """Cancels a request in the process, unless it has been answered already."""
+        """Cancels a request in the worker, unless it has been answered already."""
         if self._waiting.pop(number, None):
             self._serving_child().send(Cancel(number))
 

@@ -1,4 +1,4 @@
-"""Plays turns and checks episodes inside the rollout process.
+"""Plays turns and checks episodes inside the rollout worker.
 
 A policy change aborts the turns in progress, whose tokens would otherwise mix two policies.
 

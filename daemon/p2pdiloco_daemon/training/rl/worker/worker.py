@@ -1,10 +1,10 @@
-"""Supervises the rollout process, updates its policy, and relays its completions.
+"""Supervises the rollout worker, updates its policy, and relays its completions.
 
-The rollout process (`process.py`) generates text with the merged model, which is copied to it
-through shared memory whenever there is a newer one.
+The worker (`loop.py`) generates text with the merged model, which is copied to it through shared
+memory whenever there is a newer one. It normally runs as a thread of the learner's process.
 
-The process is restarted when it dies or hangs, for example in an environment that never returns.
-Pending requests then fail, and are not retried. The work of RL runs is in `trajectories.py`.
+The worker is restarted when it fails or hangs, or when its process dies. Pending requests then
+fail, and are not retried. The work of RL runs is in `trajectories.py`.
 """
 
 import asyncio
@@ -20,18 +20,20 @@ from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.processes.child import Child
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.child_thread import ThreadHost
+from p2pdiloco_daemon.system.processes.death import CRASH_LOOP_DEATHS, Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector, fill
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner.messages import UNLIMITED
-from p2pdiloco_daemon.training.memory.worker_needs import rollout_device
+from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX, rollout_device
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsBusy, RolloutsFull
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
     Command,
     Echoed,
+    Evaluated,
     Finished,
     Installed,
     InstallWeights,
@@ -44,7 +46,7 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
     Stop,
     Submit,
 )
-from p2pdiloco_daemon.training.rl.worker.trajectories import ROWS_MAX, TURNS_MAX, LocalWorker
+from p2pdiloco_daemon.training.rl.worker.trajectories import TURNS_MAX, LocalWorker
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM
 
 ANSWERS_MAX = 256
@@ -68,7 +70,7 @@ VLLM_DEATHS_MAX = 3
 """After this many crashes or hangs of a worker with vLLM, the built-in engine takes over."""
 
 STOP_ASKED_S = 1.0
-"""The time that the process gets to finish its current step, before SIGTERM."""
+"""The time that a stopping worker gets to finish its current step."""
 
 logger = logging.getLogger(__name__)
 
@@ -91,7 +93,7 @@ class Policy:
 
 @dataclass(frozen=True, slots=True)
 class Died:
-    """The process exited unexpectedly, and all pending requests failed."""
+    """The worker has ended unexpectedly, and all pending requests failed."""
 
     reason: str
     restart_in_s: float
@@ -101,7 +103,7 @@ class Died:
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A completion was sent to the process."""
+    """A completion was sent to the worker."""
 
     id: int
 
@@ -130,6 +132,8 @@ class RolloutOptions:
     backend: str = TORCH
     preferences: Preferences = field(default_factory=Preferences)
     budget_bytes: int = UNLIMITED
+    host: ThreadHost | None = None
+    """The learner's process. Without it, the worker is a process of its own."""
     forkserver: Forkserver | None = None
     directory: str = ""
     """The node's directory, which holds the run's files."""
@@ -160,9 +164,9 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         Supervisor.__init__(self, options.threads, memory_fd, options.forkserver)
         LocalWorker.__init__(self)
         self.chats: bool | None = None
-        """Whether the model has a chat template; None until the process is ready."""
+        """Whether the model has a chat template; None until the worker is ready."""
         self.length_max = 0
-        """The most tokens of a prompt and its answer, once the process is ready."""
+        """The most tokens of a prompt and its answer, once the worker is ready."""
         self._options = options
         self._on_event = on_event
         self._executor = executor
@@ -175,17 +179,26 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._is_installing = False
         self._rests_until = 0.0
         self._num_crashes = 0
+        self._is_evaluating = asyncio.Lock()
+        self.is_failing = False
+        """Whether the worker keeps failing before it is ready."""
 
     def rest(self, reason: str, seconds: float) -> None:
-        """Ends the process for this reason, and gives its successor no policy for `seconds`.
+        """Ends the worker for this reason, and gives its successor no policy for `seconds`.
 
         A node does this when it steps aside, because the owner's code keeps failing on this
         machine.
         """
         self._rests_until = asyncio.get_running_loop().time() + seconds
         self._invalidate()
-        if self._child:
-            self._give_up(self._child, reason)
+        self.give_up(reason)
+
+    async def evaluate(self, anchors: Sequence[Vector]) -> Evaluated:
+        """Returns the held-out reward of these weights. Raises RolloutsBusy or TurnRefused."""
+        async with self._is_evaluating:
+            loop = asyncio.get_running_loop()
+            await loop.run_in_executor(self._executor, _copy, anchors, self._memory.outgoing)
+            return await self._evaluate()
 
     def is_answering(self) -> bool:
         """Returns whether any completion is unfinished. Any thread may call it."""
@@ -217,9 +230,18 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
             raise RolloutsBusy("the rollout worker is starting; ask again in some seconds")
         return self._child
 
+    async def _start_child(self) -> Child[Command]:
+        host = self._options.host
+        return await (host.start(self.name, self._memory_fd) if host else super()._start_child())
+
+    def _on_hang(self, reason: str) -> None:
+        if self._options.host:  # A thread cannot be killed without its process.
+            self._options.host.give_up(reason)
+
     def _report_crash(self, death: Death, restart_in_s: float) -> None:
         logger.warning("%s; started again in %.0f s", death.reason, restart_in_s)
         self._on_event(Died(death.reason, restart_in_s, death=death))
+        self.is_failing = death.num_in_a_row >= CRASH_LOOP_DEATHS
         if self._kill_reason is None:  # An end that `rest` has caused is not a crash.
             self._num_crashes += 1
         if self._options.backend == VLLM and self._num_crashes >= VLLM_DEATHS_MAX:
@@ -261,6 +283,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                 logger.warning("%s", message.text)
             case Ready():
                 child.is_ready = True
+                self.is_failing = False
                 self.chats = message.chats
                 self.length_max = message.length_max
                 logger.info("%s generates on %s, %s", self.name, message.device, message.plan)
@@ -275,7 +298,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         return bool(is_loading or self._answers or self._waiting or self._is_installing)
 
     async def _run_alongside(self, child: Child[Command]) -> None:
-        """Keeps installing the newest policy in the process, until the process ends.
+        """Keeps installing the newest policy in the worker, until that ends.
 
         An RL run gets a new policy at once. Other runs pause between installs, as `REFRESH_S` and
         `REFRESH_SHARE_MAX` say.
@@ -292,7 +315,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
             pause_s = RL_POLL_S if spec.rl else POLL_S
             if policy is not None and (served is None or not policy.is_same(served)):
                 self._invalidate_on_fork(policy)
-                await loop.run_in_executor(self._executor, self._copy, policy)
+                incoming = self._memory.incoming
+                await loop.run_in_executor(self._executor, _copy, policy.values, incoming)
                 child.send(InstallWeights(policy.version))
                 self._is_installing = True
                 installed = await self._installed.get()
@@ -314,6 +338,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         if before and before.version == policy.version and not policy.is_same(before):
             self._invalidate()
 
-    def _copy(self, policy: Policy) -> None:
-        for target, source in zip(self._memory.incoming, policy.values, strict=True):
-            fill(target, pieces(source))
+
+def _copy(sources: Sequence[Vector], targets: Sequence[Vector]) -> None:
+    for source, target in zip(sources, targets, strict=True):
+        fill(target, pieces(source))

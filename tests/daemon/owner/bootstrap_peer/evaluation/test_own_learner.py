@@ -22,6 +22,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
     HeldOutSize,
 )
+from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child, own_learner
@@ -53,6 +54,7 @@ pytestmark = pytest.mark.loopback
 
 MODEL, BASE = ([np.zeros(3, np.float32), np.full(2, loss, np.float32)] for loss in (2, 9))
 FINAL = EvaluationOptions(samples=True, is_final=True)
+TEXT_RUN = RunSpec(name="text")
 BY_CHILD = Findings(HeldOutScore(1.0))
 
 
@@ -60,7 +62,7 @@ class Machine:
     """A real socket between stand-ins for learner and child. A model's last value is its loss."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.own = directory, OwnLearner(Stub(), directory, directory, threads=1)
+        self.directory, self.own = directory, OwnLearner(TEXT_RUN, directory, directory, threads=1)
         self.concluded, self.may_end = asyncio.Event(), asyncio.Event()
         self.may_end.set()
         self.num_children = self.num_asked = 0
@@ -171,13 +173,10 @@ def test_the_child_gives_way_to_a_node_that_starts_and_the_next_score_waits_for_
     play(scene)
 
 
-@pytest.mark.parametrize("can_lend", [True, False], ids=["a loss", "a reward"])
-def test_a_pause_ends_the_child_and_no_other_starts_until_it_is_over(
-    play: Play, can_lend: bool
-) -> None:
+def test_a_pause_ends_the_child_and_no_other_starts_until_it_is_over(play: Play) -> None:
     async def scene(machine: Machine) -> None:
-        own = OwnLearner(Stub(), machine.directory, machine.directory, threads=1)
-        watching = asyncio.create_task(own.watch(machine.concluded, False, can_lend))
+        own = OwnLearner(TEXT_RUN, machine.directory, machine.directory, threads=1)
+        watching = asyncio.create_task(own.watch(machine.concluded, False))
         await asyncio.sleep(0)
         await until(lambda: own.uses_child)
         machine.may_end.clear()
@@ -361,6 +360,19 @@ def test_a_child_evaluates_beside_a_node_of_0_6(
 
     # A node hangs up on a request that it does not know.
     monkeypatch.setattr(own_learner, "Request", Stub(WATCH=b"w", SIZE=b"?"))
+    play(scene)
+
+
+def test_a_child_plays_the_held_out_tasks_beside_a_node_of_0_7(
+    play: Play, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(machine: Machine) -> None:
+        machine.own._spec = RunSpec(name="rl", rl=RlSpec(), sync=SyncSpec(num_fragments=1))
+        async with lending.lending(machine.directory):
+            await until(lambda: machine.own.presence is Presence.OUTDATED)
+            assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
+
+    monkeypatch.setattr(own_learner, "Request", Stub(WATCH=b"w", SIZE=b"n", COUNT=b"?"))
     play(scene)
 
 

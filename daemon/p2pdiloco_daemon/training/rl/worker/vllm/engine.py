@@ -14,11 +14,12 @@ own model.
 import asyncio
 import json
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, aclosing, closing, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, aclosing, closing, nullcontext, suppress
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
+from typing import TypeVar
 
 import torch
 from safetensors.torch import save
@@ -61,6 +62,8 @@ _DRAFTS = {
 _TIMED_TOKENS = 4
 """The tokens that each request generates when `calibrate` times a batch size."""
 
+T = TypeVar("T")
+
 
 class VllmEngine:
     """The vLLM backend. Calls must not overlap, and raise VllmFailed once the server has failed."""
@@ -78,9 +81,10 @@ class VllmEngine:
         length_max: int,
         dtype: torch.dtype,
         device: torch.device,
+        waiting: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         """Starts a server with the checkpoint of `model`, which has an adapter. `swap` must come
-        before the first request."""
+        before the first request. Each wait for the server takes place within `waiting()`."""
         self.model = model.eval().requires_grad_(False)
         self.dtype = dtype
         self.referee = NoTieBreaker(model)
@@ -100,10 +104,10 @@ class VllmEngine:
         self._unreported: list[Progress] = []
         self._arrived = asyncio.Event()
         self._window_tokens = 0
+        self._while_waiting = waiting
         command = [program, "serve", model.name_or_path, *self._options()]
         with ExitStack() as stack:
             self._loop = stack.enter_context(closing(asyncio.new_event_loop()))
-            self._run = self._loop.run_until_complete
             self._server = Server(command, directory, device)
             stack.callback(lambda: self._run(self._server.close()))
             self._run(self._server.until_ready())
@@ -214,6 +218,10 @@ class VllmEngine:
     def close(self) -> None:
         self._interrupt(list(self._running))
         self._resources.close()
+
+    def _run(self, work: Awaitable[T]) -> T:
+        with self._while_waiting():
+            return self._loop.run_until_complete(work)
 
     def _options(self) -> Iterator[str]:
         options = {

@@ -85,7 +85,7 @@ class Server:
         # Nothing is written to this pipe. The guard's `read` returns when the worker dies and its
         # end closes, and the guard then kills the whole process group.
         watched, self._lifeline = os.pipe()
-        guard = f"read _; kill -9 -{os.getpid()}"  # a worker leads its group
+        guard = f"read _; kill -9 -{os.getpid()}"  # the worker's process leads its group
         self._guard = subprocess.Popen(["/bin/sh", "-c", guard], stdin=watched)
         os.close(watched)
         self._family = set(process_tree(self._process.pid))

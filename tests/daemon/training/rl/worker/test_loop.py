@@ -24,8 +24,12 @@ from p2pdiloco_daemon.system.processes.shared_memory import (
     memory_bytes,
     open_memory_file,
 )
+from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
+from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan
 from p2pdiloco_daemon.training.rl.worker.answers import Answers
+from p2pdiloco_daemon.training.rl.worker.control import WorkerSocket
 from p2pdiloco_daemon.training.rl.worker.detokenizer import Detokenizer, OpenCompletion, Prompt
+from p2pdiloco_daemon.training.rl.worker.loop import NO_VERSION, RECALIBRATION_S, RolloutLoop
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
     Command,
@@ -40,12 +44,6 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
     Speeds,
     Stop,
     Submit,
-)
-from p2pdiloco_daemon.training.rl.worker.process import (
-    NO_VERSION,
-    RECALIBRATION_S,
-    RolloutProcess,
-    WorkerSocket,
 )
 
 TRAINED_LENGTH = 64
@@ -78,14 +76,23 @@ class Stage:
         self.engine: Engine = Engine(
             small_model(), Limits(**limits), _ticking(), version=NO_VERSION
         )
+        self.device = SharedDevice()
         self._ours, self._theirs = socket.socketpair()
-        self._process = RolloutProcess(
+        self._loop = RolloutLoop(
             WorkerSocket(self._theirs),
             self.memory,
             self.fragments,
             self.engine,
             Detokenizer(LetterTokenizer()),
             TRAINED_LENGTH,
+            device=self.device,
+            plan=WorkerPlan(
+                precision="float32",
+                cache_bytes=Limits(**limits).cache_bytes,
+                learning_cache_bytes=2 * TRAINED_LENGTH * self.engine.cache.rows.slot_bytes,
+                evaluation_cache_bytes=0,
+                total_bytes=0,
+            ),
         )
 
     def weights(self, version: int = 7) -> InstallWeights:
@@ -102,10 +109,10 @@ class Stage:
         self._ours.sendall(b"".join(pack(command) for command in commands))
 
     def turn(self) -> None:
-        self._process.turn()
+        self._loop.turn()
 
     def run(self) -> None:
-        self._process.run()
+        self._loop.run()
 
     def play(self, *commands: Command) -> list[Message]:
         """What the worker answers to these, until it has nothing left to do."""
@@ -115,9 +122,9 @@ class Stage:
     def told(self, *commands: Command) -> list[Message]:
         """Besides, what it reports of itself."""
         self.send(*commands)
-        self._process.turn()
+        self._loop.turn()
         while self.engine.has_work:
-            self._process.turn()
+            self._loop.turn()
         reader: MessageReader[Message] = MessageReader(get_args(Message))
         self._ours.setblocking(False)
         messages: list[Message] = []
@@ -317,6 +324,28 @@ def speeds_with_a_policy(messages: list[Message]) -> Speeds:
     return speeds
 
 
+def test_the_cache_gives_way_before_the_learner_steps_and_no_answer_changes(stage: Stage) -> None:
+    def texts_and_rows(messages: list[Message]) -> tuple[list[str], list[int]]:
+        parts = [each for each in messages if isinstance(each, Progressed)]
+        texts = ["".join(each.text for each in parts if each.id == n) for n in range(8)]
+        return texts, [each.num_rows for each in messages if isinstance(each, Speeds)]
+
+    requests = [submit(number, seed=number) for number in range(8)]
+    stage.play(stage.weights())
+    undisturbed, _ = texts_and_rows(stage.told(*requests))
+    with stage.device.following_learner(stage._loop._share_memory):
+        stage.send(*requests)
+        for _ in range(4):
+            stage.turn()
+        assert stage.engine.num_running == 8
+        stage.device.set_learning(True)
+        assert stage.engine.cache.num_slots <= 2 * TRAINED_LENGTH
+        texts, rows = texts_and_rows(stage.told())
+        assert texts == undisturbed and rows[-1] == 2
+        stage.device.set_learning(False)
+        assert texts_and_rows(stage.told(submit()))[1][-1] == Limits().num_rows_max
+
+
 @pytest.mark.parametrize("stage", [{"num_waiting_max": 2}], indirect=True)
 def test_a_full_queue_refuses_for_now(stage: Stage) -> None:
     stage.play(stage.weights())
@@ -388,7 +417,7 @@ def test_the_calibration_does_not_count_as_the_time_of_an_install(
 ) -> None:
     spent_s: list[float] = []
     calibrate = stage.engine.calibrate
-    monkeypatch.setattr(stage._process, "_clock", lambda: sum(spent_s, 0.0))
+    monkeypatch.setattr(stage._loop, "_clock", lambda: sum(spent_s, 0.0))
     monkeypatch.setattr(stage.engine, "calibrate", lambda: (calibrate(), spent_s.append(30.0)))
     assert stage.play(stage.weights()) == [Installed(7, 0.0)] and spent_s
 
@@ -401,10 +430,10 @@ class Machine:
         self.core_share = 1.0
         self.wall_s = 0.0
         self._cpu_s = 0.0
-        monkeypatch.setattr(f"{RolloutProcess.__module__}.IDLE_S", 0.0)
+        monkeypatch.setattr(f"{WorkerSocket.__module__}.IDLE_S", 0.0)
         monkeypatch.setattr(stage.engine, "_clock", self._tick)
-        monkeypatch.setattr(stage._process, "_clock", lambda: self.wall_s)
-        monkeypatch.setattr(stage._process, "_turns", Mock(has_checks=False))
+        monkeypatch.setattr(stage._loop, "_clock", lambda: self.wall_s)
+        monkeypatch.setattr(stage._loop, "_turns", Mock(has_checks=False))
 
     def _tick(self) -> float:
         self._cpu_s += self.tick_s

@@ -1,0 +1,260 @@
+"""Builds a rollout worker from its node's resources, and runs it.
+
+The worker is normally a thread of the learner's process (`thread.py`), and otherwise a process of
+its own (`process.py`). The two differ only in their `Resources`.
+"""
+
+import gc
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import torch
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.models.hardware.accelerators import float_type, free_unused_memory, is_out_of_memory
+from p2pdiloco.models.memory.fit import Precision, Preferences, stored_precision
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.tasks import open_task
+from p2pdiloco.tasks.base import Task
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, task_key
+from p2pdiloco_daemon.system.libraries import KERNELS_NAME
+from p2pdiloco_daemon.system.processes.child_thread import Exit
+from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
+from p2pdiloco_daemon.training.learner.child.heartbeat import beat_after_layers, heartbeats
+from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
+from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan
+from p2pdiloco_daemon.training.rl.held_out import held_out_rules
+from p2pdiloco_daemon.training.rl.user_code.task import OwnTask, code_of
+from p2pdiloco_daemon.training.rl.worker.answers import context_length
+from p2pdiloco_daemon.training.rl.worker.control import WorkerSocket
+from p2pdiloco_daemon.training.rl.worker.detokenizer import detokenizer_of
+from p2pdiloco_daemon.training.rl.worker.evaluations import Evaluations
+from p2pdiloco_daemon.training.rl.worker.loop import NO_VERSION, RolloutLoop
+from p2pdiloco_daemon.training.rl.worker.messages import Noted, Ready, Start
+from p2pdiloco_daemon.training.rl.worker.transcripts import Transcriber
+from p2pdiloco_daemon.training.rl.worker.turns import Turns
+from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine
+from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_verifiable
+from p2pdiloco_daemon.training.rl.worker.vllm.server import VllmFailed
+from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM, vllm_program, why_not_vllm
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resources:
+    """The memory and the model that a node gives its worker."""
+
+    plan: Callable[[str], WorkerPlan]
+    """Plans the worker's memory for a backend."""
+    new_policy: Callable[[Precision], PreTrainedModel]
+    """Returns a model for an engine to take over, in the precision of a plan."""
+
+
+ResourcesOf = Callable[[Start, Task, WorkerSocket], Resources]
+
+
+def run_worker(
+    control_fd: int,
+    memory_fd: int,
+    device: SharedDevice,
+    resources_of: ResourcesOf,
+    on_ready: Callable[[], None] = lambda: None,
+) -> Exit:
+    """Runs one worker, until it is told to leave, fails, or the daemon is gone.
+
+    The caller must not hold the device.
+    """
+    control = WorkerSocket(socket.socket(fileno=socket.dup(control_fd)))
+    try:
+        with closing(control), suppress(EOFError):
+            start = control.receive_start()
+            with device.held(control.beat), ExitStack() as stack:
+                assembly = _Assembly(start, control, device, stack)
+                assembly.loop(resources_of, memory_fd, on_ready).run()
+    except (P2PDilocoError, MemoryError, RuntimeError) as error:
+        if is_out_of_memory(error):  # The errors of vLLM's server arrive only as text.
+            return OUT_OF_MEMORY_CODE, str(error)
+        if not isinstance(error, P2PDilocoError):
+            raise
+        return 1, str(error)
+    finally:
+        gc.collect()  # The learner, or the next worker, gets this one's memory.
+    return 0, ""
+
+
+class _Assembly:
+    """Builds the parts of one worker, and has `stack` close them."""
+
+    def __init__(
+        self, start: Start, control: WorkerSocket, device: SharedDevice, stack: ExitStack
+    ) -> None:
+        self._start = start
+        self._control = control
+        self._device = device
+        self._stack = stack
+        self._files = RunFiles.in_directory(Path(start.directory))
+        self._task = open_task(RunSpec.model_validate_json(start.spec), self._files)
+        self._spec = self._task.spec
+
+    def loop(
+        self, resources_of: ResourcesOf, memory_fd: int, on_ready: Callable[[], None]
+    ) -> RolloutLoop:
+        """Returns the worker's main loop, once it has reported `Ready`."""
+        spec = self._spec
+        control = self._control
+        with heartbeats(control.beat):
+            resources = resources_of(self._start, self._task, control)
+            engine, plan = self._backend(resources)
+        beat_after_layers(engine.model, control.beat)
+        fragments = fragments_of(spec)
+        memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
+        detokenizer = detokenizer_of(self._task, engine.model.generation_config)
+        turns = None
+        evaluations = None
+        if spec.rl is not None:
+            transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
+            key = task_key(spec, self._start.run_id)
+            rules_of = partial(rulebook_of, spec, key, task=self._own_task())
+            turns = Turns(engine, rules_of, transcriber.post)
+            evaluations = self._evaluations(resources, plan)
+        length_max = spec.data.sequence_length
+        context = context_length(engine, length_max, has_turns=turns is not None)
+        control.post(Ready(self._start.device, detokenizer.chats, self._describe(engine), context))
+        on_ready()
+        return RolloutLoop(
+            control,
+            memory,
+            fragments,
+            engine,
+            detokenizer,
+            length_max,
+            device=self._device,
+            plan=plan,
+            turns=turns,
+            evaluations=evaluations,
+        )
+
+    def _describe(self, engine: Backend) -> str:
+        dtype = str(engine.dtype).removeprefix("torch.")
+        by = "by vLLM " if isinstance(engine, VllmEngine) else ""
+        words = f"{by}in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
+        if isinstance(engine, Engine) and self._start.device == "cpu":
+            words += f"; {engine.prepack(time.thread_time)}"
+        return words
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Surrounds a wait for another process, during which the learner may have the device."""
+        self._control.beat()
+        with self._device.released(self._control.beat):
+            yield
+
+    def _own_task(self, *, held_out: bool = False) -> OwnTask | None:
+        """Opens the owner's task, if the run has code. The member has consented to that code."""
+        spec = self._spec
+        if not spec.code_digest:
+            return None
+        task = OwnTask(
+            rl_of(spec),
+            code_of(spec, self._files),
+            held_out=held_out,
+            tell=lambda text: self._control.post(Noted(text)),
+            waiting=self._waiting,
+        )
+        return self._stack.enter_context(closing(task))
+
+    def _evaluations(self, resources: Resources, plan: WorkerPlan) -> Evaluations:
+        def new_engine(num_tasks: int) -> Backend:
+            policy = resources.new_policy(plan.precision)
+            beat_after_layers(policy, self._control.beat)
+            limits = Limits(
+                cache_bytes=plan.evaluation_cache_bytes,
+                num_rows_max=self._start.rows_max,
+                num_waiting_max=num_tasks,
+            )
+            return Engine(policy, limits, time.perf_counter, is_exact=False)
+
+        rules_of = partial(held_out_rules, self._spec, self._own_task(held_out=True))
+        return Evaluations(new_engine, rules_of, plan.precision, self._control.post)
+
+    def _backend(self, resources: Resources) -> tuple[Backend, WorkerPlan]:
+        """Starts vLLM if that was chosen and works here, and otherwise the built-in engine."""
+        spec = self._spec
+        if self._start.backend == VLLM:
+            try:
+                return self._vllm_backend(resources)
+            except (UserError, OSError, KeyError) as error:
+                why = f"its answer lacks {error}" if isinstance(error, KeyError) else str(error)
+                note = f"rollouts use the built-in engine instead of vLLM: {why}"
+                self._control.post(Noted(note))
+            free_unused_memory(self._start.device)  # the model of the failed attempt
+        plan = resources.plan(TORCH)
+        engine = Engine(
+            resources.new_policy(plan.precision),
+            self._limits(plan),
+            time.process_time if self._start.device == "cpu" else time.perf_counter,
+            drafter=SuffixDrafter(),
+            version=NO_VERSION,
+            is_exact=spec.rolls_out_exactly,
+            # New weights make running requests compute their caches again, except with an adapter
+            # outside RL. That may change faster than a CPU prefills, and no answer would then end.
+            recomputes=spec.rl is not None or spec.adapter is None,
+        )
+        return engine, plan
+
+    def _vllm_backend(self, resources: Resources) -> tuple[Backend, WorkerPlan]:
+        """Starts and tests vLLM.
+
+        Only an RL run needs the model on the device, to recompute the tokens of peers. In other
+        runs, it stays mapped from its file.
+        """
+        spec = self._spec
+        start = self._start
+        wanted = Preferences.model_validate_json(start.preferences)
+        if reason := why_not_vllm(spec, wanted.precision):
+            raise VllmFailed(reason)
+        plan = resources.plan(VLLM)
+        if plan.precision == "float32" and start.device != "cpu":
+            raise VllmFailed("on a GPU, vLLM computes adapters only in 16 bits")
+        note = "the rollout worker is starting vLLM, which can take some minutes"
+        self._control.post(Noted(note))
+        if spec.rl:
+            model = resources.new_policy(plan.precision)
+        else:
+            model = self._task.model(stored_precision(spec))
+        engine = VllmEngine(
+            model,
+            self._limits(plan),
+            time.perf_counter,
+            program=vllm_program(),
+            directory=Path(start.directory).resolve() / KERNELS_NAME / "vllm-server",
+            length_max=spec.data.sequence_length,
+            dtype=float_type(plan.precision),
+            device=torch.device(start.device),
+            waiting=partial(self._device.released, self._control.beat),
+        )
+        with ExitStack() as on_failure:
+            on_failure.callback(engine.close)
+            require_verifiable(engine, spec.data.sequence_length)
+            self._stack.push(on_failure.pop_all())
+        engine.version = NO_VERSION  # The engine still has the test's random adapter.
+        return engine, plan
+
+    def _limits(self, plan: WorkerPlan) -> Limits:
+        return Limits(
+            cache_bytes=plan.cache_bytes,
+            num_rows_max=self._start.rows_max,
+            num_waiting_max=self._start.waiting_max,
+            prepacked_bytes=plan.prepacked_bytes,
+        )

@@ -1,0 +1,59 @@
+"""Lets the bootstrap peer on this machine evaluate an RL run's models with this node's worker.
+
+`learner.supervision.lending` receives its requests. In other runs, the learner answers them.
+"""
+
+from collections.abc import Sequence
+
+from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco_daemon.system.processes.shared_memory import Vector
+from p2pdiloco_daemon.training.learner.messages import IncomingScored
+from p2pdiloco_daemon.training.learner.supervision.learner import Learner, StoppedError
+from p2pdiloco_daemon.training.rl.worker.messages import Evaluating
+from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent, Rollouts
+
+
+class WorkerEvaluator:
+    """Stands in for the learner as the `Evaluator` of a `Lender`, and charges its account."""
+
+    def __init__(self, learner: Learner, rollouts: Rollouts) -> None:
+        self.sizes = learner.sizes
+        self.evaluations = learner.evaluations
+        self._learner = learner
+        self._rollouts = rollouts
+
+    @property
+    def is_up(self) -> bool:
+        return self._rollouts.version is not None
+
+    @property
+    def is_failing(self) -> bool:
+        return self._learner.is_failing or self._rollouts.is_failing
+
+    def on_worker(self, event: RolloutEvent) -> None:
+        if isinstance(event, Evaluating):
+            self.evaluations.counts = (event.num_done, event.num_tasks)
+
+    async def evaluate_anchors(
+        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
+    ) -> IncomingScored:
+        """Returns the negated mean reward as the loss. There is one sample, and there are no sample
+        answers. Raises P2PDilocoError."""
+        if wants_answers:
+            return IncomingScored(0.0, was_scored=True, answers="[]")
+        try:
+            evaluated = await self._rollouts.evaluate(anchors)
+        except P2PDilocoError as error:
+            if self._rollouts.is_stopping:
+                raise StoppedError("the rollout worker has stopped with its node") from error
+            raise
+        finally:
+            self.evaluations.counts = (0, 0)
+        if self.evaluations.has_stepped:  # Time before the first step is not charged.
+            self.evaluations.account.charge(evaluated.seconds, sample_share=None)
+        return IncomingScored(
+            -evaluated.reward,
+            was_scored=True,
+            precision=evaluated.precision,
+            num_examples=evaluated.num_tasks,
+        )

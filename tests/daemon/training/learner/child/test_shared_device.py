@@ -1,0 +1,82 @@
+"""A learner and its rollout worker use their device in turns, and share its time evenly."""
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import groupby
+
+import pytest
+from rollout_builders import small_model
+from torch import arange
+
+from p2pdiloco_daemon.training.learner.child.shared_device import CREDIT_S_MAX, SharedDevice
+
+
+class Bench:
+    """A device whose clock only the work of its holder advances."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.device = SharedDevice(lambda: self.now)
+        self.log: list[tuple[str, float]] = []
+        self._is_over = False
+
+    def work(self, who: str, seconds: float) -> None:
+        self.now += seconds
+        self.log.append((who, seconds))
+        self.device.offer()
+
+    @contextmanager
+    def beside(self, work: Callable[[], None]) -> Iterator[None]:
+        """Has a second thread repeat `work`, and yields once that waits for the device."""
+
+        def repeat() -> None:
+            with self.device.held():
+                while not self._is_over:
+                    work()
+
+        with ThreadPoolExecutor(1) as executor:
+            other = executor.submit(repeat)
+            while self.device._wanted_since is None:
+                threading.Event().wait(0.001)
+            try:
+                yield
+            finally:
+                self._is_over = True
+                with self.device.released():
+                    other.result()
+
+
+@pytest.mark.parametrize(("layer_s", "pass_s"), [(0.1, 0.1), (0.5, 0.01), (0.01, 0.5)])
+def test_each_gets_half_of_the_time_however_long_its_pieces_of_work_are(
+    layer_s: float, pass_s: float
+) -> None:
+    bench = Bench()
+    with bench.beside(lambda: bench.work("worker", pass_s)):
+        while bench.now < 30:
+            bench.work("learner", layer_s)
+    spent_s: Counter[str] = Counter()
+    for who, seconds in bench.log:
+        spent_s[who] += seconds
+    assert spent_s["learner"] == pytest.approx(spent_s["worker"], rel=0.05)
+
+
+def test_a_worker_that_has_waited_for_a_compilation_does_not_hold_up_merges_as_long() -> None:
+    bench = Bench()
+    with bench.beside(lambda: bench.work("worker", 0.125)):
+        bench.work("learner", 300.0)
+    assert sum(seconds for who, seconds in bench.log if who == "worker") == CREDIT_S_MAX
+
+
+def test_the_worker_gets_turns_in_the_forward_and_in_the_backward_pass() -> None:
+    bench = Bench()
+    model = small_model().requires_grad_()
+    bench.device.offer_after_layers(model)
+    with bench.beside(lambda: bench.work("worker", 0.0)):
+        loss = model(input_ids=arange(8)[None]).logits.sum()
+        bench.log.append(("between", 0.0))
+        loss.backward()
+    turns = [len(list(run)) for who, run in groupby(who for who, _ in bench.log) if who == "worker"]
+    assert turns == [model.config.num_hidden_layers] * 2
