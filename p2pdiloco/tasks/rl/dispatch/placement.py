@@ -82,7 +82,7 @@ INSTALL_WAIT_S_MIN = 2.0
 INSTALL_WAIT_S_MAX = 30.0
 """This bounds the wait after a step that a failure has made long."""
 PATIENCE = 4.0
-"""A turn times out at this multiple of its estimate."""
+"""A turn times out at this multiple of the estimate for its longest answer."""
 TURN_S_MIN = 120.0
 """The shortest timeout of a turn. The estimates of short turns are mostly noise."""
 QUEUED_PER_ROW = 4

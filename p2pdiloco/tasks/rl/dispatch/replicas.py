@@ -50,9 +50,14 @@ class Need:
     """Whether `later_tokens` rests on any observation."""
 
     @property
+    def new_tokens_max(self) -> float:
+        """The length of the longest answer, or the expected length if that is unknown."""
+        return max(self.new_tokens, self.answer_tokens_max)
+
+    @property
     def row_length(self) -> float:
         """The length of the row that the turn needs."""
-        return self.num_tokens + max(self.new_tokens, self.answer_tokens_max)
+        return self.num_tokens + self.new_tokens_max
 
     @property
     def own_tokens(self) -> float:
@@ -218,12 +223,12 @@ class Replica:
         return wait_s + self._prefill_s(need, now) + need.turns_left * turn_s
 
     def turn_s(self, need: Need, now: float) -> float:
-        """Estimates the seconds until the turn would be generated, if it were placed now.
+        """Estimates the seconds that the turn's longest answer would take, if it were placed now.
 
         If all rows of the engine are taken, this includes the time in its queue.
         """
         batch = min(self.num_generating + 1, self.num_rows)
-        decode_s = need.new_tokens * self.token_s(batch)
+        decode_s = need.new_tokens_max * self.token_s(batch)
         queued = self.num_generating // self.num_rows
         return self.rtt_s + self._prefill_s(need, now) + decode_s * (1 + queued)
 

@@ -234,6 +234,13 @@ def test_a_turn_that_takes_too_long_is_withdrawn_and_placed_again() -> None:
     assert place == Place(ALICE, turn(0))
 
 
+def test_a_slow_worker_has_the_time_for_the_longest_answer() -> None:
+    token_s, num_tokens = 0.2, 1000
+    placement = Placement(step(), Rules(answer_tokens_max=num_tokens), 0.0)
+    placement.handle(report(ALICE, load(speed=0.01 / token_s)), 0.0)
+    assert placement.handle(TimePassed(), 1.5 * num_tokens * token_s) == []
+
+
 def test_an_environment_that_hangs_costs_one_turn() -> None:
     placement, _ = dispatcher(rules=Rules(act_s_max=9.0))
     after(placement, finished(ALICE, 0), now=1.0)
