@@ -1,30 +1,40 @@
-"""Trained samples per hour of four members on home links, against one member's.
+"""The speed of an RL run on four gaming cards with home links, against the best card alone.
 
     python -m benchmarks.rl.links
 
 Core, plan, codecs, dispatcher and share receiver are the product's, on a virtual clock
 (`harness/virtual_swarm.py`), so the figures do not depend on the machine. Workers and learners only
-take their time. Encoding and merging take none.
+take their time, and **their speeds are assumptions** (`CARDS`). A worker decodes all its rows in
+one pass (`harness/placement/engine.py`), so a step lasts about as long as its longest answers.
+Drafts and replays are not modelled, and every group has a gradient.
 
-The workload: a step has 128 episodes of 6 kB, which take four members a minute and one member four.
-Learning takes 0.1 s for each. An update weighs 18 M values, as LoRA of rank 16 on 1.7 B does, and
-each uplink has 10 Mbit/s. The settings are those that `new` gives such a run.
+The workload is GRPO on Qwen3-4B in 4 bits, with the settings that `new` gives such a run. A step
+has 12 prompts of 280 tokens, and 8 answers to each. Answers have about 600 tokens on average, and
+one in six is cut at 1,000. An update weighs 16.5 M values, as the default adapter does, and each
+uplink has 10 Mbit/s.
 
-The metric: the episodes in the merges of steps 3 to 12, by the time that those took.
+The metric: the generated tokens in the merges of steps 3 to 12, by the time that those took.
 """
 
 import argparse
 import asyncio
+import math
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import cast
+from unittest.mock import patch
 
 from benchmarks.harness.drifting_trainer import TARGET, DriftingTrainer, Step, drifting_swarm
+from benchmarks.harness.placement.engine import Machine, SimulatedEngine
+from benchmarks.harness.placement.world import Job
 from benchmarks.harness.reporting import RESULTS, table, write
 from benchmarks.harness.virtual_learner import VirtualLearner
 from benchmarks.harness.virtual_network import VirtualNetwork
@@ -32,13 +42,14 @@ from benchmarks.harness.virtual_swarm import Member, VirtualNode, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.recipes.resolve import with_defaults
-from p2pdiloco.rollout.request import Token
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.tasks.rl.checks import Verdict
+from p2pdiloco.tasks.rl.dispatch import turns
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
-from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
-from p2pdiloco.tasks.rl.episodes import pack
-from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, step_of
+from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
+from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack, unpack
+from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.network.client import Exchange, Refused
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
@@ -48,33 +59,76 @@ from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, WorkerLoad
 from p2pdiloco_daemon.training.rl.worker.trajectories import LocalWorker
 
-EPISODE_BYTES, LEARN_S, ROWS = 6000, 0.1, 8
+GROUP_SIZE = 8
+PROMPT_TOKENS = 280
+ANSWER_TOKENS_MAX = 1000
+TOKENS_MAX = PROMPT_TOKENS + ANSWER_TOKENS_MAX
+LENGTH_SPREAD = 0.425
+"""The deviation of an answer's log length within a group, and that of the groups' medians."""
+NIGHT_S = 8 * 3600
+
+PASS_S = 0.05
+PASS_TOKEN_S = 0.0003
+"""A pass of the best card takes `PASS_S`, and this for each row that it decodes or token that it
+prefills. That is 50 ms for one row, and 60 ms for 32."""
+LEARNT_TOKENS_PER_S = 1500.0
+"""The generated tokens on which the best card trains in a second, their prompts included."""
+
+
+@dataclass(frozen=True)
+class Card:
+    num_rows: int
+    """The trajectories of the greatest length that its worker's cache holds."""
+    slowness: float
+    """Its passes and its learning take this many times as long as those of the best card."""
+
+
+CARDS = {
+    "8 GB": Card(num_rows=12, slowness=3.0),
+    "12 GB": Card(num_rows=30, slowness=2.0),
+    "16 GB": Card(num_rows=32, slowness=1.5),
+    "24 GB": Card(num_rows=32, slowness=1.0),
+}
+BEST = CARDS["24 GB"]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
-    num_values: float = 18e6
+    cards: tuple[Card, ...]
+    """The card of each member."""
+    num_values: float = 16.5e6
     uplink_mbit_s: float = 10.0
-    rollouts_s: float = 240.0
-    """What a step's episodes take one member."""
-    num_groups: int = 8
+    num_groups: int = 12
+    answer_tokens_median: int = 560
+    seed: int = 0
     steps: tuple[int, int] = (2, 12)
     """The versions between which is measured."""
-    defaults: str = DEFAULTS
     sync: dict[str, object] = field(default_factory=dict)
     """Keys that the draft sets."""
 
+    def step(self, number: int) -> turns.Step:
+        prompts = (PROMPT_TOKENS,) * self.num_groups
+        return turns.Step(number=number, prompt_tokens=prompts, group_size=GROUP_SIZE)
 
+    def answer_tokens(self, turn: TurnId) -> int:
+        """Draws an answer's length, which is the same for whichever worker generates it."""
+        group = f"{self.seed}/{turn.step}/{turn.trajectory // GROUP_SIZE}"
+        of_group = random.Random(group).lognormvariate(0, LENGTH_SPREAD)
+        own = random.Random(f"{group}/{turn.trajectory}").lognormvariate(0, LENGTH_SPREAD)
+        return min(ANSWER_TOKENS_MAX, math.ceil(self.answer_tokens_median * of_group * own))
+
+
+ALONE = "the 24 GB card alone"
 ARMS = {
-    "a minute of rollouts for four": Workload(),
-    "the same, with the settings of 0.3": Workload(defaults="0.3"),
-    "the same, on 100 Mbit/s": Workload(uplink_mbit_s=100.0),
-    "a minute of rollouts for one": Workload(rollouts_s=60.0),
+    ALONE: Workload(cards=(BEST,)),
+    "four such cards": Workload(cards=(BEST,) * 4),
+    "the same, on 100 Mbit/s": Workload(cards=(BEST,) * 4, uplink_mbit_s=100.0),
+    "cards of 8, 12, 16 and 24 GB": Workload(cards=tuple(CARDS.values())),
 }
 
 
 class CountingTrainer(DriftingTrainer):
-    """Counts the episodes of each step as its tokens."""
+    """Counts the generated tokens of each part of a share."""
 
     def __init__(self, spec: RunSpec, name: str) -> None:
         super().__init__(fragments_of(spec), name)
@@ -88,16 +142,23 @@ class CountingTrainer(DriftingTrainer):
 
 
 class PacedLearner(VirtualLearner):
+    """Takes the card's time for each share."""
+
     def __init__(
-        self, spec: RunSpec, name: str, on_event: Callable[[learners.LearnerEvent], None]
+        self,
+        spec: RunSpec,
+        name: str,
+        card: Card,
+        on_event: Callable[[learners.LearnerEvent], None],
     ) -> None:
         self._trainer, self._inner_steps = CountingTrainer(spec, name), spec.sync.inner_steps
+        self._token_s = card.slowness / LEARNT_TOKENS_PER_S
         super().__init__(self._trainer, 0.0, on_event)
 
     def learn(self, _step: int, episodes: Sequence[bytes]) -> bool:
-        num = len(episodes) // self._inner_steps
-        self._trainer.parts += [num] * self._inner_steps
-        self.step_s = LEARN_S * max(1, num)
+        part_tokens = sum(unpack(data).num_generated for data in episodes) // self._inner_steps
+        self._trainer.parts += [part_tokens] * self._inner_steps
+        self.step_s = self._token_s * max(1, part_tokens)
         self._commanded.set()
         return True
 
@@ -105,26 +166,81 @@ class PacedLearner(VirtualLearner):
         return super()._can_step() and bool(self._trainer.parts)
 
 
+class PacedEngine:
+    """Runs a card's `SimulatedEngine` on the event loop's clock."""
+
+    def __init__(self, card: Card, prefix_tokens: int) -> None:
+        machine = Machine(
+            name="card",
+            step_s=card.slowness * PASS_S,
+            token_s=card.slowness * PASS_TOKEN_S,
+            num_rows=card.num_rows,
+            cache_tokens=prefix_tokens,
+            rtt_s=0.0,
+        )
+        self._engine = SimulatedEngine(machine)
+        self.load = replace(self._engine.load(), row_tokens=card.num_rows * TOKENS_MAX)
+        self._results: dict[Job, asyncio.Future[int]] = {}
+        self._changed = asyncio.Event()
+
+    async def run(self) -> None:
+        while True:
+            self._advance()
+            self._changed.clear()
+            next_s = self._engine.next_s
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(next_s if next_s < math.inf else None):
+                    await self._changed.wait()
+
+    async def generate(self, job: Job) -> int:
+        """Returns the number of the prompt's tokens that were cached, once the answer has ended."""
+        self._engine.submit(job, self._advance())
+        self._changed.set()
+        result = self._results[job] = asyncio.get_running_loop().create_future()
+        try:
+            return await asyncio.shield(result)
+        finally:
+            if self._results.pop(job, None):  # The turn was withdrawn.
+                self._engine.cancel(job, self._advance())
+                self._changed.set()
+
+    def _advance(self) -> float:
+        """Brings the engine up to the present, and returns the time."""
+        now = asyncio.get_running_loop().time()
+        for finished in self._engine.advance(now):
+            if result := self._results.pop(finished.job, None):
+                result.set_result(finished.num_reused)
+        return now
+
+
 class PacedNode:
-    """A node's part in an rl run. It is its own worker, and generates one episode at a time."""
+    """A node's part in an RL run. It is its own worker."""
 
     is_ready = True
 
     def __init__(
-        self, node: VirtualNode, swarm: VirtualSwarm, all_: dict[str, "PacedNode"], turn_s: float
+        self,
+        node: VirtualNode,
+        swarm: VirtualSwarm,
+        all_: dict[str, "PacedNode"],
+        workload: Workload,
+        card: Card,
     ) -> None:
-        spec, self.view, self._turn_s = swarm.spec, SwarmView(node.shell), turn_s
-        self._rules_of, self._device = partial(rulebook_of, spec, "run"), asyncio.Lock()
-        me, rl = self.view.me, rl_of(spec)
-        learner = PacedLearner(spec, me, node.shell.strategy.on_learner)
+        spec, self.view, self._workload = swarm.spec, SwarmView(node.shell), workload
+        me = self.view.me
+        self.num_answers = 0
+        self._requests = count()
+        """Numbers the engine's jobs, since two dispatchers may ask for the same turn."""
+        self._engine = PacedEngine(card, workload.num_groups * PROMPT_TOKENS)
+        learner = PacedLearner(spec, me, card, node.shell.strategy.on_learner)
         checker = Checker(
             own=lambda: cast(LocalWorker, self),
-            rulebook_of=self._rules_of,
+            rulebook_of=partial(rulebook_of, spec, "run"),
             replayed_share=0.0,
             rng=random.Random(0),
         )
         self.receiver = shares.ShareReceiver(
-            self.view, rl.group_size, checker, lambda: cast(learners.Learner, learner)
+            self.view, GROUP_SIZE, checker, lambda: cast(learners.Learner, learner)
         )
         remote = partial(Remote, swarm.network, all_, me)
         self.dispatcher = Dispatcher(
@@ -132,29 +248,36 @@ class PacedNode:
             lambda peer: self if peer == me else remote(peer),
             self.receiver,
             cast(Exchange, Sharing(remote)),
-            lambda version: step_of(self._rules_of(version)),
-            Rules(),
+            workload.step,
+            Rules(turns_max=1, tokens_max=TOKENS_MAX, answer_tokens_max=ANSWER_TOKENS_MAX),
             spec.sync.inner_steps,
             checker,
         )
         node.start_learner(learner)
+        node.tasks.create_task(self._engine.run(), name="engine")
         node.tasks.create_task(self.dispatcher.run(), name="dispatcher")
 
     async def load(self) -> WorkerLoad:
-        token_s = ((1, self._turn_s), (ROWS, ROWS * self._turn_s))
-        load = Load(num_rows=ROWS, cache_tokens=1 << 20, prefill_tokens_per_s=1e6, token_s=token_s)
-        return WorkerLoad(self.view.version, load)
+        return WorkerLoad(self.view.version, self._engine.load)
 
     async def held(self, step: int, trajectory: int) -> Played:
         raise RolloutsBusy("it holds nothing")
 
     async def play(self, turn: TurnId, history: bytes) -> Played:
-        async with self._device:
-            await asyncio.sleep(self._turn_s)
-        talk = self._rules_of(turn.step).conversation(turn.trajectory)
-        talk.answered([Token(ord("1"), -1.0, turn.step)])
-        assert talk.episode
-        return Played(Held(turn, Holding.ENDED, len(talk.tokens)), 0, pack(talk.episode))
+        num = self._workload.answer_tokens(turn)
+        # Each step has other prompts, so the engine must not take its groups for earlier ones.
+        group = turn.step * self._workload.num_groups + turn.trajectory // GROUP_SIZE
+        job = Job((next(self._requests), 0), group, PROMPT_TOKENS, PROMPT_TOKENS, num)
+        num_reused = await self._engine.generate(job)
+        self.num_answers += 1
+        episode = Episode(
+            step=turn.step,
+            trajectory=turn.trajectory,
+            tokens=(0,) * (PROMPT_TOKENS + num),
+            answers=(Answer(PROMPT_TOKENS, (-1.0,) * num, (turn.step,) * num),),
+            reward=0.0,
+        )
+        return Played(Held(turn, Holding.ENDED, len(episode.tokens)), num_reused, pack(episode))
 
     async def check(
         self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool
@@ -188,7 +311,7 @@ class Remote:
 
     async def play(self, turn: TurnId, history: bytes) -> Played:
         played = await (await self.reach()).play(turn, history)
-        await self.network.respond(self.me, self.peer, EPISODE_BYTES)
+        await self.network.respond(self.me, self.peer, len(played.episode))
         return played
 
 
@@ -200,7 +323,7 @@ class Sharing:
 
     async def hand(self, peer: str, path: str, body: bytes) -> None:
         remote, episodes = self.remote(peer), shares.unpack_share(body)
-        node = await remote.reach(EPISODE_BYTES * len(episodes))
+        node = await remote.reach(len(body))
         await node.receiver.take(remote.me, int(path.rpartition("/")[2]), episodes)
 
     async def get(self, peer: str, path: str, _max_bytes: int) -> bytes:
@@ -212,51 +335,114 @@ class Sharing:
         return shares.pack_groups(groups)
 
 
-def measure(workload: Workload, num_members: int, directory: Path) -> dict[str, float]:
-    """Returns samples per hour, and the last merges' mean members and share of the values."""
-    draft = RunSpec(
-        name="links",
-        defaults=workload.defaults,
-        model=ModelSpec(checkpoint="base"),
-        adapter=AdapterSpec(),
-        sync=SyncSpec.model_validate({"num_fragments": 1, **workload.sync}),
-        rl=RlSpec(environment="sums", turns_max=1, num_groups=workload.num_groups),
-    )
-    new = with_defaults(draft)
-    tables = {"outer": new.outer, "security": new.security, "rl": new.rl}
-    swarm = drifting_swarm(directory, dict(new.sync), 0, None, **tables)
-    swarm.charges_merges = True
-    swarm.network.payload_scale = workload.num_values / TARGET.size
-    turn_s = workload.rollouts_s / (workload.num_groups * rl_of(new).group_size)
-    names, nodes = [f"member-{n}" for n in range(num_members)], dict[str, PacedNode]()
+@dataclass(frozen=True, kw_only=True)
+class Measured:
+    tokens_per_hour: float
+    step_s: float
+    members: float
+    """The mean number of contributors to a merge."""
+    merge_density: float
+    """The mean share of the values in a merge."""
+    answer_shares: tuple[float, ...]
+    """The share of the answers that each member has generated."""
+    num_failures: int
+    """The turns that have failed or timed out."""
+
+
+def measure(workload: Workload, directory: Path) -> Measured:
+    """Runs the workload on a virtual swarm, whose nodes keep their files in `directory`."""
+    swarm = _swarm(workload, directory)
+    cards = {f"member-{n}": card for n, card in enumerate(workload.cards)}
+    nodes: dict[str, PacedNode] = {}
 
     async def reach(version: int) -> float:
-        async with asyncio.timeout(10 * workload.rollouts_s * version + 600):
+        async with asyncio.timeout(3600 * (version + 1)):
             while swarm.versions()[0] < version:
                 await swarm.train(0.5)
         return asyncio.get_running_loop().time()
 
-    async def scenario() -> dict[str, float]:
-        for name in names:
+    async def scenario() -> Measured:
+        for name in cards:
             trainer = CountingTrainer(swarm.spec, name)
             swarm.start(Member(name, trainer, uplink_mbit_s=workload.uplink_mbit_s, loading_s=1e9))
         await swarm.train(0.1)
-        nodes.update(
-            {swarm.peer(n): PacedNode(swarm.nodes[n], swarm, nodes, turn_s) for n in names}
-        )
+        for name, card in cards.items():
+            nodes[swarm.peer(name)] = PacedNode(swarm.nodes[name], swarm, nodes, workload, card)
         first, last = workload.steps
         began_s, ended_s = await reach(first), await reach(last)
         chains = (node.node.state.registers[0].chain for node in swarm.nodes.values())
         newest = max(filter(None, chains), key=lambda chain: chain.version)
         records = [record for record in newest.records if first < record.version <= last]
-        return {
-            "samples_per_hour": 3600 * sum(r.tokens for r in records) / (ended_s - began_s),
-            "step_s": (ended_s - began_s) / len(records),
-            "members": sum(len(r.contributors) for r in records) / len(records),
-            "merge_density": sum(r.density or 1.0 for r in records) / len(records),
-        }
+        answers = [node.num_answers for node in nodes.values()]
+        workers = [each for node in nodes.values() for each in node.dispatcher.status().workers]
+        return Measured(
+            tokens_per_hour=3600 * sum(r.tokens for r in records) / (ended_s - began_s),
+            step_s=(ended_s - began_s) / len(records),
+            members=fmean(len(r.contributors) for r in records),
+            merge_density=fmean(r.density or 1.0 for r in records),
+            answer_shares=tuple(num / sum(answers) for num in answers),
+            num_failures=sum(worker.failures for worker in workers),
+        )
 
-    return swarm.play(scenario)
+    # A round's deadline follows the payloads' own bytes, each of which weighs more on the links.
+    least_rate = timing.PULL_BYTES_PER_S_MIN / swarm.network.payload_scale
+    with patch.object(timing, "PULL_BYTES_PER_S_MIN", least_rate):
+        return swarm.play(scenario)
+
+
+def _swarm(workload: Workload, directory: Path) -> VirtualSwarm:
+    draft = RunSpec(
+        name="links",
+        defaults=DEFAULTS,
+        model=ModelSpec(checkpoint="base"),
+        adapter=AdapterSpec(),
+        sync=SyncSpec.model_validate({"num_fragments": 1, **workload.sync}),
+        data=DataSpec(sequence_length=TOKENS_MAX),
+        rl=RlSpec(
+            turns_max=1,
+            num_groups=workload.num_groups,
+            group_size=GROUP_SIZE,
+            answer_tokens_max=ANSWER_TOKENS_MAX,
+        ),
+    )
+    new = with_defaults(draft)
+    tables = {"data": new.data, "outer": new.outer, "security": new.security, "rl": new.rl}
+    swarm = drifting_swarm(directory, dict(new.sync), workload.seed, None, **tables)
+    swarm.charges_merges = True
+    swarm.network.payload_scale = workload.num_values / TARGET.size
+    return swarm
+
+
+def report(results: dict[str, Measured]) -> str:
+    heads = (
+        "members",
+        "gain",
+        "a step",
+        "steps in 8 hours",
+        "answers by member",
+        "failed turns",
+        "members per merge",
+        "values in a merge",
+    )
+    rows = [
+        (
+            name,
+            f"{found.tokens_per_hour / results[ALONE].tokens_per_hour:.2f}",
+            f"{found.step_s:.0f} s",
+            f"{NIGHT_S / found.step_s:.0f}",
+            ", ".join(f"{share:.0%}" for share in found.answer_shares),
+            found.num_failures,
+            f"{found.members:.1f}",
+            f"{found.merge_density:.0%}",
+        )
+        for name, found in results.items()
+    ]
+    return (
+        "# RL on gaming cards over home links\n\nGRPO on a base of 4 B, with uplinks of 10 Mbit/s,"
+        " in simulated time. The cards' speeds are assumed, and nothing ran on a GPU"
+        " (`benchmarks/rl/links.py` says how). The gain is in trained tokens per hour."
+        " It does not show what is learnt from them.\n\n" + table(heads, rows)
+    )
 
 
 def main() -> None:
@@ -264,26 +450,17 @@ def main() -> None:
     parser.add_argument("--arms", type=int, default=len(ARMS), help="run only the first so many")
     parser.add_argument("--results", type=Path, default=RESULTS / "rl_links")
     arguments = parser.parse_args()
-    results, rows = {}, []
+    results = {}
     for name, workload in list(ARMS.items())[: arguments.arms]:
         with TemporaryDirectory() as folder:
-            one, four = (measure(workload, num, Path(folder, str(num))) for num in (1, 4))
-        ratio = four["samples_per_hour"] / one["samples_per_hour"]
-        results[name] = {"one": one, "four": four, "ratio": ratio}
-        rates = (f"{each['samples_per_hour']:,.0f}" for each in (one, four))
-        of_four = (
-            f"{four['step_s']:.1f} s",
-            f"{four['members']:.1f}",
-            f"{four['merge_density']:.0%}",
-        )
-        rows.append((name, *rates, f"{ratio:.2f}", *of_four))
-    heads = ("one member", "four", "ratio", "their step", "members per merge", "values in a merge")
-    text = (
-        "# Rollouts over home links\n\nTrained samples per hour, with updates of 18 M values on"
-        " 10 Mbit/s, in simulated time (`benchmarks/rl/links.py` says how)."
-        " It does not show what is learnt from a sample.\n\n"
-    )
-    write(arguments.results, results, text + table(("arm", *heads), rows), {"arms": ARMS})
+            results[name] = measure(workload, Path(folder))
+    settings = {
+        "arms": ARMS,
+        "pass_s": PASS_S,
+        "pass_token_s": PASS_TOKEN_S,
+        "learnt_tokens_per_s": LEARNT_TOKENS_PER_S,
+    }
+    write(arguments.results, results, report(results), settings)
 
 
 if __name__ == "__main__":

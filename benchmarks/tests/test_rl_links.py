@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.rl.links import Workload, measure
+from benchmarks.rl.links import BEST, CARDS, Workload, measure
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S
 
-SHORT = Workload(rollouts_s=8.0, num_groups=2, steps=(0, 3))
+SHORT = Workload(cards=(BEST, BEST), num_groups=2, answer_tokens_median=30, steps=(0, 3))
 
 
 @pytest.mark.parametrize(
@@ -24,17 +24,28 @@ SHORT = Workload(rollouts_s=8.0, num_groups=2, steps=(0, 3))
 def test_every_round_merges_every_member(
     tmp_path: Path, workload: Workload, is_dense: bool
 ) -> None:
-    found = measure(workload, 2, tmp_path)
-    assert found["members"] == 2 and (found["merge_density"] == 1) == is_dense
+    found = measure(workload, tmp_path)
+    assert found.members == 2 and (found.merge_density == 1) == is_dense
 
 
 def test_no_round_waits_for_a_member_whose_share_is_empty(tmp_path: Path) -> None:
-    found = measure(replace(SHORT, num_groups=1, num_values=1e5, steps=(1, 4)), 2, tmp_path)
-    assert found["members"] == 1 and found["step_s"] < GATHER_MIN_S / 2
+    tiny = replace(SHORT, num_groups=1, answer_tokens_median=10, num_values=1e5, steps=(1, 4))
+    found = measure(tiny, tmp_path)
+    assert found.members == 1 and found.step_s < GATHER_MIN_S / 2
 
 
 @pytest.mark.exhaustive
-def test_four_members_on_home_links_train_over_three_times_the_samples(tmp_path: Path) -> None:
-    workload = Workload(steps=(2, 5))
-    one, four = (measure(workload, n, tmp_path / str(n))["samples_per_hour"] for n in (1, 4))
-    assert four >= 3.2 * one
+def test_slow_cards_finish_long_answers_and_merge_together(tmp_path: Path) -> None:
+    found = measure(Workload(cards=(CARDS["8 GB"],) * 4, steps=(0, 2)), tmp_path)
+    assert found.num_failures == 0 and found.members == 4
+
+
+@pytest.mark.exhaustive
+def test_four_equal_cards_on_home_links_train_about_twice_the_tokens(tmp_path: Path) -> None:
+    one, four = (
+        measure(Workload(cards=(BEST,) * num, steps=(2, 5)), tmp_path / str(num)) for num in (1, 4)
+    )
+    gain = four.tokens_per_hour / one.tokens_per_hour
+    assert gain >= 1.9
+    # Both have merged all tokens of the same answers, so the gain is that of the steps' times.
+    assert gain == pytest.approx(one.step_s / four.step_s)

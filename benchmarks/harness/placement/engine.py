@@ -149,9 +149,13 @@ class SimulatedEngine:
         if not self._running and not self._waiting:
             self._clock = now
         self._waiting.append(job)
-        self._next = self._scheduled()
-        if self.next_s < now:  # the step under way was replaced by a shorter one
-            self._clock = now
+        self._reschedule(now)
+
+    def cancel(self, job: Job, now: float) -> None:
+        """Drops a turn. Call it at the time to which the engine was advanced."""
+        self._waiting = deque(each for each in self._waiting if each != job)
+        self._running = [turn for turn in self._running if turn.job != job]
+        self._reschedule(now)
 
     def advance(self, now: float) -> list[Finished]:
         finished: list[Finished] = []
@@ -166,6 +170,11 @@ class SimulatedEngine:
             finished += [Finished(self._clock, turn.job, turn.num_reused) for turn in ended]
             self._next = self._scheduled()
         return finished
+
+    def _reschedule(self, now: float) -> None:
+        self._next = self._scheduled()
+        if self.next_s < now:  # the step under way was replaced by a shorter one
+            self._clock = now
 
     def _end(self, steps: _Steps) -> float:
         return self._clock + steps.number * steps.seconds
