@@ -196,7 +196,8 @@ class PacedEngine:
         """Returns the number of the prompt's tokens that were cached, once the answer has ended."""
         self._engine.submit(job, self._advance())
         self._changed.set()
-        result = self._results[job] = asyncio.get_running_loop().create_future()
+        result: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._results[job] = result
         try:
             return await asyncio.shield(result)
         finally:

@@ -47,5 +47,5 @@ def test_four_equal_cards_on_home_links_train_about_twice_the_tokens(tmp_path: P
     )
     gain = four.tokens_per_hour / one.tokens_per_hour
     assert gain >= 1.9
-    # Both have merged all tokens of the same answers, so the gain is that of the steps' times.
-    assert gain == pytest.approx(one.step_s / four.step_s)
+    # Both merge the same answers, whose tokens are rounded when a share is split.
+    assert gain == pytest.approx(one.step_s / four.step_s, rel=1e-3)
