@@ -2,7 +2,13 @@
 
 import json
 
-from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
+from p2pdiloco.recipes.inner import (
+    best_optimizer,
+    fine_tuning_rate,
+    optimizer_settings,
+    rl_rate,
+    width_of,
+)
 from p2pdiloco.recipes.releases import legacy, release_0_2
 from p2pdiloco.recipes.resolve import given_in, recipe_for, settings_of, with_defaults
 from p2pdiloco.registry import OPTIMIZERS
@@ -70,8 +76,8 @@ def release_warning(draft: RunSpec) -> str | None:
 
 def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None:
     """Returns a warning if the learning rate is likely to make a pretrained model worse."""
-    usual = fine_tuning_rate(None if spec.rl else width, has_adapter=spec.adapter is not None)
-    usual /= spec.traits.rate_divisor
+    rate_for = rl_rate if spec.rl else fine_tuning_rate
+    usual = rate_for(width, has_adapter=spec.adapter is not None) / spec.traits.rate_divisor
     if spec.model.checkpoint is None or spec.inner.learning_rate < HARMFUL_RATE_FACTOR * usual:
         return None
     return (

@@ -9,7 +9,13 @@ change that is made here. The rates of `inner.py` also serve `releases/`.
 
 from typing import Any, TypeAlias
 
-from p2pdiloco.recipes.inner import best_optimizer, fine_tuning_rate, optimizer_settings, width_of
+from p2pdiloco.recipes.inner import (
+    best_optimizer,
+    fine_tuning_rate,
+    optimizer_settings,
+    rl_rate,
+    width_of,
+)
 from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
 
 Recipe: TypeAlias = dict[str, Any]
@@ -227,7 +233,8 @@ def _rl(draft: RunSpec) -> Recipe:
     if not draft.model.checkpoint:
         return recipe
     return recipe | {
-        "inner.learning_rate": 5e-4 if draft.adapter else 1e-5,
+        # As in fine-tuning, `p2pdiloco new` writes a rate for the model's actual width.
+        "inner.learning_rate": rl_rate(None, has_adapter=draft.adapter is not None),
         "inner.weight_decay": 0.0,
         # Adam's first updates would often settle the policy on one answer.
         "inner.warmup_steps": 20,

@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pdiloco.recipes.inner import fine_tuning_rate
+from p2pdiloco.recipes.inner import fine_tuning_rate, rl_rate
 from p2pdiloco.spec import (
     DEFAULTS,
     AdapterSpec,
@@ -113,12 +113,17 @@ def for_images(draft: RunSpec) -> RunSpec:
     return draft.model_copy(update={"task": "vision", "data": data})
 
 
-def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
-    """Turns a draft of `fine_tuning` into one that learns from rewards."""
+def for_rl(draft: RunSpec, *, width: int | None = None, **rl_keys: Any) -> RunSpec:
+    """Turns a draft of `fine_tuning` into one that learns from rewards.
+
+    The learning rate suits the checkpoint's `width`. Without one, it is left to the recipe.
+    """
+    rate = rl_rate(width, has_adapter=draft.adapter is not None)
+    inner = InnerSpec(learning_rate=rate) if width else InnerSpec()
     answer_tokens = min(256, draft.data.sequence_length // 2)
     keys = {"num_groups": 12, "group_size": 8, "answer_tokens_max": answer_tokens} | rl_keys
     rl = RlSpec.model_validate(keys)
-    tables = {"inner": InnerSpec(), "sync": SyncSpec(num_fragments=1), "rl": rl}
+    tables = {"inner": inner, "sync": SyncSpec(num_fragments=1), "rl": rl}
     return RunSpec.model_validate(draft.model_dump(exclude_unset=True) | tables)
 
 

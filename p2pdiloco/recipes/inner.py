@@ -17,10 +17,13 @@ At this ratio, Muon doubles the time of a step on a CPU, and needs about half as
 
 LORA_LEARNING_RATE = 2e-3
 FULL_LEARNING_RATE = 1e-4
+RL_LORA_LEARNING_RATE = 5e-4
+RL_FULL_LEARNING_RATE = 1e-5
 TUNED_WIDTH = 576
-"""The width at which the two learning rates above are tuned. They fall in proportion beyond it.
+"""The width at which the learning rates above are tuned. They fall in proportion beyond it.
 
-At 4096, the width of models of 7 to 8 B, that gives the usual 2.8e-4 and 1.4e-5.
+At 4096, the width of models of 7 to 8 B, that gives the usual 2.8e-4 and 1.4e-5, and in RL 7e-5 and
+1.4e-6.
 """
 
 _ADAM_RATE_TIMES_WIDTH = 1.2e-3 * 128
@@ -54,8 +57,12 @@ def optimizer_settings(optimizer: str, width: int) -> dict[str, Any]:
 
 def fine_tuning_rate(width: int | None, *, has_adapter: bool) -> float:
     """Returns the learning rate for a pretrained model. An unknown width counts as small."""
-    tuned = LORA_LEARNING_RATE if has_adapter else FULL_LEARNING_RATE
-    return _rounded(tuned * TUNED_WIDTH / max(TUNED_WIDTH, width or 0))
+    return _for_width(LORA_LEARNING_RATE if has_adapter else FULL_LEARNING_RATE, width)
+
+
+def rl_rate(width: int | None, *, has_adapter: bool) -> float:
+    """Works like `fine_tuning_rate`, for a pretrained model that learns from rewards."""
+    return _for_width(RL_LORA_LEARNING_RATE if has_adapter else RL_FULL_LEARNING_RATE, width)
 
 
 def width_of(model: ModelSpec) -> int:
@@ -75,6 +82,10 @@ def width_in(config: Mapping[str, object]) -> int | None:
         if isinstance(width, int) and width > 0:
             return width
     return None
+
+
+def _for_width(tuned_rate: float, width: int | None) -> float:
+    return _rounded(tuned_rate * TUNED_WIDTH / max(TUNED_WIDTH, width or 0))
 
 
 def _rounded(rate: float) -> float:

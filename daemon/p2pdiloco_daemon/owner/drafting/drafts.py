@@ -33,11 +33,18 @@ _FILE_ENDING = re.compile(r"\.[A-Za-z]\w{1,6}$")
 def pretrained_draft(
     name: str, model: str, data: DataSpec, adapter: AdapterSpec | None, base: Path | None
 ) -> RunSpec:
-    """Returns a draft that fine-tunes `model`, which is a folder or a name on the hub.
+    """Returns a draft that fine-tunes `model`, which is a folder or a name on the hub."""
+    checkpoint = checkpoint_of(model, base)
+    config = _config_to_train(model, checkpoint)
+    length = sequence_length_for(config)
+    return fine_tuning(name, checkpoint, data, adapter, length, width_in(config))
+
+
+def _config_to_train(model: str, checkpoint: str) -> Mapping[str, object]:
+    """Returns the model's config, or {} if it cannot be read. Raises UserError for GGUF.
 
     The learning rate depends on the model's width, so this warns if the width cannot be found.
     """
-    checkpoint = checkpoint_of(model, base)
     folder = Path(os.path.expanduser(model))
     if has_only_gguf(_files_in(folder) if folder.is_dir() else _files_on_hub(checkpoint)):
         raise UserError(f"--model {model} {IS_GGUF}")
@@ -51,8 +58,7 @@ def pretrained_draft(
         config = {}
         problem = f"cannot be read ({one_line(error)})"
         hint = None if folder.is_dir() else hint_for_missing(checkpoint)
-    width = width_in(config)
-    if width is None:
+    if width_in(config) is None:
         print(
             f"warning: config.json of {model} {problem}, so inner.learning_rate is that of a "
             "small model; lower it for a large one",
@@ -60,7 +66,7 @@ def pretrained_draft(
         )
     if hint:
         print(hint, file=sys.stderr)
-    return fine_tuning(name, checkpoint, data, adapter, sequence_length_for(config), width)
+    return config
 
 
 def checkpoint_of(model: str, base: Path | None) -> str:
@@ -113,9 +119,8 @@ def rl_draft(
     prompts: str | None,
     base: Path | None,
 ) -> RunSpec:
-    """Returns a draft in which `model` learns from the rewards in `code`. The hub is not asked."""
-    length = sequence_length_for(_config_in(model))
-    pretrained = fine_tuning(name, checkpoint_of(model, base), DataSpec(), adapter, length)
+    """Returns a draft in which `model` learns from the rewards in `code`."""
+    checkpoint = checkpoint_of(model, base)
     files = {"code": code}
     if prompts is not None:
         files["prompts"] = prompts
@@ -123,7 +128,9 @@ def rl_draft(
         if not os.path.exists(os.path.expanduser(path)):
             raise UserError(f"--{key} {path}: no such file")
     keys = {key: seen_from(base, path) for key, path in files.items()}
-    return for_rl(pretrained, **keys)
+    config = _config_to_train(model, checkpoint)
+    pretrained = fine_tuning(name, checkpoint, DataSpec(), adapter, sequence_length_for(config))
+    return for_rl(pretrained, width=width_in(config), **keys)
 
 
 def config_of(model: str) -> Mapping[str, object]:
