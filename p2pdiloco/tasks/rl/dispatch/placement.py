@@ -82,7 +82,7 @@ INSTALL_WAIT_S_MIN = 2.0
 INSTALL_WAIT_S_MAX = 30.0
 """This bounds the wait after a step that a failure has made long."""
 PATIENCE = 4.0
-"""A turn times out at this multiple of its estimate."""
+"""A turn times out at this multiple of its estimate, or of the time of its longest answer."""
 TURN_S_MIN = 120.0
 """The shortest timeout of a turn. The estimates of short turns are mostly noise."""
 QUEUED_PER_ROW = 4
@@ -369,8 +369,8 @@ class Placement:
         trajectory.since = now
         trajectory.stage = TrajectoryStage.GENERATING if generating else TrajectoryStage.ACTING
         trajectory.computed = 0 if generating else trajectory.num_tokens
-        rules = self._rules
-        trajectory.deadline = now + (rules.turn_s_min if generating else rules.act_s_max)
+        timeout_s = self._timeout_s(trajectory, worker) if generating else self._rules.act_s_max
+        trajectory.deadline = now + timeout_s
 
     def _beyond_limits(self, trajectory: Trajectory, now: float) -> Iterator[Action]:
         """Gives up the trajectory if it has too many turns or tokens."""
@@ -528,8 +528,19 @@ class Placement:
         """Starts a placed turn. Only now does it count as a try, and get a deadline."""
         trajectory.since = now
         trajectory.tries += 1
-        trajectory.deadline = now + max(self._rules.turn_s_min, PATIENCE * expected_s)
+        trajectory.deadline = now + self._timeout_s(trajectory, replica.name, expected_s)
         return Place(replica.name, turn_id(self.step, trajectory))
+
+    def _timeout_s(self, trajectory: Trajectory, worker: PeerId, expected_s: float = 0.0) -> float:
+        """Returns the time that a worker gets for the trajectory's turn.
+
+        An answer may be many times as long as expected, above all at the start of a step.
+        """
+        rules = self._rules
+        num_tokens_max = min(rules.answer_tokens_max, rules.tokens_max - trajectory.prompt_tokens)
+        replica = self._replicas.get(worker)
+        longest_s = num_tokens_max * replica.token_s(replica.num_rows) if replica else 0.0
+        return max(rules.turn_s_min, PATIENCE * max(expected_s, longest_s))
 
     def _need(self, trajectory: Trajectory) -> Need:
         """Returns the size of the trajectory's current turn, and estimates of what will follow."""

@@ -15,7 +15,7 @@ from placement_builders import (
     turn,
 )
 
-from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
+from p2pdiloco.tasks.rl.dispatch.placement import PATIENCE, Placement, Rules
 from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
 from p2pdiloco.tasks.rl.dispatch.turns import Step, TurnFinished, TurnReady
 
@@ -95,3 +95,12 @@ def test_a_trajectory_does_not_leave_its_parked_history_for_a_somewhat_faster_wo
     after(placement, report(ALICE, of_alice), report(BOB, load(speed=2.0)), now=0.0)
     events = TurnFinished(ALICE, turn(0), 5020, 0), TurnReady(turn(0, 1), 5030)
     assert places(after(placement, *events, now=6.0)) == {0: ALICE}
+
+
+def test_a_turn_has_the_time_for_the_longest_answer_that_its_prompt_leaves() -> None:
+    rules = Rules(tokens_max=PROMPT + 20_000, answer_tokens_max=1 << 16)
+    placement = Placement(step(), rules, 0.0)
+    after(placement, report(ALICE), now=0.0)
+    longest_s = 20_000 * 0.01
+    assert longest_s > rules.turn_s_min
+    assert placement.trajectories[0].deadline == pytest.approx(PATIENCE * longest_s)
