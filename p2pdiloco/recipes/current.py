@@ -233,6 +233,7 @@ def _rl(draft: RunSpec) -> Recipe:
     if not draft.model.checkpoint:
         return recipe
     return recipe | {
+        "rl.answer_tokens_max": 0,  # An answer that is cut short rarely earns a reward.
         # As in fine-tuning, `p2pdiloco new` writes a rate for the model's actual width.
         "inner.learning_rate": rl_rate(None, has_adapter=draft.adapter is not None),
         "inner.weight_decay": 0.0,

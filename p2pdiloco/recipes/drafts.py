@@ -120,9 +120,7 @@ def for_rl(draft: RunSpec, *, width: int | None = None, **rl_keys: Any) -> RunSp
     """
     rate = rl_rate(width, has_adapter=draft.adapter is not None)
     inner = InnerSpec(learning_rate=rate) if width else InnerSpec()
-    answer_tokens = min(256, draft.data.sequence_length // 2)
-    keys = {"num_groups": 12, "group_size": 8, "answer_tokens_max": answer_tokens} | rl_keys
-    rl = RlSpec.model_validate(keys)
+    rl = RlSpec.model_validate({"num_groups": 12, "group_size": 8} | rl_keys)
     tables = {"inner": inner, "sync": SyncSpec(num_fragments=1), "rl": rl}
     return RunSpec.model_validate(draft.model_dump(exclude_unset=True) | tables)
 

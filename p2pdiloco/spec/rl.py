@@ -54,8 +54,9 @@ class RlSpec(Section):
     """Trajectories per prompt, whose rewards are compared with each other."""
     turns_max: int = Field(default=4, ge=1, le=1024)
     """Answers that a trajectory may have."""
-    answer_tokens_max: int = Field(default=1, ge=1, le=1 << 16)
-    """The most tokens of one answer. A digit is one byte token."""
+    answer_tokens_max: int = Field(default=1, ge=0, le=1 << 16)
+    """The most tokens of one answer. With 0, an answer may take all that the prompt and the earlier
+    turns leave of data.sequence_length. A digit is one byte token."""
     temperature: float = Field(default=1.0, ge=0.001, le=2)
     """The sampling temperature. Far below the minimum, the scaled logits overflow float32."""
     variant: Literal["dapo", "grpo", "dr_grpo"] = "dapo"

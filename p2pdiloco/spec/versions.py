@@ -183,6 +183,9 @@ DATA_REQUIREMENTS = (
     Requirement(11, '`data.rules = "0.7"`', lambda run: run.data.has_rules_of_0_7),
     Requirement(11, "`data.other_tables`", lambda run: bool(run.data.other_tables)),
     Requirement(12, "`data.prefix_trees`", lambda run: run.data.prefix_trees),
+    Requirement(
+        12, "`rl.answer_tokens_max = 0`", lambda run: run.rl and not run.rl.answer_tokens_max
+    ),
 )
 """The descriptions of a run's files, data and rollouts."""
 

@@ -73,6 +73,7 @@ def recipe_of_0_7(draft: RunSpec) -> Recipe:
     """Returns the current recipe without the changes that have been made since 0.7.0."""
     recipe = current.recipe_for(draft)
     recipe.pop("data.prefix_trees", None)
+    recipe.pop("rl.answer_tokens_max", None)
     return recipe
 
 

@@ -46,7 +46,7 @@ def limits_of(spec: RunSpec) -> Limits:
     rl = rl_of(spec)
     return Limits(
         turns_max=rl.turns_max,
-        answer_tokens_max=rl.answer_tokens_max,
+        answer_tokens_max=rl.answer_tokens_max or spec.data.sequence_length,
         tokens_max=spec.data.sequence_length,
         marks_answers=spec.features.follows_trl and bool(rl.code),
     )
