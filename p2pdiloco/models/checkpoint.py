@@ -116,12 +116,13 @@ def load_checkpoint(
     *,
     keeps_towers: bool = False,
     quantizes_scales: bool = False,
+    is_reproducible: bool = False,
 ) -> PreTrainedModel:
     """Loads a language model in training mode, without its towers unless `keeps_towers` is set.
 
     `warn` is called if the checkpoint has tensors that the model does not use. Given the `genesis`
     of a signed run, this builds the same model as the owner had. `quantizes_scales` is the run's
-    feature of that name.
+    feature of that name. `load_weights` explains `is_reproducible`.
     """
     config = load_config(source)
     # If the run's config has another model type, the owner built only the checkpoint's text model.
@@ -134,7 +135,15 @@ def load_checkpoint(
             drop_towers(model, trained)
 
     model = load_weights(
-        kind, source, config, precision, device, warn, trim=trim, quantizes_scales=quantizes_scales
+        kind,
+        source,
+        config,
+        precision,
+        device,
+        warn,
+        trim=trim,
+        quantizes_scales=quantizes_scales,
+        is_reproducible=is_reproducible,
     )
     state_own_head(model)
     return model
@@ -169,6 +178,7 @@ def load_weights(
     new_modules: Collection[str] = (),
     trim: Callable[[PreTrainedModel], None] = lambda _: None,
     quantizes_scales: bool = False,
+    is_reproducible: bool = False,
 ) -> PreTrainedModel:
     """Loads a checkpoint with `kind`, an auto class of transformers, in the given precision.
 
@@ -176,12 +186,16 @@ def load_weights(
     `new_modules`, such as a new classifier, may be missing from the checkpoint or have another
     shape there. With the precision "4bit", the weights are quantized as they load, unless they are
     stored so. With any other precision, a 4-bit checkpoint is dequantized.
+
+    With `is_reproducible`, every device quantizes from bf16, also one that then computes in fp16.
+    Weights that were rounded to another type first would often fall on another of NF4's 16 values.
     """
     is_stored_in_4bit = four_bit.is_4bit(config)
     wants_4bit = precision == "4bit"
     traits = traits_of(device)
     dtype = float_type(traits.half if wants_4bit else precision)
     quantizes = wants_4bit and not is_stored_in_4bit
+    loaded_dtype = torch.bfloat16 if quantizes and is_reproducible else dtype
     # A 4-bit base keeps its lookup tables in host memory, to save VRAM.
     has_host_tables = wants_4bit and not traits.shares_host_memory
     host_modules = _table_names(kind, source, config) if has_host_tables else []
@@ -189,14 +203,14 @@ def load_weights(
         loading(source),
         joining_part_by_part(),
         unmapped_files() if wants_4bit or device != "cpu" else nullcontext(),
-        four_bit.equalized_columns() if quantizes else nullcontext(),
+        four_bit.equalized_columns(dtype) if quantizes else nullcontext(),
         packing_experts() if quantizes else nullcontext(),
         sparing_device(host_modules) if wants_4bit else nullcontext(),
     ):
         model, loading_info = load_model(
             kind,
             located(source),
-            dtype=dtype,
+            dtype=loaded_dtype,
             config=config,
             device_map=device,
             quantization_config=four_bit.nf4(new_modules, quantizes_scales) if quantizes else None,
@@ -210,7 +224,7 @@ def load_weights(
     # This device multiplies in float32, even though the unquantized weights were loaded in 16 bits.
     if wants_4bit and traits.precision == "float32":
         compute_in_float32(model)
-    elif is_stored_in_4bit:
+    elif is_stored_in_4bit or loaded_dtype != dtype:
         four_bit.cast_others(model, dtype)
     if precision == "bf16" and device == "cpu" and not has_native_bf16(torch.device(device)):
         upcast_products(model)

@@ -121,6 +121,7 @@ def rebuild_model(
             device,
             genesis=genesis,
             quantizes_scales=spec.features.quantizes_scales,
+            is_reproducible=spec.loads_in_4bit,
         )
         adapter = add_adapter(
             model,

@@ -75,6 +75,9 @@ class RlSpec(Section):
     verification: Literal["exact", "tolerant"] = added("exact")
     """`tolerant`: workers generate in any precision, and a replay measures how far their tokens
     fall short of the best. `exact`: they generate in float32, and every token must match."""
+    load_in_4bit: bool = added(False)
+    """Whether every member holds the adapter's base in 4 bits (QLoRA), so that smaller GPUs can
+    join. All must do the same, or they would refuse each other's rollouts."""
 
     @property
     def is_tolerant(self) -> bool:

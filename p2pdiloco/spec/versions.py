@@ -186,6 +186,7 @@ DATA_REQUIREMENTS = (
     Requirement(
         12, "`rl.answer_tokens_max = 0`", lambda run: run.rl and not run.rl.answer_tokens_max
     ),
+    Requirement(12, "`rl.load_in_4bit`", lambda run: run.rl and run.rl.load_in_4bit),
 )
 """The descriptions of a run's files, data and rollouts."""
 

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from p2pdiloco.errors import UserError, install_command
-from p2pdiloco.models.memory.fit import Preferences
+from p2pdiloco.models.memory.fit import Precision, Preferences
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
@@ -31,6 +31,19 @@ def require_servable(spec: RunSpec) -> None:
             f"--rollouts generates text, which a node cannot do with the model of the run "
             f"{spec.name}; leave out --rollouts"
         )
+
+
+def require_base_precision(spec: RunSpec, precision: Precision | None) -> None:
+    """Raises UserError if the run has `rl.load_in_4bit`, and this machine would not follow it."""
+    if not spec.loads_in_4bit:
+        return
+    rule = f"all members of the run {spec.name} hold its base in 4 bits (rl.load_in_4bit)"
+    if precision not in (None, "4bit"):
+        raise RefusedOptionError(
+            f"{rule}, and would refuse rollouts in --precision {precision}; take --precision auto"
+        )
+    if find_spec("bitsandbytes") is None:
+        raise UserError(f"{rule}, which needs bitsandbytes: {install_command('bitsandbytes')}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +131,9 @@ class NodeOptions:
                 f"{flag} is for the frozen base under an adapter, but the run {spec.name} trains "
                 f"all weights; leave out {flag}"
             )
-        if spec.footprint and not self.attaches:
+        if spec.loads_in_4bit:
+            require_base_precision(spec, self.preferences.precision)
+        elif spec.footprint and not self.attaches:
             self._require_base(spec, spec.footprint.base_is_4bit)
 
     def _require_base(self, spec: RunSpec, is_4bit: bool) -> None:
@@ -128,7 +143,8 @@ class NodeOptions:
             if spec.rl and spec.rl.is_tolerant and self.preferences.precision == "4bit":
                 raise RefusedOptionError(
                     f"--precision 4bit changes the base of the run {spec.name}, so other members "
-                    "would refuse this node's rollouts; take --precision bf16"
+                    "would refuse this node's rollouts; take --precision bf16, or ask its owner "
+                    "for a run with rl.load_in_4bit = true"
                 )
             return
         problem = f"the run {spec.name} has a 4-bit base"

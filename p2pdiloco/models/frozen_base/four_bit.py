@@ -49,10 +49,10 @@ def nf4(exempt: Collection[str], quantizes_scales: bool = False) -> BitsAndBytes
 
 
 @contextmanager
-def equalized_columns() -> Iterator[None]:
+def equalized_columns(dtype: torch.dtype) -> Iterator[None]:
     """Makes transformers divide each column of a weight by its mean size before it quantizes.
 
-    The layer then multiplies its inputs by those sizes.
+    The layer then multiplies its inputs by those sizes, which it holds in `dtype`.
 
     A block of NF4 spans 64 columns and is scaled to its largest value, so a few large columns would
     leave the others no precision. On SmolLM2-135M this removes a third of the divergence from the
@@ -73,7 +73,7 @@ def equalized_columns() -> Iterator[None]:
     with patched(Bnb4bitQuantize, "convert", convert):
         yield
     for layer, scale in scales.items():  # Only now, since loading resets such buffers.
-        layer.register_buffer("input_scale", scale, persistent=False)
+        layer.register_buffer("input_scale", scale.to(dtype), persistent=False)
         layer.register_forward_pre_hook(_scale_input)
 
 
@@ -143,7 +143,11 @@ def unpacked(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def _equalize(weight: Tensor) -> Tensor:
-    """Divides the columns in place, and returns their divisors."""
+    """Divides the columns in place, and returns their divisors.
+
+    Devices sum in different orders. Rounding the divisors to the weight's type hides that in all
+    but the rare column whose mean lies on the border between two values.
+    """
     sizes = weight.abs().mean(0, dtype=torch.float32)
     relative = (sizes / sizes.mean()).nan_to_num(1.0)
     scale = relative.clamp(1 / COLUMN_SCALE_MAX, COLUMN_SCALE_MAX).to(weight.dtype)

@@ -335,11 +335,12 @@ def stored_precision(spec: RunSpec) -> Precision:
     """Returns the precision in which a frozen language model is stored, judging by its files' size.
 
     The size cannot tell bf16 from fp16, so bf16 stands for both. All other models get float32.
+    A base that the run has every node quantize counts as stored in 4 bits.
     """
     footprint = spec.footprint
     if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.rolls_out_exactly:
         return "float32"
-    if footprint.base_is_4bit:
+    if footprint.base_is_4bit or spec.loads_in_4bit:
         return "4bit"
     num_bytes = sum(file.num_bytes for file in listed(spec, "base/"))
     # Three bytes per parameter lie halfway between 16 bits and float32.

@@ -106,6 +106,12 @@ def skips_16_bits(spec: RunSpec, traits: DeviceTraits) -> bool:
     return is_emulated and spec.features.avoids_emulated_bf16
 
 
+def could_load_in_4bit(spec: RunSpec) -> bool:
+    """Returns whether this is an RL run that lacks `rl.load_in_4bit`, and could have it."""
+    is_open = spec.rl is not None and spec.rl.is_tolerant and not spec.loads_in_4bit
+    return is_open and spec.adapter is not None and not config_sizes(spec).reads_weights
+
+
 def _fastest_fit(spec: RunSpec, device: Device, wanted: Preferences) -> Fit:
     """Returns the first fit that has room, with its budgets."""
     for fit in _preferred_fits(spec, device, wanted):
@@ -208,8 +214,8 @@ def _first_with_spare(fits: Sequence[Fit], spec: RunSpec, device: Device) -> Fit
 def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list[Precision]:
     """Returns the one or two precisions that a node tries in turn if its fastest does not fit.
 
-    A language model is quantized if that frees a good part of the memory. That never happens in an
-    RL run, where other members would then refuse the node's rollouts.
+    A language model is quantized if that frees a good part of the memory. In RL, that is for the
+    run to decide, since other members would refuse the rollouts of a node that did so alone.
     """
     if wanted.precision or not spec.adapter:
         return [wanted.precision or "float32"]
@@ -225,8 +231,10 @@ def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list
 
 
 def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
-    """Overrides the preferences in RL: exact rollouts need float32, and long ones need
+    """Overrides the preferences in RL: the run may fix the precision, and long rollouts need
     checkpointing."""
+    if spec.loads_in_4bit:
+        wanted = wanted.in_precision("4bit")
     if spec.rolls_out_exactly:
         wanted = wanted.in_precision("float32")
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:

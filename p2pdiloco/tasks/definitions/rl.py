@@ -31,6 +31,12 @@ def _validate(spec: RunSpec) -> None:
             f"{sequence_length}, which a whole trajectory may have, "
             f"got {spec.rl.answer_tokens_max}"
         )
+    if spec.rl.load_in_4bit and not spec.adapter:
+        raise ValueError("rl.load_in_4bit is for the frozen base under an adapter; add [adapter]")
+    # A draft that leaves the verification out gets it from its recipe.
+    has_verification = spec.genesis or "verification" in spec.rl.model_fields_set
+    if spec.rl.load_in_4bit and has_verification and not spec.rl.is_tolerant:
+        raise ValueError('rl.load_in_4bit needs rl.verification = "tolerant"')
 
 
 RL = TaskDefinition(

@@ -49,6 +49,7 @@ from p2pdiloco_daemon.owner.preflight.run_writing import (
     write_states,
 )
 from p2pdiloco_daemon.owner.preflight.vision_build import build_vision_run
+from p2pdiloco_daemon.training.node_options import require_base_precision
 
 _MOSTLY_IMAGES = (
     'the data is mostly images; to classify them, set task = "vision" (`new --task vision`)'
@@ -147,8 +148,10 @@ def _prepare_model(model_kind: LanguageModel, inputs: Inputs) -> _PreparedModel:
 
 
 def _check_before_download(inputs: Inputs, config: PretrainedConfig) -> None:
-    """Raises UserError if the whole model is too large to train, or the data is not found."""
+    """Raises UserError if the whole model is too large to train, if this machine cannot hold the
+    base as the run requires, or if the data is not found."""
     draft = inputs.draft
+    require_base_precision(draft, inputs.machine.options.preferences.precision)
     if not draft.adapter:
         require_room(_num_parameters(inputs, config), draft, inputs.machine.options.device)
     if has_shards(inputs):

@@ -24,6 +24,7 @@ from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, MemoryEstimat
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import USABLE_SHARE, Device, Preferences, learner_bytes
 from p2pdiloco.models.memory.ladder import (
+    could_load_in_4bit,
     objection_to_offloading,
     objection_to_streaming,
     plan_fit,
@@ -361,6 +362,10 @@ def ways_to_fit(
             )
         if spec.adapter and not spec.rl and find_spec("bitsandbytes") is None:
             ways.append(f"let it quantize the base ({install_command('bitsandbytes')})")
+    if could_load_in_4bit(spec):
+        ways.append("have the owner start the run with --set rl.load_in_4bit=true (QLoRA)")
+    if spec.traits.rolls_out:
+        ways.append("have the owner start it with a shorter --max-length")
     return ways
 
 
