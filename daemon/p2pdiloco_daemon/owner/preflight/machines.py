@@ -14,7 +14,7 @@ from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 from p2pdiloco_daemon.training.memory.estimates import estimate_memory
-from p2pdiloco_daemon.training.memory.worker_needs import plan_learner
+from p2pdiloco_daemon.training.memory.worker_needs import plan_learner, plan_worker, trajectory_bytes
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 
@@ -44,6 +44,8 @@ class Admission(BaseModel):
     """Whether the learner would keep activations in RAM."""
     num_streamed_layers: int = 0
     """The layers that the learner would stream from RAM."""
+    num_rows: int = 0
+    """In RL, the trajectories of the greatest length that the machine generates at once."""
 
     @property
     def label(self) -> str:
@@ -114,6 +116,7 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
     wanted = Preferences()
     needs = capacity.estimate(spec, traits)
     can_join = capacity.admits(spec)
+    num_rows = 0
     if can_join:
         frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
         is_large = spec.genesis.num_parameters + frozen >= BF16_MIN_PARAMETERS
@@ -122,6 +125,10 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
         device = Device(free, traits.precision if is_large else "float32", traits=traits)
         if workload_needs(spec).has_worker:
             fit = plan_learner(spec, device, wanted, TORCH)
+            num_wanted = workload_needs(spec).num_step_trajectories
+            cache_bytes = plan_worker(spec, device, wanted, TORCH, num_wanted).cache_bytes
+            row_bytes = max(1, trajectory_bytes(spec, fit.precision, traits))
+            num_rows = min(num_wanted, cache_bytes // row_bytes)
         else:
             fit = plan_fit(spec, device, wanted)
         wanted = Preferences(precision=fit.precision)
@@ -139,6 +146,7 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
         length_max=None if can_join else capacity.length_max(spec),
         offloads_activations=bool(needs.offloaded_bytes),
         num_streamed_layers=needs.num_streamed_layers,
+        num_rows=num_rows,
     )
 
 
