@@ -18,7 +18,7 @@ from trl import GRPOConfig, GRPOTrainer
 from benchmarks.rl.two_nodes import Trained
 from p2pdiloco.models.hardware.accelerators import has_native_bf16
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.tasks.rl.rules import loss_rules_of, rl_of
+from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
 from p2pdiloco_daemon.training.rl.user_code.conventions import UserCode
 
 MICRO_BATCH = 4
@@ -62,7 +62,7 @@ def train(
         steps_per_generation=spec.sync.inner_steps * batch // micro_batch,
         num_generations=rl.group_size,
         max_completion_length=spec.data.sequence_length,  # of all turns, with the tools' results
-        generation_kwargs={"max_new_tokens": rl.answer_tokens_max},
+        generation_kwargs={"max_new_tokens": limits_of(spec).answer_tokens_max},
         max_tool_calling_iterations=rl.turns_max - 1,
         temperature=rl.temperature,
         loss_type=rl.variant,

@@ -47,6 +47,7 @@ _HINTS = {
     "rl.code": "the rewards; every member must agree to run it",
     "rl.num_groups": "prompts per step",
     "rl.group_size": "answers per prompt",
+    "rl.load_in_4bit": "every member quantizes the base, so that smaller GPUs can join",
     "limits.max_step_tokens": "the most tokens that count for one step of one member",
     "end.tokens": "merged tokens or images; without an end, run `p2pdiloco finish`",
     "end.epochs": "passes over the data; the learning rate decays towards the end",

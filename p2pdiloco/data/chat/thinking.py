@@ -27,6 +27,18 @@ _ANSWERED: list[Message] = [*_ASKED, {"role": "assistant", "content": _ANSWER}]
 _CONTINUED: list[Message] = [*_ANSWERED, {"role": "user", "content": "?"}]
 
 
+def thinks_by_default(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Returns whether a plain prompt lets the model think.
+
+    That is so if it opens a think block, or if a variable would turn thinking off or down.
+    """
+    own = defaults_in(tokenizer).thinking
+    prompt = _render(tokenizer, own, _ASKED)
+    less = {**dict.fromkeys(THINKING_SWITCHES, False), "reasoning_effort": "low"}
+    has_switch = prompt != _render(tokenizer, own, _ASKED, variables=less)
+    return has_switch or bool(open_think_block(prompt))
+
+
 def thinking_on(tokenizer: PreTrainedTokenizerBase) -> Thinking:
     """Returns the setting for a model that reasons. It is empty if the template's default is on."""
     switches = dict.fromkeys(_switches(tokenizer), True)
@@ -103,7 +115,7 @@ def _render(
     messages: list[Message],
     *,
     opens_turn: bool = True,
-    variables: Mapping[str, bool] | None = None,
+    variables: Mapping[str, object] | None = None,
 ) -> str:
     """Renders a test chat with this setting, or returns "" if the template refuses it."""
     variant = with_defaults(tokenizer, PromptDefaults(defaults_in(tokenizer).system, thinking))

@@ -1,4 +1,7 @@
-"""Fits a new draft's task, sequence length, adapter targets and epochs to a sample of its data."""
+"""Fits a new draft's task, sequence length, adapter targets and epochs to a sample of its data.
+
+An RL draft has no such data. Its length and the precision of its base are fitted to its model.
+"""
 
 import asyncio
 import os
@@ -8,6 +11,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import EndSpec, RunSpec
+from p2pdiloco_daemon.owner.drafting.settings import with_settings
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest, with_targets
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
@@ -31,7 +35,7 @@ def fitted(
     """
     checkpoint = draft.model.checkpoint
     data = draft.data
-    has_text = draft.traits.has_sequences and (data.paths or data.dataset)
+    has_text = draft.traits.has_sequences and (data.paths or data.dataset or draft.traits.rolls_out)
     if not (checkpoint and has_text and has_config(checkpoint, base)):
         return draft, []
     try:
@@ -44,6 +48,8 @@ def fitted(
     data = data.model_copy(update={"sequence_length": found.sequence_length})
     if found.class_names:
         data = data.model_copy(update={"class_names": True})
+    if found.loads_in_4bit:
+        draft = with_settings(draft, {"rl.load_in_4bit": True})
     end = EndSpec(epochs=found.epochs)
     changes = {"data": data, "end": end, "task": found.task}
     notes = [*found.notes, *map(Detail, found.reading)]  # `train` has them in its summary.

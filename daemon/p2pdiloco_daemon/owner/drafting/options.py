@@ -8,6 +8,7 @@ from typing import Any, Literal, Self
 from p2pdiloco.spec import Preset
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, settings_in
+from p2pdiloco_daemon.training.rollout_backends import VLLM
 
 END_KEYS = ("end.tokens", "end.epochs")
 """The spec keys that `--end-tokens` and `--epochs` stand for."""
@@ -35,6 +36,8 @@ class DraftOptions:
     """Whether `train` expects friends, because of `--invite` or `--wait-for`."""
     has_deadline: bool = field(default=False, compare=False)
     """Whether `train` has `--until`, which ends any run."""
+    loads_in_4bit: bool | None = field(default=None, compare=False)
+    """Whether the node of `train` would hold the base in 4 bits, if its options say so."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The keys of the spec that `--set` and the flags of `settings.py` set, as `table.key`."""
 
@@ -61,6 +64,7 @@ class DraftOptions:
             needs_text_model=any(values.get(name) for name in ("gguf", "ollama", "rollouts")),
             expects_friends=awaits_invites or (values.get("wait_for") or 0) > 1,
             has_deadline=values.get("until") is not None,
+            loads_in_4bit=_loads_in_4bit(values),
             settings=MappingProxyType(settings),
         )
 
@@ -93,3 +97,11 @@ class DraftOptions:
     def names_an_end(self) -> bool:
         """Whether a flag or `--set` says when the run ends."""
         return any(key in self.tuning for key in END_KEYS)
+
+
+def _loads_in_4bit(values: Mapping[str, Any]) -> bool | None:
+    """Returns what `--precision` says about the base, or else what vLLM needs."""
+    precision = values.get("precision")
+    if precision not in (None, "auto"):
+        return bool(precision == "4bit")
+    return False if values.get("rollout_backend") == VLLM else None

@@ -77,7 +77,10 @@ def draft_run(
     end = draft.end
     if not os.path.lexists(file):
         draft, column_notes = _with_columns(draft, file.parent, options, cache, must_settle_columns)
-        draft, fit_notes = fitted(draft, file.parent, options.settings, get_forkserver)
+        implied = _implied_by_node(draft, options)
+        draft = with_settings(draft, implied)
+        fixed = [*options.settings, *implied]
+        draft, fit_notes = fitted(draft, file.parent, fixed, get_forkserver)
         notes += column_notes + fit_notes
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
@@ -111,6 +114,14 @@ def _with_implied(options: DraftOptions) -> DraftOptions:
     if options.model and any(key.startswith("adapter.") for key in options.settings):
         options = replace(options, adapter=options.adapter or "lora")
     return options
+
+
+def _implied_by_node(draft: RunSpec, options: DraftOptions) -> dict[str, bool]:
+    """Returns the setting with which all members of an RL run hold the base as the owner's does."""
+    key = "rl.load_in_4bit"
+    if options.loads_in_4bit is None or key in options.settings or not (draft.rl and draft.adapter):
+        return {}
+    return {key: options.loads_in_4bit}
 
 
 def _described(options: DraftOptions, file: Path, cache: SampleCache) -> tuple[RunSpec, list[str]]:

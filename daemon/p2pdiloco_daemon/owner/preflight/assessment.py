@@ -13,6 +13,7 @@ from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed, training_shards
 from p2pdiloco_daemon.owner.preflight import outlook, report
+from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
 from p2pdiloco_daemon.owner.preflight.forecast import Group
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.machines import who_can_join
@@ -70,6 +71,7 @@ def assess(
         length=inputs.machine.length_facts(spec, inputs.positions(built.config)),
         node=needs,
         machines=who_can_join(spec, needs.download_bytes),
+        machines_in_4bit=machines_in_4bit(spec),
         inner_steps=spec.sync.inner_steps,
         merges=outlook.merge_costs(spec, first_group),
         relayed_merge=outlook.relayed_cost(spec, first_group),

@@ -83,6 +83,21 @@ def sketch_run(inputs: Inputs, task: TaskName) -> RunSpec | None:
 
     Its examples have the draft's full length. It is None if passes cannot be measured.
     """
+    probe = _sketch_probe(inputs)
+    num_tokens = inputs.draft.data.sequence_length * task_traits(task).num_sequences
+    footprint = probe.completed(probes.weights_footprint(probe.model, num_tokens), task)
+    return probe.run_with(footprint, task) if footprint.passes else None
+
+
+def sketch_rl_run(inputs: Inputs) -> RunSpec:
+    """Works like `sketch_run` for an RL run, whose footprint has no passes."""
+    probe = _sketch_probe(inputs)
+    task = inputs.draft.task_name
+    return probe.run_with(probe.measure(task, inputs.draft.data.sequence_length), task)
+
+
+def _sketch_probe(inputs: Inputs) -> FootprintProbe:
+    """Returns a probe of the draft's model, built from its config alone."""
     draft = inputs.draft
     kind = VisionLanguageModel() if draft.traits.takes_pictures else LanguageModel()
     model = kind.sketch(inputs)
@@ -96,10 +111,7 @@ def sketch_run(inputs: Inputs, task: TaskName) -> RunSpec | None:
         state_digests=(),
     )
     is_checkpoint_4bit = is_4bit(load_config(str(inputs.model.checkpoint)))
-    probe = FootprintProbe(inputs, kind, model, is_checkpoint_4bit, genesis)
-    num_tokens = draft.data.sequence_length * task_traits(task).num_sequences
-    footprint = probe.completed(probes.weights_footprint(model, num_tokens), task)
-    return probe.run_with(footprint, task) if footprint.passes else None
+    return FootprintProbe(inputs, kind, model, is_checkpoint_4bit, genesis)
 
 
 def _misleads_short_probe(model: PreTrainedModel) -> bool:

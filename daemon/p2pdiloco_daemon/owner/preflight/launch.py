@@ -115,9 +115,11 @@ class Survey(BaseModel):
     task: str | None
     sequence_length: int
     class_names: bool = False
-    targets: tuple[str, ...]
+    targets: tuple[str, ...] = ()
     """The new value of `adapter.targets`. It is empty if the draft's value needs no change."""
-    epochs: int
+    epochs: int | None = None
+    loads_in_4bit: bool = False
+    """Whether an RL draft should get `rl.load_in_4bit`."""
     notes: list[str]
     reading: list[str] = []
     """The first example as it is read and learnt, if the reader has interpreted the rows."""

@@ -12,9 +12,14 @@ from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, MemoryEstimat
 from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS, Device, Precision, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 from p2pdiloco_daemon.training.memory.estimates import estimate_memory
-from p2pdiloco_daemon.training.memory.worker_needs import plan_learner, plan_worker, trajectory_bytes
+from p2pdiloco_daemon.training.memory.worker_needs import (
+    plan_learner,
+    plan_worker,
+    trajectory_bytes,
+)
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 
@@ -63,6 +68,8 @@ class Admission(BaseModel):
             how += f", {self.num_streamed_layers} of the layers streamed"
         elif self.offloads_activations:
             how += ", activations offloaded"
+        if self.num_rows:
+            how += f", {plural(self.num_rows, 'answer')} at once"
         return f"{how}; {needs}; downloads {decimal(self.download_bytes)}"
 
 

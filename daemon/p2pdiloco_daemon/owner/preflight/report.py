@@ -24,7 +24,7 @@ from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco.strategies.gossip.settings import blocking_mix
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS, MergeCost, adapts
-from p2pdiloco_daemon.owner.preflight.machines import Admission
+from p2pdiloco_daemon.owner.preflight.machines import Admission, gpus_that_join
 from p2pdiloco_daemon.owner.preflight.outlook import (
     RELAY_MBIT,
     UPLINKS_TRIED_MBIT,
@@ -250,6 +250,8 @@ class Report(BaseModel):
     node: NodeNeeds
     machines: list[Admission] = []
     """For each typical kind of machine, whether it could join the run."""
+    machines_in_4bit: list[Admission] = []
+    """The same with `rl.load_in_4bit`, if the run lacks that key and would gain by it."""
     inner_steps: int
     merges: list[MergeCost]
     """The cost of merging every fragment once, on each of several uplinks."""
@@ -277,6 +279,7 @@ class Report(BaseModel):
             "length": [self.length.line()] if self.length else [],
             "a node": _node_lines(self.node),
             "members": _grouped((each.label, each.words()) for each in self.machines),
+            "QLoRA": self.advice_on_4bit(),
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
             "export": [self.gguf.line()] if self.gguf else [],
@@ -300,6 +303,15 @@ class Report(BaseModel):
         if self.data is None:
             return _prompt_lines(self.code) if self.code else []
         return _image_lines(self.data, self.images) if self.images else _text_lines(self.data)
+
+    def advice_on_4bit(self) -> list[str]:
+        """Returns a line on what small GPUs would gain by `rl.load_in_4bit`, if anything."""
+        machines = self.machines_in_4bit
+        if not machines:
+            return []
+        smallest = next(each for each in machines if each.precision)
+        rows = f"the smallest with {plural(smallest.num_rows, 'answer')} at once"
+        return [f"with rl.load_in_4bit = true, {gpus_that_join(machines)}, {rows}"]
 
     def _merge_lines(self) -> list[str]:
         kind = "members like this one" if self.step else "gaming GPUs"

@@ -85,7 +85,7 @@ def _classes(report: Report) -> str:
 
 def _what_fits(report: Report) -> str:
     here = [report.length.line()] if report.length else []
-    return "; ".join([*here, gpus_that_join(report.machines)])
+    return "; ".join([*here, gpus_that_join(report.machines), *report.advice_on_4bit()])
 
 
 def _device(report: Report) -> str:

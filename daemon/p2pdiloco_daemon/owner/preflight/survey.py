@@ -36,6 +36,7 @@ from p2pdiloco_daemon.owner.preflight.footprint import sketch_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest, with_targets
 from p2pdiloco_daemon.owner.preflight.machines import CARDS_GIB, smallest_card_length
+from p2pdiloco_daemon.owner.preflight.rl_survey import survey_rl
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.training.preview import Preview
@@ -56,6 +57,8 @@ def survey(request: SurveyRequest) -> Survey:
     """
     quiet_libraries()
     draft = request.draft
+    if draft.traits.rolls_out:
+        return survey_rl(request)
     inputs = Inputs(draft, request.base)
     tokenizer = inputs.tokenizer
     config = load_config(str(inputs.model.checkpoint))
