@@ -1,6 +1,6 @@
 """How often tolerant verification bans an honest worker, and how soon it bans a cheat.
 
-    python -m benchmarks.rl.verification gsm8k-train.jsonl [--turns 10000] [--seed 1] [--emulated]
+    python -m benchmarks.rl.verification gsm8k-train.jsonl [--turns 10000] [--emulated | --four-bit]
 
 Each worker answers other questions of the file with the rollout engine in bf16, and two verifiers
 replay all its tokens. The answers are cut into turns of 8 tokens, the hard case, and judged by the
@@ -19,6 +19,10 @@ with seed 0 on the first 32 questions, which are left out.
 
 A CPU without bf16 instructions needs days. There, `--emulated` runs the honest worker alone, and
 stores it apart: products and attention take bf16, sum in float32 and round, as the instructions do.
+
+`--four-bit` measures a run with `rl.load_in_4bit` instead, and stores that apart too. Honest
+workers with products in bf16, fp16 and float32 each face verifiers in all three. The control
+quantizes from fp16, as a card without bf16 does in fine-tuning.
 """
 
 import argparse
@@ -26,7 +30,7 @@ import json
 import math
 import random
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
@@ -42,7 +46,9 @@ from transformers import AutoTokenizer, PreTrainedModel
 
 from benchmarks.harness import reporting
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.frozen_base import four_bit
+from p2pdiloco.models.hardware.accelerators import float_type, prefer_type
+from p2pdiloco.models.hardware.devices import HALVES, FloatType
+from p2pdiloco.models.presets import cast
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Request, Token
@@ -61,6 +67,7 @@ SHARES = {
     "chosen token": 0.1,
 }
 HONEST = ("bf16", "4-bit")
+CONTROL = "fp16, quantized from fp16"
 TURN_TOKENS, ANSWER_TOKENS, CHOSEN_EVERY, TURNS_ALLOWED = 8, 128, 20, 20
 ROWS, TUNING_QUESTIONS = 48, 32
 
@@ -195,13 +202,41 @@ def engine_of(model: PreTrainedModel) -> Engine:
     return Engine(model, Limits(num_rows_max=ROWS), time.process_time, is_exact=False)
 
 
-def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]:
-    torch.manual_seed(options.seed)
+def in_4bit(source: str, products: FloatType, is_reproducible: bool = True) -> PreTrainedModel:
+    """Loads the model as a member whose device multiplies in this type."""
+    prefer_type("cpu", products)
+    model = load_checkpoint(source, "4bit", is_reproducible=is_reproducible)
+    cast(model, float_type(products))
+    return model.eval()
+
+
+def worker_engines(
+    options: argparse.Namespace,
+) -> tuple[dict[str, float], Callable[[str], Engine], dict[str, PreTrainedModel]]:
+    """Returns each worker's share of the turns, a maker of its engine, and the verifiers."""
+    if options.four_bit:
+        models: dict[str, PreTrainedModel] = {
+            each: in_4bit(options.model, each) for each in ("float32", *HALVES)
+        }
+        workers = models | {CONTROL: in_4bit(options.model, "fp16", is_reproducible=False)}
+        return dict.fromkeys(workers, 1.0), lambda worker: engine_of(workers[worker]), models
     whole, half = (load_checkpoint(options.model, p).eval() for p in ("float32", "bf16"))
     for parameter in whole.parameters():
         parameter.data *= 1 + 2**-8 * torch.randn_like(parameter)
-    own, verifiers = engine_of(half), {"float32": whole, "bf16": half}
+    own = engine_of(half)
     own.swap({name: each.data for name, each in whole.named_parameters()}, version=1)
+
+    def engine_for(worker: str) -> Engine:
+        other = other_weights(worker, options)
+        return engine_of(other) if other else own
+
+    shares = {"bf16": 1.0} if options.emulated else SHARES
+    return shares, engine_for, {"float32": whole, "bf16": half}
+
+
+def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]:
+    torch.manual_seed(options.seed)
+    shares, engine_for, verifiers = worker_engines(options)
     tokenizer = AutoTokenizer.from_pretrained(options.model)
     rows = options.questions.read_text().splitlines()[TUNING_QUESTIONS:]
     random.Random(options.seed).shuffle(rows)
@@ -215,9 +250,8 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
         "temperature": replace(sampling, temperature=0.8),
         "other noise": replace(sampling, seed=-1),
     }
-    shares = {"bf16": 1.0} if options.emulated else SHARES
     for worker, share in sorted(shares.items(), key=lambda item: item[1]):
-        engine = engine_of(other) if (other := other_weights(worker, options)) else own
+        engine = engine_for(worker)
         wanted = math.ceil(share * options.turns) * TURN_TOKENS
         found: dict[str, list[Replayed]] = {name: [] for name in verifiers}
         while (missing := wanted - len(found["bf16"])) > 0:
@@ -231,7 +265,7 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
                 extend(engine, batch, cheats.get(worker, sampling), ANSWER_TOKENS, stop)
             for name, model in verifiers.items():
                 found[name] += [
-                    token if worker in HONEST else Replayed(token.gap, 0.0)
+                    token if worker in HONEST or options.four_bit else Replayed(token.gap, 0.0)
                     for each in batch
                     for token in replayed(model, each, sampling)
                 ]
@@ -241,11 +275,8 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, dict[str, Any]]]
 
 
 def other_weights(worker: str, options: argparse.Namespace) -> PreTrainedModel | None:
-    if worker == "4-bit":  # Unpacked, it has the same weights and is faster on a CPU.
-        model = load_checkpoint(options.model, "4bit")
-        four_bit.unpack(model, torch.bfloat16)
-        torch.nn.Module.bfloat16(model)
-        return model
+    if worker == "4-bit":
+        return in_4bit(options.model, "bf16")
     return load_checkpoint(options.other_model, "bf16") if worker == "other model" else None
 
 
@@ -265,8 +296,9 @@ def report(result: dict[str, dict[str, dict[str, Any]]], cpu_s: float) -> str:
             *(worker, name, f"{of['clipped']:.2%}", of["exponent"]),
             f"{math.exp(-of['exponent'] * tolerance.EVIDENCE_MAX):.0e}",
         ]
-        for worker in HONEST
-        for name, of in result.get(worker, {}).items()
+        for worker, by in result.items()
+        for name, of in by.items()
+        if worker in HONEST or worker not in SHARES
     ]
     more = ["worker", "verifier", "clipped ratios", "estimated t", "bans per token, at most"]
     return "\n\n".join(
@@ -285,7 +317,9 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--other-model", default="HuggingFaceTB/SmolLM2-135M")
-    parser.add_argument("--emulated", action="store_true", help="for a CPU without bf16")
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument("--emulated", action="store_true", help="for a CPU without bf16")
+    kind.add_argument("--four-bit", action="store_true", help="a run with rl.load_in_4bit")
     options = parser.parse_args()
     with EmulatedBf16() if options.emulated else nullcontext():
         result = measure(options)
@@ -293,6 +327,8 @@ def main() -> None:
     text = report(result, time.process_time())
     settings = {"options": options, "limits": limits}
     output = "rl_verification_emulated" if options.emulated else "rl_verification"
+    if options.four_bit:
+        output = "rl_verification_4bit"
     reporting.write(reporting.RESULTS / output, result, text, settings)
 
 
