@@ -1,7 +1,6 @@
 """A task of several turns, which makes up its own prompts.
 
-p2pdiloco new run.toml --task rl --model HuggingFaceTB/SmolLM2-135M-Instruct --adapter lora \\
-    --code examples/guessing.py
+p2pdiloco train --model HuggingFaceTB/SmolLM2-135M-Instruct --code examples/guessing.py
 """
 
 import random

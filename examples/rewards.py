@@ -1,8 +1,8 @@
 """Rewards for questions about a short note, as `trl.GRPOTrainer` takes them.
 
 python examples/rewards.py > prompts.jsonl
-p2pdiloco new run.toml --task rl --model HuggingFaceTB/SmolLM2-135M-Instruct --adapter lora \\
-    --code examples/rewards.py --prompts prompts.jsonl
+p2pdiloco train --model HuggingFaceTB/SmolLM2-135M-Instruct \\
+    --code examples/rewards.py --prompts prompts.jsonl --max-length 128
 """
 
 import json
