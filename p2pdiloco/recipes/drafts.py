@@ -113,16 +113,18 @@ def for_images(draft: RunSpec) -> RunSpec:
     return draft.model_copy(update={"task": "vision", "data": data})
 
 
-def for_rl(draft: RunSpec, *, width: int | None = None, **rl_keys: Any) -> RunSpec:
-    """Turns a draft of `fine_tuning` into one that learns from rewards.
-
-    The learning rate suits the checkpoint's `width`. Without one, it is left to the recipe.
-    """
-    rate = rl_rate(width, has_adapter=draft.adapter is not None)
-    inner = InnerSpec(learning_rate=rate) if width else InnerSpec()
+def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
+    """Turns a draft of `fine_tuning` into one that learns from rewards, at a small model's rate."""
     rl = RlSpec.model_validate({"num_groups": 12, "group_size": 8} | rl_keys)
-    tables = {"inner": inner, "sync": SyncSpec(num_fragments=1), "rl": rl}
+    tables = {"inner": InnerSpec(), "sync": SyncSpec(num_fragments=1), "rl": rl}
     return RunSpec.model_validate(draft.model_dump(exclude_unset=True) | tables)
+
+
+def with_rl_rate(draft: RunSpec, width: int | None) -> RunSpec:
+    """Returns a draft of `for_rl` with the learning rate that suits its checkpoint's width."""
+    rate = rl_rate(width, has_adapter=draft.adapter is not None)
+    inner = draft.inner.model_copy(update={"learning_rate": rate})
+    return draft.model_copy(update={"inner": inner})
 
 
 def script_draft(

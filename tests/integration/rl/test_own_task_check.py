@@ -16,7 +16,7 @@ from p2pdiloco.tasks.rl.environments import Ended
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
-from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.training.rl.user_code.task import open_rl_task
 
@@ -49,7 +49,7 @@ def check(source: str, rows: list[object] = ROWS) -> tuple[RunSpec, Report]:
 def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
     spec, report = check(EXACT)
     assert "\nsource =" not in Path("spec/run.toml").read_text()
-    assert spec.protocol_version == 9
+    assert spec.protocol_version == 12
     assert spec.code_digest == sha256_of(Path("rewards.py"))
     assert spec.code_digest in "".join(report.lines())
     assert f"exactly {spec.sync.inner_steps} steps apart" in "".join(report.lines())
@@ -64,6 +64,19 @@ def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
     without_files = spec.genesis.model_copy(update={"manifest": None})
     with pytest.raises(ValidationError, match=r"must list task/code\.py exactly once"):
         spec.with_genesis(without_files)
+
+
+def test_the_check_holds_the_base_in_4_bits_if_the_run_does() -> None:
+    write_sources(Path(), EXACT, ROWS)
+    assert main([*NEW, *FILES, "--set=rl.load_in_4bit=true"]) == 0
+    draft = with_defaults(read_spec_file(Path("spec/run.toml")))
+    request = CheckRequest(draft=draft, directory=FIRST, base=Path("spec").absolute())
+    with pytest.raises(UserError, match="take --precision auto"):
+        try_draft(request.model_copy(update={"hardware": Hardware(precision="bf16")}))
+    report = try_draft(request).report
+    assert report.step.precision == "4bit" and not report.advice_on_4bit()
+    advising = report.model_copy(update={"machines_in_4bit": report.machines})
+    assert "rl.load_in_4bit = true, GPUs of 8 GB or more can join" in "".join(advising.lines())
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,14 @@ from pathlib import Path
 from p2pdiloco.data.classification.folders import LAYOUT, look_like_images
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models.gguf_names import IS_GGUF, has_only_gguf, hint_for_missing, objection_to_name
-from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl, new_model, sequence_length_for
+from p2pdiloco.recipes.drafts import (
+    fine_tuning,
+    for_images,
+    for_rl,
+    new_model,
+    sequence_length_for,
+    with_rl_rate,
+)
 from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, Preset, RunSpec
 from p2pdiloco_daemon.system.import_failures import import_failure
@@ -130,7 +137,7 @@ def rl_draft(
     keys = {key: seen_from(base, path) for key, path in files.items()}
     config = _config_to_train(model, checkpoint)
     pretrained = fine_tuning(name, checkpoint, DataSpec(), adapter, sequence_length_for(config))
-    return for_rl(pretrained, width=width_in(config), **keys)
+    return with_rl_rate(for_rl(pretrained, **keys), width_in(config))
 
 
 def config_of(model: str) -> Mapping[str, object]:

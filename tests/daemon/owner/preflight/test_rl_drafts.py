@@ -14,6 +14,7 @@ from p2pdiloco.models.memory.capacity import Shortage
 from p2pdiloco.models.memory.fit import Device, Preferences, stored_precision
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning, for_rl, learning_rate_warning, with_defaults
+from p2pdiloco.recipes.drafts import with_rl_rate
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco.spec.versions import protocol_to_sign
@@ -57,7 +58,7 @@ def node(**preferences: object) -> NodeOptions:
 
 @pytest.mark.parametrize(("width", "rate"), [(None, 5e-4), (576, 5e-4), (4096, 7e-5)])
 def test_the_rate_and_the_advice_on_it_follow_the_width(width: int | None, rate: float) -> None:
-    run = with_defaults(for_rl(PRETRAINED, width=width))
+    run = with_defaults(with_rl_rate(for_rl(PRETRAINED), width))
     assert run.inner.learning_rate == rate and learning_rate_warning(run, width) is None
     assert bool(learning_rate_warning(run, 4096)) == (width != 4096)
 
