@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pdiloco.recipes.inner import fine_tuning_rate
+from p2pdiloco.recipes.inner import fine_tuning_rate, rl_rate
 from p2pdiloco.spec import (
     DEFAULTS,
     AdapterSpec,
@@ -114,12 +114,17 @@ def for_images(draft: RunSpec) -> RunSpec:
 
 
 def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
-    """Turns a draft of `fine_tuning` into one that learns from rewards."""
-    answer_tokens = min(256, draft.data.sequence_length // 2)
-    keys = {"num_groups": 12, "group_size": 8, "answer_tokens_max": answer_tokens} | rl_keys
-    rl = RlSpec.model_validate(keys)
+    """Turns a draft of `fine_tuning` into one that learns from rewards, at a small model's rate."""
+    rl = RlSpec.model_validate({"num_groups": 12, "group_size": 8} | rl_keys)
     tables = {"inner": InnerSpec(), "sync": SyncSpec(num_fragments=1), "rl": rl}
     return RunSpec.model_validate(draft.model_dump(exclude_unset=True) | tables)
+
+
+def with_rl_rate(draft: RunSpec, width: int | None) -> RunSpec:
+    """Returns a draft of `for_rl` with the learning rate that suits its checkpoint's width."""
+    rate = rl_rate(width, has_adapter=draft.adapter is not None)
+    inner = draft.inner.model_copy(update={"learning_rate": rate})
+    return draft.model_copy(update={"inner": inner})
 
 
 def script_draft(

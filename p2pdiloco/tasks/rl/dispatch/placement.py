@@ -369,8 +369,9 @@ class Placement:
         trajectory.since = now
         trajectory.stage = TrajectoryStage.GENERATING if generating else TrajectoryStage.ACTING
         trajectory.computed = 0 if generating else trajectory.num_tokens
-        rules = self._rules
-        trajectory.deadline = now + (rules.turn_s_min if generating else rules.act_s_max)
+        replica = self._replicas.get(worker)
+        turn_s = self._timeout_s(replica.turn_s(self._need(trajectory), now) if replica else 0.0)
+        trajectory.deadline = now + (turn_s if generating else self._rules.act_s_max)
 
     def _beyond_limits(self, trajectory: Trajectory, now: float) -> Iterator[Action]:
         """Gives up the trajectory if it has too many turns or tokens."""
@@ -528,8 +529,12 @@ class Placement:
         """Starts a placed turn. Only now does it count as a try, and get a deadline."""
         trajectory.since = now
         trajectory.tries += 1
-        trajectory.deadline = now + max(self._rules.turn_s_min, PATIENCE * expected_s)
+        trajectory.deadline = now + self._timeout_s(expected_s)
         return Place(replica.name, turn_id(self.step, trajectory))
+
+    def _timeout_s(self, expected_s: float) -> float:
+        """Returns the time that a worker gets for a turn whose longest answer takes this long."""
+        return max(self._rules.turn_s_min, PATIENCE * expected_s)
 
     def _need(self, trajectory: Trajectory) -> Need:
         """Returns the size of the trajectory's current turn, and estimates of what will follow."""
@@ -542,7 +547,7 @@ class Placement:
             self.expectations.new_tokens(group),
             self.expectations.turns_left(group, trajectory.turn),
             self.expectations.later_tokens(group, trajectory.turn),
-            self._rules.answer_tokens_max,
+            min(self._rules.answer_tokens_max, self._rules.tokens_max - trajectory.num_tokens),
             self.expectations.is_growth_known,
         )
 
