@@ -185,9 +185,7 @@ def trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) 
 
 
 def _sequence_bytes(spec: RunSpec, length: int, precision: Precision, traits: DeviceTraits) -> int:
-    shape = config_sizes(spec)
-    num_values = 2 * shape.num_layers * shape.num_key_value_heads * shape.head_size
-    return (length + _SPARE_TOKENS) * num_values * _value_bytes(precision, traits)
+    return config_sizes(spec).cache_bytes(length + _SPARE_TOKENS, _value_bytes(precision, traits))
 
 
 def _value_bytes(precision: Precision, traits: DeviceTraits) -> int:
