@@ -5,6 +5,7 @@
     │   ├── DirectoryInUseError   another daemon has locked the directory
     │   ├── TooLittleMemoryError  even the smallest way to run a model does not fit the device
     │   ├── NotConvertibleError   only llama.cpp's own converter may write this model as GGUF
+    │   ├── UnsupportedModelError a rollout engine would decode the model wrongly
     │   └── NotFiniteError        a model's logits or gradients are infinite or NaN
     ├── StoreError     the disk, or a checkpoint on it, cannot be read or written
     ├── NetworkError   the node's own network process has ended
@@ -41,6 +42,15 @@ class TooLittleMemoryError(UserError):
 
 class NotConvertibleError(UserError):
     """A model that only llama.cpp's own converter may write as GGUF."""
+
+
+class UnsupportedModelError(UserError):
+    """A rollout engine would decode the model wrongly."""
+
+    def __init__(self, message: str, cause: str = "") -> None:
+        super().__init__(message)
+        self.cause = cause
+        """The part of the message that says what the engine cannot compute."""
 
 
 class NotFiniteError(UserError):

@@ -1,6 +1,7 @@
 """The interface of a generation engine.
 
-It is implemented by the built-in `engine.Engine`, and by the daemon's client of vLLM.
+It is implemented by the built-in `engine.Engine`, by `fallback.FallbackEngine`, and by the daemon's
+client of vLLM.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -26,12 +26,12 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import UserError
 from p2pdiloco.models.presets import has_adapter, trained_parameters
+from p2pdiloco.rollout.allowance import Allowance
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
 from p2pdiloco.rollout.fused_llama import FusedLlama
-from p2pdiloco.rollout.likelihoods import score, with_alternatives
+from p2pdiloco.rollout.likelihoods import reported, score_prompt
 from p2pdiloco.rollout.model_check import prepare_and_check
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import Segment, in_pass_order, num_positions
@@ -67,9 +67,6 @@ _NARROW_TOKENS_MAX = 2
 
 oneDNN repacks 16-bit weights for each product, so torch's own kernel is then up to twice as fast.
 """
-_HALVINGS_MAX = 6
-"""How often the limits may be halved. Six halvings leave 1 of 64 rows, and 4 of 256 prompt tokens
-per step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,10 +140,7 @@ class Engine:
         self._cancelled: list[Progress] = []
         self._is_prepacked = False
         self._num_swaps = 0
-        self._num_halvings = 0
-        """How often the limits are halved for lack of memory. New weights undo one halving."""
-        self._cache_bytes = limits.cache_bytes
-        """What `limit_cache` has left to the cache."""
+        self._allowance = Allowance(limits.cache_bytes, limits.num_rows_max, limits.chunk_tokens)
         self._row_slots = 0.0
         """The moving average of the cache slots that rows take."""
         self.busy_s = 0.0
@@ -219,23 +213,20 @@ class Engine:
         self._num_swaps += 1
         if not has_adapter(self.model) or self._num_swaps % _ADAPTER_SWAPS_PER_PROBE == 0:
             self.referee.probe()
-        self._limit(max(0, self._num_halvings - 1))
+        self._allowance.undo_halving()
+        self._apply_allowance()
 
     @torch.inference_mode()
     def shrink(self) -> None:
         """Frees the cache, and halves the limits on the cache, the rows and the prompt chunks."""
-        if self._num_halvings == _HALVINGS_MAX:
-            raise UserError(
-                f"out of memory on {self.model.device} with one sequence at a time; close other "
-                "programs, choose a lower --precision, or join from a larger machine"
-            )
+        self._allowance.halve(self.model.device)
         self._preempt()
-        self._limit(self._num_halvings + 1)
+        self._apply_allowance()
 
     @torch.inference_mode()
     def limit_cache(self, num_bytes: int) -> None:
-        self._cache_bytes = min(num_bytes, self._limits.cache_bytes)
-        self._limit(self._num_halvings)
+        self._allowance.limit_cache(num_bytes)
+        self._apply_allowance()
         if self.cache.num_slots > self.cache.num_slots_allowed:
             self._preempt()
 
@@ -273,7 +264,7 @@ class Engine:
         # A sequence is decoding if only its newest token has yet to pass through the model.
         decoding = [(row, running) for row, running in rows if running.num_pending == 1]
         works = self._decoding(decoding)
-        budget = self._chunk_tokens
+        budget = self._allowance.chunk_tokens
         for row, running in rows:
             if running.num_pending > 1 and budget > 0:
                 works.append(_prefilling(row, running, budget))
@@ -314,8 +305,9 @@ class Engine:
                 span = slice(start, start + work.num_wanted)
                 start = span.stop
                 of_work = self._settled(work, positions[span], choices[span], logits_NV[span])
-                settled.append((work, self._tokens(work.running.request, of_work, logits_NV[span])))
-        progress = [_commit_scores(work.running, tokens) for work, tokens in scored]
+                tokens = reported(work.running.request, of_work, logits_NV[span], self.version)
+                settled.append((work, tokens))
+        progress = [work.running.commit_scores(tokens) for work, tokens in scored]
         progress += [self._commit(work, tokens) for work, tokens in settled]
         for ended in progress:
             if ended.finish is not None:
@@ -356,14 +348,11 @@ class Engine:
         batches = [1 << power for power in range(num_rows_max.bit_length())]
         self.cache.clear()
         self.costs.measure(batches, self._time_step)
-        num_prompt_tokens = min(self._chunk_tokens, CALIBRATION_TOKENS, num_positions(self.model))
+        chunk_tokens = self._allowance.chunk_tokens
+        num_prompt_tokens = min(chunk_tokens, CALIBRATION_TOKENS, num_positions(self.model))
         self.pace.prefilled(num_prompt_tokens, self._prompt_seconds(num_prompt_tokens))
         self.cache.clear()
         self.busy_s += self._clock() - started
-
-    @property
-    def _chunk_tokens(self) -> int:
-        return max(1, self._limits.chunk_tokens >> self._num_halvings)
 
     def _preempt(self) -> None:
         """Empties the cache. The running sequences wait, and are then computed again."""
@@ -372,12 +361,9 @@ class Engine:
                 self._drafter.stop(running.request.id)
         self.scheduler.preempt()
 
-    def _limit(self, num_halvings: int) -> None:
-        """Sets the limits on the cache, the rows and the prompt chunks, halved this many times."""
-        self._num_halvings = num_halvings
-        num_slots = self._cache_bytes // self.cache.rows.slot_bytes
-        self.cache.num_slots_allowed = num_slots >> num_halvings
-        self.scheduler.num_rows_max = max(1, self._limits.num_rows_max >> num_halvings)
+    def _apply_allowance(self) -> None:
+        self.cache.num_slots_allowed = self._allowance.cache_bytes // self.cache.rows.slot_bytes
+        self.scheduler.num_rows_max = self._allowance.num_rows
 
     def _forward(self, segments: Sequence[Segment], wanted: Sequence[int]) -> Tensor:
         is_narrow = sum(len(segment.tokens) for segment in segments) <= _NARROW_TOKENS_MAX
@@ -481,12 +467,7 @@ class Engine:
         scored = []
         for work, part_NV in zip(works, parts[::2], strict=True):
             if work.num_scored:
-                request = work.running.request
-                # The logits at each position score the token after it.
-                first = work.running.num_scored + 1
-                tokens = request.prompt[first : first + work.num_scored]
-                scores = score(part_NV, tokens, request.num_alternatives, self.version)
-                scored.append((work, scores))
+                scored.append((work, score_prompt(work.running, part_NV, self.version)))
         return scored, torch.cat(parts[1::2])
 
     def _positions(self, work: _Work) -> list[Position]:
@@ -522,16 +503,6 @@ class Engine:
             self.reliability.observe(chance, length, token == choice.token)
         return settled
 
-    def _tokens(
-        self, request: Request, settled: Sequence[Choice], logits_NV: Tensor
-    ) -> list[Token]:
-        tokens = [Token(choice.token, choice.logprob, self.version) for choice in settled]
-        if not request.num_alternatives:
-            return tokens
-        return with_alternatives(
-            tokens, logits_NV[: len(tokens)], request.sampling.temperature, request.num_alternatives
-        )
-
     def _commit(self, work: _Work, settled: Sequence[Token]) -> Progress:
         """Appends the settled tokens to their sequence, up to the end of its answer."""
         running = work.running
@@ -560,21 +531,13 @@ def _prefilling(row: int, running: Running, num_tokens_max: int) -> _Work:
     end = running.num_held + min(num_tokens_max, running.num_pending)
     chunk = Segment(row, running.num_held, running.tokens[running.num_held : end])
     num_wanted = int(end == len(running.tokens))
-    num_scored = max(0, end - num_wanted - running.num_scored) if running.is_scoring else 0
-    return _Work(running, chunk, num_wanted, num_scored=num_scored)
+    return _Work(running, chunk, num_wanted, num_scored=running.num_to_score(end - num_wanted))
 
 
 def _constrain(works: Sequence[_Work], logits_NV: Tensor) -> None:
     """Rules out, in place, the tokens that the requests' constraints forbid."""
     place = 0
     for work in works:
-        request = work.running.request
-        if request.constraint and work.num_wanted:
-            allowed_V = request.constraint.allowed(work.running.tokens[len(request.prompt) :])
-            logits_NV[place].masked_fill_(~allowed_V.to(logits_NV.device), -torch.inf)
+        if work.num_wanted:
+            work.running.constrain(logits_NV[place])
         place += work.num_wanted
-
-
-def _commit_scores(running: Running, scored: Sequence[Token]) -> Progress:
-    running.num_scored += len(scored)
-    return Progress(running.request.id, (), scored=tuple(scored))

@@ -11,12 +11,32 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from p2pdiloco.rollout.request import Alternative, Token
+from p2pdiloco.rollout.request import Alternative, Request, Running, Token
+from p2pdiloco.rollout.sampling import Choice
 
 LOGPROB_MIN = -9999.0
 """The log-probability of an impossible token, as in OpenAI's API. JSON has no infinity."""
 _PLACES_AT_ONCE = 16
 """Positions per chunk. The float32 copies of this many rows are small beside a step's logits."""
+
+
+def reported(
+    request: Request, choices: Sequence[Choice], logits_NV: Tensor, version: int
+) -> list[Token]:
+    """Returns the chosen tokens, with the alternatives that the request asks for."""
+    tokens = [Token(choice.token, choice.logprob, version) for choice in choices]
+    if not request.num_alternatives:
+        return tokens
+    return with_alternatives(
+        tokens, logits_NV[: len(tokens)], request.sampling.temperature, request.num_alternatives
+    )
+
+
+def score_prompt(running: Running, logits_NV: Tensor, version: int) -> list[Token]:
+    """Scores the next N tokens of a prompt, given the logits at the position before each."""
+    first = running.num_scored + 1
+    tokens = running.request.prompt[first : first + len(logits_NV)]
+    return score(logits_NV, tokens, running.request.num_alternatives, version)
 
 
 def score(

@@ -5,14 +5,15 @@ prefills and decodes a few sequences together, and compares their logits with th
 unmodified model.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.errors import UnsupportedModelError, UserError, one_line
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory, traits_of
 from p2pdiloco.rollout.fused_llama import Pass, lean_pass
 from p2pdiloco.rollout.packed import (
@@ -49,16 +50,24 @@ def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple
             f"exact rollouts need float64, which {model.device.type} lacks; move the model to the "
             "CPU"
         )
-    _require_supported(model)
-    try:
-        sequences = _sequences(model)
-        expected = _unmodified_logits(model, sequences)
+    if cause := unsupported_feature(model):
+        raise _refusal(model, cause)
+    with refusing_errors(model):
+        sequences = trial_sequences(model)
+        expected = unmodified_logits(model, sequences)
         prepare(model)
         passing = lean_pass(model) or partial(forward, model)
         for wanted_TV, got_TV in zip(expected, _decoded(model, passing, sequences), strict=True):
-            _require_same(model, wanted_TV, got_TV[: len(wanted_TV)])
+            require_same(model, wanted_TV, got_TV[: len(wanted_TV)])
         kind = TieBreaker if is_exact else NoTieBreaker
         return passing, kind(model, partial(_logits_alone, model, passing))
+
+
+@contextmanager
+def refusing_errors(model: PreTrainedModel) -> Iterator[None]:
+    """Turns the errors of a test pass into a refusal of the model, unless memory has run out."""
+    try:
+        yield
     except UserError:
         raise
     except _MODEL_ERRORS as error:
@@ -73,17 +82,21 @@ def rounding_of(logits_TV: Tensor, dtype: torch.dtype) -> float:
     return max(TOLERANCE, _ROUNDINGS * torch.finfo(dtype).eps) * logits_TV.abs().max().item()
 
 
-def _require_supported(model: PreTrainedModel) -> None:
-    """Refuses unsupported features that the short test sequences might not reveal."""
+def unsupported_feature(model: PreTrainedModel) -> str | None:
+    """Names a feature that the engine lacks, and that the short test sequences might not reveal."""
     config = model.config.get_text_config()
     unsupported = sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES)
     if unsupported:
-        raise _refusal(model, f"it has layers of the type {', '.join(unsupported)}")
+        return f"it has layers of the type {', '.join(unsupported)}"
     if getattr(config, "attention_chunk_size", None):
-        raise _refusal(model, "it attends in chunks")
+        return "it attends in chunks"
+    if any(name.endswith(".sinks") for name, _parameter in model.named_parameters()):
+        return "it has attention sinks"
+    return None
 
 
-def _sequences(model: PreTrainedModel) -> list[list[int]]:
+def trial_sequences(model: PreTrainedModel) -> list[list[int]]:
+    """Returns a longer and a shorter sequence of arbitrary tokens."""
     vocabulary: int = model.config.get_text_config().vocab_size
     return [
         [(1 + row + i * 7919) % vocabulary for i in range(min(ends[-1], num_positions(model)))]
@@ -91,7 +104,7 @@ def _sequences(model: PreTrainedModel) -> list[list[int]]:
     ]
 
 
-def _unmodified_logits(model: PreTrainedModel, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
+def unmodified_logits(model: PreTrainedModel, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
     """Returns the logits [T, V] of each sequence, up to its first near tie between experts."""
     if model.config._attn_implementation == ATTENTION:
         model.set_attn_implementation("eager")
@@ -128,7 +141,8 @@ def _decoded(
     return [torch.stack(of_row) for of_row in logits]
 
 
-def _require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> None:
+def require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> None:
+    """Refuses the model if these logits differ by more than rounding explains."""
     if not len(wanted_TV):
         return
     # In 16 bits, rounding can decide whether an early token becomes an attention sink.
@@ -149,8 +163,9 @@ def _logits_alone(model: PreTrainedModel, passing: Pass, tokens: Sequence[int]) 
     return passing([Segment(0, 0, tokens)], rows, range(len(tokens)))
 
 
-def _refusal(model: PreTrainedModel, cause: str) -> UserError:
-    return UserError(
+def _refusal(model: PreTrainedModel, cause: str) -> UnsupportedModelError:
+    return UnsupportedModelError(
         f"the rollout engine cannot generate with this {type(model).__name__}: {cause}; choose "
-        "another architecture, such as Llama, Qwen3, Mistral or Gemma 3"
+        "another architecture, such as Llama, Qwen3, Mistral or Gemma 3",
+        cause,
     )

@@ -187,7 +187,7 @@ def num_positions(model: PreTrainedModel) -> int:
     if rope.get("rope_type") == "longrope":
         return int(rope["original_max_position_embeddings"])
     known: int | None = getattr(config, "max_position_embeddings", None)
-    return known or sys.maxsize
+    return known or getattr(config, "max_seq_len", None) or sys.maxsize  # MPT has the second name.
 
 
 def forward(

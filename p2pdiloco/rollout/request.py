@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
 
+import torch
 from torch import Tensor
 
 from p2pdiloco.errors import P2PDilocoError
@@ -150,6 +151,21 @@ class Running:
     def length_wanted(self) -> int:
         """The length of prompt and answer at the end of the next slice."""
         return len(self.tokens) + min(self.num_left, self.request.slice_tokens or self.num_left)
+
+    def num_to_score(self, end: int) -> int:
+        """Returns how many of the positions before `end` have yet to score their next token."""
+        return max(0, end - self.num_scored) if self.is_scoring else 0
+
+    def constrain(self, logits_V: Tensor) -> None:
+        """Rules out, in place, the next tokens that the request's constraint forbids."""
+        if self.request.constraint:
+            allowed_V = self.request.constraint.allowed(self.tokens[len(self.request.prompt) :])
+            logits_V.masked_fill_(~allowed_V.to(logits_V.device), -torch.inf)
+
+    def commit_scores(self, scored: Sequence[Token]) -> Progress:
+        """Counts the next tokens of the prompt as scored, and returns their report."""
+        self.num_scored += len(scored)
+        return Progress(self.request.id, (), scored=tuple(scored))
 
     def commit(self, tokens: Sequence[int]) -> Finish | None:
         """Appends tokens, and drops any after the end of the answer.

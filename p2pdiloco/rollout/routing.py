@@ -43,12 +43,15 @@ class RouterTies(TorchFunctionMode):
     ) -> Any:
         result = func(*args, **(kwargs or {}))
         # A router is recognized as a top-k selection from a matrix with one row for each token.
-        if func in (torch.topk, Tensor.topk) and args[0].shape[:-1] == (self._num_tokens,):
-            self._note(args[0], result[0].shape[1])
+        # The indexer of sparse attention, which chooses the tokens to attend to, is one too.
+        shapes = ((self._num_tokens,), (1, self._num_tokens))
+        if func in (torch.topk, Tensor.topk) and args[0].shape[:-1] in shapes:
+            self._note(args[0].flatten(0, -2), result[0].shape[-1])
         return result
 
     def _note(self, scores_TE: Tensor, num_chosen: int) -> None:
         if num_chosen < scores_TE.shape[1]:
             best_TK = scores_TE.topk(num_chosen + 1).values
             is_tied_T = best_TK[:, -2] - best_TK[:, -1] <= TIE * best_TK.abs().amax(dim=1)
+            is_tied_T &= best_TK[:, -1].isfinite()  # A masked score competes with none.
             self.places.update(is_tied_T.nonzero()[:, 0].tolist())

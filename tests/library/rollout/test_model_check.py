@@ -227,4 +227,4 @@ def test_one_position_may_differ_in_16_bits_by_a_finite_amount(
     got_TV = wanted_TV.clone()
     got_TV[: len(errors), 0] += torch.tensor(errors)
     with nullcontext() if passes else pytest.raises(UserError, match="differ from those of"):
-        model_check._require_same(model_of("llama", {}).to(dtype), wanted_TV, got_TV)
+        model_check.require_same(model_of("llama", {}).to(dtype), wanted_TV, got_TV)

@@ -1,0 +1,61 @@
+"""Chooses the engine for a model: the built-in one if it can, and otherwise the fallback."""
+
+from collections.abc import Callable
+
+from transformers import PreTrainedModel
+
+from p2pdiloco.errors import UnsupportedModelError, UserError
+from p2pdiloco.models.frozen_base.frozen_experts import avoid_products_into_views
+from p2pdiloco.models.hardware.accelerators import traits_of
+from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.fallback import FallbackEngine
+from p2pdiloco.rollout.suffix import Drafter
+
+
+def open_engine(
+    model: PreTrainedModel,
+    limits: Limits,
+    clock: Callable[[], float],
+    *,
+    drafter: Drafter | None = None,
+    reuse: bool = True,
+    version: int = 0,
+    is_exact: bool = True,
+    recomputes: bool = True,
+) -> Backend:
+    """Returns an engine that has taken over the model. The arguments are those of `Engine`.
+
+    Raises UserError if no engine computes the model correctly.
+    """
+    if not traits_of(model.device).multiplies_into_views:
+        avoid_products_into_views()
+    attention = model.config._attn_implementation
+    try:
+        return Engine(
+            model,
+            limits,
+            clock,
+            drafter=drafter,
+            reuse=reuse,
+            version=version,
+            is_exact=is_exact,
+            recomputes=recomputes,
+        )
+    except UnsupportedModelError as error:
+        cause = error.cause
+    if is_exact:
+        # Recurrent layers compute in float32 whatever their weights, so no pass could settle a tie.
+        raise UserError(
+            f"exact rollouts need the built-in engine, which cannot compute this "
+            f'{type(model).__name__}: {cause}; set rl.verification = "tolerant"'
+        )
+    if model.config._attn_implementation != attention:
+        model.set_attn_implementation(attention)
+    model.requires_grad_(False)
+    return FallbackEngine(model, limits, clock, cause=cause, version=version, recomputes=recomputes)
+
+
+def explain_fallback(engine: Backend) -> str | None:
+    """Returns a sentence that says why the engine is the fallback, or None if it is not."""
+    return engine.explanation if isinstance(engine, FallbackEngine) else None
