@@ -145,6 +145,8 @@ class Manifest(Section):
     """The tokens that end an answer in an RL run. None in other runs, and before protocol 5."""
     has_default_system: bool = added(False)
     """Whether the chat template adds a system message to the prompts of an RL run."""
+    needs_fallback_engine: bool = added(False)
+    """Whether the model of an RL run can generate only with transformers' own cache."""
 
 
 class GenesisSpec(Section):

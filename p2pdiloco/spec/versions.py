@@ -182,6 +182,11 @@ DATA_REQUIREMENTS = (
     Requirement(11, '`data.long_rows = "split"`', lambda run: run.data.long_rows == "split"),
     Requirement(11, '`data.rules = "0.7"`', lambda run: run.data.has_rules_of_0_7),
     Requirement(11, "`data.other_tables`", lambda run: bool(run.data.other_tables)),
+    Requirement(
+        12,
+        "RL on a model that needs the fallback engine",
+        lambda run: run.manifest and run.manifest.needs_fallback_engine,
+    ),
     Requirement(12, "`data.prefix_trees`", lambda run: run.data.prefix_trees),
 )
 """The descriptions of a run's files, data and rollouts."""
