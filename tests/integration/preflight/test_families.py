@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from costly_cases import exhaustive, exhaustive_but
-from tiny_checkpoint import write_chats, write_checkpoint
+from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import PreTrainedModel
 
 from benchmarks.harness.families import FAMILIES
@@ -18,7 +18,7 @@ from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import Device, Fit, Preferences, learner_bytes
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RunSpec
+from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.tasks import open_task
@@ -76,3 +76,26 @@ def test_a_run_that_older_nodes_may_join_plans_chunks_like_a_new_one(tmp_path: P
     assert learner_bytes(old, fit, AMPERE) == pytest.approx(
         learner_bytes(new, fit, AMPERE), rel=0.2
     )
+
+
+@pytest.mark.parametrize(
+    ("kind", "falls_back"), [("stablelm", True), exhaustive("llama", False)], ids=str
+)
+def test_rl_on_the_fallback_engine_is_announced_and_keeps_older_nodes_out(
+    kind: str, falls_back: bool, tmp_path: Path
+) -> None:
+    base = ModelSpec(checkpoint=str(write_checkpoint(tmp_path / "base", tiny_model(kind))))
+    draft = with_defaults(
+        RunSpec(
+            name="a",
+            defaults="0.7",
+            model=base,
+            adapter=AdapterSpec(),
+            data=DataSpec(sequence_length=128),
+            sync=SyncSpec(num_fragments=1),
+            rl=RlSpec(),
+        )
+    )
+    checked = try_draft(CheckRequest(draft=draft, directory=tmp_path / "run"))
+    assert ("transformers' own cache" in "\n".join(checked.report.warnings)) == falls_back
+    assert (draft.with_genesis(checked.genesis).protocol_version == 12) == falls_back

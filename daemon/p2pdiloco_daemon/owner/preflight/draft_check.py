@@ -158,6 +158,7 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
         spec = spec_from_bytes(canonical_bytes(built.spec))
         code = inputs.workload.try_task(spec, files)
         tried = _try_model(spec, built, inputs, request)
+        spec = inputs.workload.complete_spec(spec)
         task = open_task(spec, files)
         gguf = try_gguf(task) if spec.traits.has_sequences else None
     if segments:

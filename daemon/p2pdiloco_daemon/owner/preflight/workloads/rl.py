@@ -1,10 +1,14 @@
 """The owner's checks of an RL run: its task, and whether nodes could generate with its model."""
 
+import time
+
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.errors import UserError
-from p2pdiloco.rollout.model_check import prepare_and_check
+from p2pdiloco.rollout.engine import Limits
+from p2pdiloco.rollout.engines import explain_fallback, open_engine
+from p2pdiloco.rollout.model_check import unsupported_feature
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.spec import Manifest, RunSpec
@@ -25,6 +29,7 @@ class RlChecks(WorkloadChecks):
 
     def __init__(self, inputs: DraftInputs) -> None:
         self._inputs = inputs
+        self._needs_fallback = False
 
     def write_files(self, files: RunFiles) -> None:
         if self._inputs.draft.task_code:
@@ -44,6 +49,8 @@ class RlChecks(WorkloadChecks):
         return None
 
     def complete_manifest(self, manifest: Manifest, model: PreTrainedModel) -> Manifest:
+        # A machine without room for the model skips `try_generating`, and knows only this.
+        self._needs_fallback = unsupported_feature(model) is not None
         tokenizer = self._inputs.tokenizer
         has_system = self._rolls_out_chats(tokenizer) and bool(defaults_in(tokenizer).system)
         end_tokens = end_tokens_of(tokenizer, model.generation_config)
@@ -57,23 +64,35 @@ class RlChecks(WorkloadChecks):
         return None
 
     def try_generating(self, spec: RunSpec, model: PreTrainedModel, device: str) -> None:
-        require_decodable(model.to(rollout_device(spec, device)), spec)
+        if explanation := require_decodable(model.to(rollout_device(spec, device)), spec):
+            self._inputs.warnings.append(explanation)
+            self._needs_fallback = True
+
+    def complete_spec(self, spec: RunSpec) -> RunSpec:
+        """Keeps out the nodes that lack the fallback engine, if the model needs it."""
+        if not self._needs_fallback:
+            return spec
+        assert spec.genesis and spec.manifest
+        manifest = spec.manifest.model_copy(update={"needs_fallback_engine": True})
+        return spec.with_genesis(spec.genesis.model_copy(update={"manifest": manifest}))
 
     def _rolls_out_chats(self, tokenizer: PreTrainedTokenizerBase) -> bool:
         return format_name(rl_of(self._inputs.draft), tokenizer) == "chat"
 
 
-def require_decodable(model: PreTrainedModel, spec: RunSpec) -> None:
+def require_decodable(model: PreTrainedModel, spec: RunSpec) -> str | None:
     """Raises UserError if a rollout worker would refuse the model.
 
-    The model is modified, and cannot be trained afterwards.
+    Returns the explanation if it would use the fallback engine. The model is modified, and cannot
+    be trained afterwards.
     """
-    prepare_and_check(model, is_exact=spec.rolls_out_exactly)
+    engine = open_engine(model, Limits(), time.monotonic, is_exact=spec.rolls_out_exactly)
     if spec.data.sequence_length > num_positions(model):
         raise UserError(
             f"data.sequence_length is {spec.data.sequence_length}, but the rollout engine can give "
             f"this model only {num_positions(model)} positions; lower it"
         )
+    return explain_fallback(engine)
 
 
 def _require_room_for_answers(spec: RunSpec) -> None:
