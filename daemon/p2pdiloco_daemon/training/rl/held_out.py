@@ -8,7 +8,8 @@ from torch.nn import Module
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.hardware.devices import CPU
-from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.engine import Limits
+from p2pdiloco.rollout.engines import open_engine
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.local_rollout import play_step
@@ -37,7 +38,8 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
         rules = replace(rules, tasks=replace(rules.tasks, num_groups=num_tasks, group_size=1))
         least = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
         limits = Limits(cache_bytes=max(Limits().cache_bytes, least), num_waiting_max=num_tasks)
-        episodes = play_step(Engine(model.eval(), limits, time.monotonic, is_exact=False), rules)
+        engine = open_engine(model.eval(), limits, time.monotonic, is_exact=False)
+        episodes = play_step(engine, rules)
     if all(episode.has_failed for episode in episodes):
         raise UserError(
             "no held-out task got a reward: the prompts are too long, or the task's code fails"

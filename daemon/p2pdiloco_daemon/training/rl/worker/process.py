@@ -41,6 +41,7 @@ from p2pdiloco.models.probes import overflows_fp16
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.engines import explain_fallback, open_engine
 from p2pdiloco.rollout.pace import REPORT_SMOOTHING
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import RunSpec
@@ -399,6 +400,8 @@ def _build(start: Start, control: WorkerSocket, memory_fd: int) -> RolloutProces
     plan = f"{by}in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
     if isinstance(engine, Engine) and start.device == "cpu":
         plan += f"; {engine.prepack(time.thread_time)}"
+    if explanation := explain_fallback(engine):
+        plan += f"; {explanation}"
     length_max = spec.data.sequence_length
     context = context_length(engine, length_max, has_turns=turns is not None)
     control.post(Ready(start.device, detokenizer.chats, plan, context))
@@ -438,7 +441,7 @@ def _backend(start: Start, task: Task, control: WorkerSocket) -> Backend:
         avoid_fp16()
         precision, limits = _plan(start, spec, wanted, TORCH)
         policy = task.policy(precision, start.device)
-    return Engine(
+    return open_engine(
         policy,
         limits,
         time.process_time if start.device == "cpu" else time.perf_counter,
