@@ -21,6 +21,7 @@ SHAPE = {
 
 _QWEN = {"model_type": "qwen3", "vocab_size": 151_936, "hidden_size": 5120, "head_dim": 128}
 _QWEN3_8B = {**_QWEN, "hidden_size": 4096, "intermediate_size": 12_288, "num_hidden_layers": 36}
+_QWEN3_4B = {"hidden_size": 2560, "intermediate_size": 9728, "tie_word_embeddings": True}
 
 MODELS: dict[str, tuple[int, dict[str, Any]]] = {
     "Qwen3.5-4B": (
@@ -45,6 +46,7 @@ MODELS: dict[str, tuple[int, dict[str, Any]]] = {
         },
     ),
     "Llama-3.1-8B": (8, {"model_type": "llama", **SHAPE}),
+    "Qwen3-4B": (8, {**SHAPE, **_QWEN3_8B, **_QWEN3_4B}),
     "Qwen3-8B": (8, {**SHAPE, **_QWEN3_8B}),
     "gpt-oss-20b": (
         16,

@@ -5,6 +5,7 @@ The CPU's kernel then computes on the same memory. Like CUDA's kernels, it compu
 float32, and rounds once.
 """
 
+import math
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -37,8 +38,13 @@ _COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 _HALVES = (torch.float16, torch.bfloat16)
 
 
-def install() -> None:
-    """Computes values from now on, in this thread and in all that start later."""
+def install(numel_max: float = math.inf) -> None:
+    """Computes values from now on, in this thread and in all that start later.
+
+    With `numel_max`, an operation on floats is skipped if it has a larger tensor. A model of real
+    size then runs quickly, with true indices and shapes, but as if its results were all zero.
+    """
+    _Values.numel_max = numel_max
     start_thread = original(threading.Thread, "_bootstrap_inner")
 
     def start_with_values(thread: threading.Thread) -> None:
@@ -56,6 +62,8 @@ def install() -> None:
 
 
 class _Values(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    numel_max = math.inf
+
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
 
@@ -77,12 +85,28 @@ class _Values(TorchDispatchMode):  # type: ignore[no-untyped-call]
             return _only_on_cpu(op, args, kwargs)
         with _same_random_numbers(op, kwargs):
             results = op(*args, **kwargs)
+            if _is_too_large((args, kwargs, results), self.numel_max):
+                return _with_blank_values(results, self.numel_max)
             values = _compute(op, args, kwargs)
         for result, computed in zip(_leaves(results), _leaves(values), strict=False):
             # Either kernel may leave out a result that its own backward pass does not read.
             if all(isinstance(each, Tensor) and each.numel() for each in (result, computed)):
                 _on_host(result).copy_(computed.reshape(result.shape))
         return results
+
+
+def _is_too_large(arguments: Any, numel_max: float) -> bool:
+    tensors = [each for each in _leaves(arguments) if isinstance(each, Tensor)]
+    has_floats = any(each.is_floating_point() for each in tensors)
+    return has_floats and any(each.numel() > numel_max for each in tensors)
+
+
+def _with_blank_values(results: Any, numel_max: float) -> Any:
+    """Fills the results that may be read: a single truth value is true, and all else is zero."""
+    for each in _leaves(results):
+        if isinstance(each, Tensor) and (each.numel() <= numel_max or not each.is_floating_point()):
+            _on_host(each).fill_(each.dtype == torch.bool and each.numel() == 1)
+    return results
 
 
 @contextmanager

@@ -129,7 +129,7 @@ def plan_worker(
     )
 
 
-def num_rows(spec: RunSpec, device: Device, fit: Fit, has_own_base: bool = False) -> int:
+def num_rows_of(spec: RunSpec, device: Device, fit: Fit, has_own_base: bool = False) -> int:
     """Returns how many of the longest trajectories the built-in engine generates at once."""
     plan = plan_worker(spec, device, fit, TORCH, has_own_base=has_own_base)
     trajectory = trajectory_bytes(spec, fit.precision, device.traits)
@@ -188,7 +188,7 @@ def plan_learner(
     fits = [beside(precision, wanted.in_precision(precision))]
     if spec.traits.rolls_out and smallest_fit(spec, wanted, traits).precision == "4bit":
         fits.append(beside("4bit", wanted.in_precision("4bit")))
-    return max(fits, key=lambda fit: num_rows(spec, device, fit, has_own_base))
+    return max(fits, key=lambda fit: num_rows_of(spec, device, fit, has_own_base))
 
 
 def worker_bytes(
@@ -233,9 +233,7 @@ def trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) 
 
 
 def _sequence_bytes(spec: RunSpec, length: int, precision: Precision, traits: DeviceTraits) -> int:
-    shape = config_sizes(spec)
-    num_values = 2 * shape.num_layers * shape.num_key_value_heads * shape.head_size
-    return (length + _SPARE_TOKENS) * num_values * _value_bytes(precision, traits)
+    return config_sizes(spec).cache_bytes(length + _SPARE_TOKENS, _value_bytes(precision, traits))
 
 
 def _value_bytes(precision: Precision, traits: DeviceTraits) -> int:

@@ -9,7 +9,8 @@ from torch.nn import Module
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.hardware.devices import CPU
-from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.engine import Limits
+from p2pdiloco.rollout.engines import open_engine
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.checks import RolloutConfig
@@ -46,7 +47,8 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
         rules = held_out_rules(files.localized(spec), task, num_tasks)
         least = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
         limits = Limits(cache_bytes=max(Limits().cache_bytes, least), num_waiting_max=num_tasks)
-        episodes = play_step(Engine(model.eval(), limits, time.monotonic, is_exact=False), rules)
+        engine = open_engine(model.eval(), limits, time.monotonic, is_exact=False)
+        episodes = play_step(engine, rules)
     return Played(mean_reward(episodes), rules.tokenizer.decode(episodes[0].tokens))
 
 

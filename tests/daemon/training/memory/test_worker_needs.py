@@ -36,7 +36,7 @@ from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES, estim
 from p2pdiloco_daemon.training.memory.worker_needs import (
     ROWS_MAX,
     WorkerPlan,
-    num_rows,
+    num_rows_of,
     plan_learner,
     plan_worker,
     rollout_device,
@@ -140,7 +140,7 @@ def test_a_larger_card_never_gets_fewer_rows(is_4bit: bool) -> None:
     spec = run("tolerant", is_4bit=is_4bit)
     cards = [card(gb) for gb in range(6, 25)]
     fits = [plan_learner(spec, each, AUTO, TORCH) for each in cards]
-    rows = [num_rows(spec, each, fit) for each, fit in zip(cards, fits, strict=True)]
+    rows = [num_rows_of(spec, each, fit) for each, fit in zip(cards, fits, strict=True)]
     assert rows == sorted(rows) and rows[0] < rows[-1] == ROWS_MAX
     assert fits[-1].precision == "bf16"
 

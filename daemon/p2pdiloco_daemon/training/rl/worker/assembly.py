@@ -22,6 +22,7 @@ from p2pdiloco.models.memory.fit import Precision, Preferences, stored_precision
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.engines import explain_fallback, open_engine
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -151,6 +152,8 @@ class _Assembly:
         words = f"{by}in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
         if isinstance(engine, Engine) and self._start.device == "cpu":
             words += f"; {engine.prepack(time.thread_time)}"
+        if explanation := explain_fallback(engine):
+            words += f"; {explanation}"
         return words
 
     @contextmanager
@@ -183,7 +186,7 @@ class _Assembly:
                 num_rows_max=self._start.rows_max,
                 num_waiting_max=num_tasks,
             )
-            return Engine(policy, limits, time.perf_counter, is_exact=False)
+            return open_engine(policy, limits, time.perf_counter, is_exact=False)
 
         rules_of = partial(held_out_rules, self._spec, self._own_task(held_out=True))
         return Evaluations(new_engine, rules_of, plan.precision, self._control.post)
@@ -200,7 +203,7 @@ class _Assembly:
                 self._control.post(Noted(note))
             free_unused_memory(self._start.device)  # the model of the failed attempt
         plan = resources.plan(TORCH)
-        engine = Engine(
+        engine = open_engine(
             resources.new_policy(plan.precision),
             self._limits(plan),
             time.process_time if self._start.device == "cpu" else time.perf_counter,

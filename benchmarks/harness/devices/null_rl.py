@@ -1,0 +1,206 @@
+"""An RL node of a real model's size on the null GPU, and the memory that each part of a step takes.
+
+One process plans as a node's learner does, and then does the node's work in turn: it generates with
+all rows, replays a trajectory, plays held-out tasks beside the turns, and learns. Every trajectory
+has the run's greatest length. Only small tensors get values, so all logits are equal. That is the
+worst case for sampling, and every draft is accepted.
+"""
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+from pydantic import BaseModel
+from transformers import PreTrainedModel
+
+from benchmarks.harness.devices.null_steps import without_values
+from benchmarks.harness.null_gpu import values
+from benchmarks.harness.null_gpu.cards import Card, environment
+from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.hardware.accelerators import activate
+from p2pdiloco.models.memory.fit import Fit
+from p2pdiloco.models.presets import parameter_shapes
+from p2pdiloco.models.sharing import view_of, with_own_weights
+from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.engine import Limits
+from p2pdiloco.rollout.engines import open_engine
+from p2pdiloco.rollout.request import Request
+from p2pdiloco.rollout.sampling import Sampling, compare
+from p2pdiloco.rollout.suffix import SuffixDrafter
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.episodes import Answer, Episode
+from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
+from p2pdiloco.tasks.rl.replay import PLACES_AT_ONCE
+from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.training.learner.fitting import choose_fit
+from p2pdiloco_daemon.training.learner.messages import Start
+from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX, plan_worker
+from p2pdiloco_daemon.training.rollout_backends import TORCH
+
+SMALL_NUMEL_MAX = 1 << 14
+PROMPT_TOKENS = 40
+NUM_DECODING_PASSES = 4
+NUM_EPISODES = 4
+"""The episodes of a share. Each of its two inner steps then has a pass of the largest size."""
+
+
+class Case(BaseModel):
+    base: Path
+    spec: RunSpec
+    card: Card
+
+
+class Outcome(BaseModel):
+    fit: Fit
+    num_rows: int
+    """The most trajectories that were generated at once."""
+    peak_bytes: dict[str, int]
+    """The peak of the tensors in each part of the work."""
+    allocator_bytes: int
+    """The peak of what the allocator has taken from the card, loading included."""
+    num_out_of_memory: int
+
+
+def run(case: Case) -> Outcome:
+    """Does the node's work in a new process. Raises an error if that ends."""
+    child = subprocess.run(
+        [sys.executable, "-c", f"from {__name__} import _serve; _serve()"],
+        input=case.model_dump_json().encode(),
+        stdout=subprocess.PIPE,
+        env=os.environ | environment(case.card, has_values=False),
+        check=True,
+    )
+    return Outcome.model_validate_json(child.stdout)
+
+
+def _serve() -> None:
+    quiet_libraries()
+    case = Case.model_validate_json(sys.stdin.read())
+    with without_values():
+        outcome = _Node(case).work()
+    sys.stdout.write(outcome.model_dump_json())
+
+
+class _Node:
+    def __init__(self, case: Case) -> None:
+        activate("cuda", is_exact=True)
+        self._spec = case.spec
+        self._length = case.spec.data.sequence_length
+        choice = choose_fit(case.spec, Start("", "", "node", "cuda", 1, worker=TORCH))
+        self._plan = plan_worker(case.spec, choice.device, choice.fit, TORCH)
+        self._peak_bytes: dict[str, int] = {}
+        self._allocator_bytes = 0
+        with self._measuring("loading"):
+            model = _load(case, choice.fit)
+            values.install(SMALL_NUMEL_MAX)
+            fragments = plan_fragments(parameter_shapes(model), 1, ())
+            shares = shares_of(case.spec)
+            self._learner = RlLoop(model, shares, case.spec, fragments, "cuda", choice.fit)
+            self._model = view_of(model)
+            self._engine = self._new_engine(self._plan.cache_bytes)
+
+    def work(self) -> Outcome:
+        plan = self._plan
+        engine = self._engine
+        self._learn(step=0)  # This makes the gradients and moments.
+        with self._measuring("generating"):
+            engine.limit_cache(plan.cache_bytes)
+            num_rows = self._generate(engine)
+        with self._measuring("verifying"):
+            self._replay()
+        with self._measuring("evaluating"):
+            left_bytes = plan.cache_bytes - plan.evaluation_cache_bytes
+            engine.limit_cache(max(plan.learning_cache_bytes, left_bytes))
+            self._decode(engine)
+            self._generate(self._new_engine(plan.evaluation_cache_bytes))
+        with self._measuring("learning"):
+            self._learn(step=1)
+        return Outcome(
+            fit=self._learner.fit,
+            num_rows=num_rows,
+            peak_bytes=self._peak_bytes,
+            allocator_bytes=self._allocator_bytes,
+            num_out_of_memory=torch.cuda.memory_stats()["num_ooms"],
+        )
+
+    @contextmanager
+    def _measuring(self, part: str) -> Iterator[None]:
+        torch.cuda.reset_peak_memory_stats()
+        yield
+        self._peak_bytes[part] = torch.cuda.max_memory_allocated()
+        self._allocator_bytes = max(self._allocator_bytes, torch.cuda.max_memory_reserved())
+
+    def _new_engine(self, cache_bytes: int) -> Backend:
+        policy = with_own_weights(self._model, torch.bfloat16)
+        limits = Limits(cache_bytes=cache_bytes, num_rows_max=ROWS_MAX)
+        drafter = SuffixDrafter()
+        drafter.learn([0] * self._length)
+        return open_engine(policy, limits, time.perf_counter, drafter=drafter, is_exact=False)
+
+    def _generate(self, engine: Backend) -> int:
+        """Fills all rows, one of them nearly to its end. Returns how many are running."""
+        for index in range(ROWS_MAX):
+            num_tokens = PROMPT_TOKENS if index else self._length - PLACES_AT_ONCE
+            name = str(index)
+            request = Request(
+                id=name,
+                trajectory=name,
+                prompt=(index + 1,) * num_tokens,
+                num_tokens_max=self._length - num_tokens,
+                sampling=Sampling(),
+            )
+            engine.submit(request)
+        return self._decode(engine)
+
+    def _decode(self, engine: Backend) -> int:
+        """Steps until all running requests have decoded for a few passes."""
+        num_passes = 0
+        while num_passes < NUM_DECODING_PASSES:
+            num_passes += len(engine.step()) >= engine.num_running
+        return engine.num_running
+
+    @torch.inference_mode()
+    def _replay(self) -> None:
+        places = range(PROMPT_TOKENS, self._length - 1)
+        for logits_NV in self._engine.logits([0] * self._length, places, PLACES_AT_ONCE):
+            zeros = [0] * len(logits_NV)
+            list(compare(logits_NV, Sampling(), zeros, zeros))
+
+    def _learn(self, step: int) -> None:
+        """Trains on a share, beside the rows that a straggler or the chat box may keep in use."""
+        self._engine.limit_cache(self._plan.learning_cache_bytes)
+        if self._engine.has_work:
+            self._engine.step()
+        shares = self._learner.shares
+        shares.set_version(step)
+        shares.add(step, [self._episode(step, index) for index in range(NUM_EPISODES)])
+        while shares.has_part:
+            assert self._learner.step().tokens
+        assert not self._learner.remarks, self._learner.remarks
+
+    def _episode(self, step: int, index: int) -> Episode:
+        num_generated = self._length - PROMPT_TOKENS
+        return Episode(
+            step=step,
+            trajectory=index,
+            tokens=(1,) * PROMPT_TOKENS + (2 + index,) * num_generated,
+            answers=(Answer(PROMPT_TOKENS, (0.0,) * num_generated, (step,) * num_generated),),
+            reward=index % 2,
+        )
+
+
+def _load(case: Case, fit: Fit) -> PreTrainedModel:
+    spec = case.spec
+    assert spec.adapter
+    model = load_checkpoint(
+        str(case.base), fit.precision, "cuda", quantizes_scales=spec.features.quantizes_scales
+    )
+    add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
+    return model
