@@ -19,7 +19,6 @@ from pydantic import BaseModel
 from transformers import PreTrainedModel
 
 from benchmarks.harness.devices.null_steps import without_values
-from benchmarks.harness.null_gpu import values
 from benchmarks.harness.null_gpu.cards import Card, environment
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
@@ -28,16 +27,21 @@ from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.models.sharing import view_of, with_own_weights
 from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.recipes import fine_tuning, with_defaults
+from p2pdiloco.recipes.drafts import for_rl
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.engines import open_engine
 from p2pdiloco.rollout.request import Request
 from p2pdiloco.rollout.sampling import Sampling, compare
 from p2pdiloco.rollout.suffix import SuffixDrafter
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
 from p2pdiloco.tasks.rl.replay import PLACES_AT_ONCE
+from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
+from p2pdiloco_daemon.owner.preflight.footprint import sketch_rl_run
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.training.learner.fitting import choose_fit
 from p2pdiloco_daemon.training.learner.messages import Start
@@ -53,7 +57,7 @@ NUM_EPISODES = 4
 
 class Case(BaseModel):
     base: Path
-    spec: RunSpec
+    length: int
     card: Card
 
 
@@ -68,13 +72,29 @@ class Outcome(BaseModel):
     num_out_of_memory: int
 
 
+def run_of(base: Path, length: int, loads_in_4bit: bool | None = None) -> RunSpec:
+    """Returns the run that `train --task rl` makes, without its files.
+
+    Unless `loads_in_4bit` is given, that is chosen as `train` chooses it.
+    """
+    pretrained = fine_tuning("run", str(base), DataSpec(), AdapterSpec(), length)
+
+    def sketch(load_in_4bit: bool) -> RunSpec:
+        draft = with_defaults(for_rl(pretrained, load_in_4bit=load_in_4bit))
+        return sketch_rl_run(Inputs(draft, base))
+
+    if loads_in_4bit is None:
+        loads_in_4bit = bool(machines_in_4bit(sketch(False)))
+    return sketch(loads_in_4bit)
+
+
 def run(case: Case) -> Outcome:
     """Does the node's work in a new process. Raises an error if that ends."""
     child = subprocess.run(
         [sys.executable, "-c", f"from {__name__} import _serve; _serve()"],
         input=case.model_dump_json().encode(),
         stdout=subprocess.PIPE,
-        env=os.environ | environment(case.card, has_values=False),
+        env=os.environ | environment(case.card, numel_max=SMALL_NUMEL_MAX),
         check=True,
     )
     return Outcome.model_validate_json(child.stdout)
@@ -83,26 +103,25 @@ def run(case: Case) -> Outcome:
 def _serve() -> None:
     quiet_libraries()
     case = Case.model_validate_json(sys.stdin.read())
+    spec = run_of(case.base, case.length)
     with without_values():
-        outcome = _Node(case).work()
+        outcome = _Node(spec).work()
     sys.stdout.write(outcome.model_dump_json())
 
 
 class _Node:
-    def __init__(self, case: Case) -> None:
+    def __init__(self, spec: RunSpec) -> None:
         activate("cuda", is_exact=True)
-        self._spec = case.spec
-        self._length = case.spec.data.sequence_length
-        choice = choose_fit(case.spec, Start("", "", "node", "cuda", 1, worker=TORCH))
-        self._plan = plan_worker(case.spec, choice.device, choice.fit, TORCH)
+        self._length = spec.data.sequence_length
+        choice = choose_fit(spec, Start("", "", "node", "cuda", 1, worker=TORCH))
+        self._plan = plan_worker(spec, choice.device, choice.fit, TORCH)
         self._peak_bytes: dict[str, int] = {}
         self._allocator_bytes = 0
         with self._measuring("loading"):
-            model = _load(case, choice.fit)
-            values.install(SMALL_NUMEL_MAX)
+            model = _load(spec, choice.fit)
             fragments = plan_fragments(parameter_shapes(model), 1, ())
-            shares = shares_of(case.spec)
-            self._learner = RlLoop(model, shares, case.spec, fragments, "cuda", choice.fit)
+            shares = shares_of(spec)
+            self._learner = RlLoop(model, shares, spec, fragments, "cuda", choice.fit)
             self._model = view_of(model)
             self._engine = self._new_engine(self._plan.cache_bytes)
 
@@ -196,11 +215,14 @@ class _Node:
         )
 
 
-def _load(case: Case, fit: Fit) -> PreTrainedModel:
-    spec = case.spec
+def _load(spec: RunSpec, fit: Fit) -> PreTrainedModel:
     assert spec.adapter
     model = load_checkpoint(
-        str(case.base), fit.precision, "cuda", quantizes_scales=spec.features.quantizes_scales
+        str(spec.model.checkpoint),
+        fit.precision,
+        "cuda",
+        quantizes_scales=spec.features.quantizes_scales,
+        is_reproducible=spec.loads_in_4bit,
     )
     add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
     return model

@@ -2,6 +2,7 @@
 
 import fcntl
 import hashlib
+import math
 import os
 import subprocess
 import sys
@@ -69,12 +70,17 @@ class SharedCard:
             yield
 
 
-def environment(card: Card, *, has_values: bool = True) -> dict[str, str]:
-    """Returns the variables that put a new process and its children on the card."""
+def environment(
+    card: Card, *, has_values: bool = True, numel_max: float = math.inf
+) -> dict[str, str]:
+    """Returns the variables that put a new process and its children on the card.
+
+    `values.install` explains `numel_max`.
+    """
     folder = _built_library()
     return {
         "NULL_GPU_CARD": " ".join(map(str, astuple(card))),
-        "NULL_GPU_VALUES": "1" if has_values else "",
+        "NULL_GPU_VALUES": str(numel_max) if has_values else "",
         "LD_PRELOAD": str(folder / DRIVER),
         "LD_LIBRARY_PATH": _before("LD_LIBRARY_PATH", folder),
         "PATH": _before("PATH", Path(sys.executable).parent),

@@ -11,7 +11,7 @@ class _TorchLoader(SourceFileLoader):
         super().exec_module(module)
         from benchmarks.harness.null_gpu import values
 
-        values.install()
+        values.install(float(os.environ["NULL_GPU_VALUES"]))
 
 
 class _TorchFinder:
