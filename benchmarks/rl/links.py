@@ -84,11 +84,12 @@ class Card:
 
 
 CARDS = {
-    "8 GB": Card(num_rows=12, slowness=3.0),
-    "12 GB": Card(num_rows=30, slowness=2.0),
+    "8 GB": Card(num_rows=13, slowness=3.0),
+    "12 GB": Card(num_rows=32, slowness=2.0),
     "16 GB": Card(num_rows=32, slowness=1.5),
     "24 GB": Card(num_rows=32, slowness=1.0),
 }
+"""The rows are those of the product's plan; see `benchmarks.devices.rl_cards`."""
 BEST = CARDS["24 GB"]
 
 

@@ -135,5 +135,7 @@ def test_the_held_out_reward_is_that_of_a_model_alone_and_turns_go_on_meanwhile(
             evaluated = await evaluating
             assert meanwhile.episode == alone.episode
             assert evaluated.reward == play_unseen(SPEC, files, model, HELD_OUT_TASKS).reward > 0
+            again = await node.rollouts.evaluate(weights)
+            assert (again.reward, again.seconds) == (evaluated.reward, 0.0)
 
     asyncio.run(scenario())

@@ -92,7 +92,7 @@ class Presence(Enum):
     ABSENT = None
     EXPECTED = "Evaluation waits for this machine's learner."
     PAUSED = "Evaluation waits while this machine's node is paused."
-    READY = "This machine's learner evaluates between its steps."
+    READY = "This machine's node evaluates between its steps."
     FAILING = "This machine's learner does not respond, so the bootstrap peer evaluates instead."
     OUTDATED = "This machine's node runs an older release, so the bootstrap peer evaluates instead."
 

@@ -32,6 +32,7 @@ COUNT_PERIOD_S = 1.0
 class _Evaluation:
     command: Evaluate
     weights: Mapping[str, Tensor]
+    digest: str
     rollout: LocalRollout | None = None
     """None until the first step."""
     busy_s: float = 0.0
@@ -53,14 +54,19 @@ class Evaluations:
         self._post = post
         self._open: _Evaluation | None = None
         self._count_at = 0.0
+        self._rewards: dict[str, float] = {}
+        """The results by the digest of their weights, since the run's result asks again."""
 
     @property
     def has_work(self) -> bool:
         return self._open is not None
 
-    def submit(self, command: Evaluate, weights: Mapping[str, Tensor]) -> None:
+    def submit(self, command: Evaluate, weights: Mapping[str, Tensor], digest: str) -> None:
         """Begins an evaluation. The weights must stay as they are until it is answered."""
-        self._open = _Evaluation(command, weights)
+        if digest in self._rewards:
+            self._post(self._answer(command, self._rewards[digest], busy_s=0.0))
+        else:
+            self._open = _Evaluation(command, weights, digest)
 
     def cancel(self, number: int) -> None:
         """Cancels an evaluation. Unknown numbers are ignored."""
@@ -97,7 +103,6 @@ class Evaluations:
 
     def _step(self, evaluation: _Evaluation) -> Evaluated | None:
         began_at = time.monotonic()
-        command = evaluation.command
         if evaluation.rollout is None:
             rules = self._rules_of(HELD_OUT_TASKS)
             engine = self._new_engine(HELD_OUT_TASKS)
@@ -109,4 +114,8 @@ class Evaluations:
         if not evaluation.rollout.is_done:
             return None
         reward = mean_reward(evaluation.rollout.episodes)
-        return Evaluated(command.id, reward, HELD_OUT_TASKS, self._precision, evaluation.busy_s)
+        self._rewards[evaluation.digest] = reward
+        return self._answer(evaluation.command, reward, evaluation.busy_s)
+
+    def _answer(self, command: Evaluate, reward: float, busy_s: float) -> Evaluated:
+        return Evaluated(command.id, reward, HELD_OUT_TASKS, self._precision, busy_s)

@@ -23,6 +23,7 @@ from p2pdiloco.rollout.pace import REPORT_SMOOTHING
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
+from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan
 from p2pdiloco_daemon.training.rl.worker.answers import Answers
 from p2pdiloco_daemon.training.rl.worker.control import WorkerSocket
@@ -215,7 +216,8 @@ class RolloutLoop:
             case Play() | Check() if self._turns is not None:
                 self._turns.submit(command)
             case Evaluate() if self._evaluations is not None:
-                self._evaluations.submit(command, self._weights_in(self._memory.outgoing))
+                vectors = self._memory.outgoing
+                self._evaluations.submit(command, self._weights_in(vectors), digest_of(vectors))
             case Play() | Check() | Evaluate():
                 reason = "the run learns from text; it has no trajectories"
                 self._control.post(RequestRefused(command.id, reason, is_busy=False))
