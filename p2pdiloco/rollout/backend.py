@@ -4,16 +4,19 @@ It is implemented by the built-in `engine.Engine`, by `fallback.FallbackEngine`,
 client of vLLM.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Protocol, TypeVar
 
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.request import Progress, Request
 from p2pdiloco.rollout.verify import TieBreaker
+
+T = TypeVar("T")
 
 
 class Backend(Protocol):
@@ -134,3 +137,17 @@ class Backend(Protocol):
 
         No request is lost. Raises UserError if the backend cannot work with less memory.
         """
+
+
+def with_room(
+    engine: Backend, work: Callable[[], T], on_shrink: Callable[[], None] = lambda: None
+) -> T:
+    """Runs `work`, and repeats it with a smaller engine whenever memory runs out."""
+    while True:
+        try:
+            return work()
+        except (MemoryError, RuntimeError) as error:
+            if not is_out_of_memory(error):
+                raise
+        engine.shrink()
+        on_shrink()

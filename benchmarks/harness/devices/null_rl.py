@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from pydantic import BaseModel
@@ -20,6 +21,7 @@ from transformers import PreTrainedModel
 
 from benchmarks.harness.devices.null_steps import without_values
 from benchmarks.harness.null_gpu.cards import Card, environment
+from p2pdiloco.learn import inner_loop
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.hardware.accelerators import activate
@@ -104,7 +106,7 @@ def _serve() -> None:
     quiet_libraries()
     case = Case.model_validate_json(sys.stdin.read())
     spec = run_of(case.base, case.length)
-    with without_values():
+    with without_values(), patch.object(inner_loop, "objection_to_trees", return_value=None):
         outcome = _Node(spec).work()
     sys.stdout.write(outcome.model_dump_json())
 
@@ -135,10 +137,9 @@ class _Node:
         with self._measuring("verifying"):
             self._replay()
         with self._measuring("evaluating"):
-            left_bytes = plan.cache_bytes - plan.evaluation_cache_bytes
-            engine.limit_cache(max(plan.learning_cache_bytes, left_bytes))
+            engine.limit_cache(plan.evaluating_cache_bytes)
             self._decode(engine)
-            self._generate(self._new_engine(plan.evaluation_cache_bytes))
+            self._generate(self._new_engine(plan.held_out_cache_bytes))
         with self._measuring("learning"):
             self._learn(step=1)
         return Outcome(

@@ -2,7 +2,10 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
+
+Waiting = Callable[[], AbstractContextManager[object]]
+"""Gives blocking code the context in which to wait for another process."""
 
 
 class Changes:

@@ -3,8 +3,8 @@
 To its supervisor, such a thread looks like a process: it has a control socket and shared memory,
 reports how it has ended, and can be started again. Only a thread that hangs costs the process.
 
-The daemon sends the thread's descriptors over a socket that the process has inherited. `ThreadHost`
-is the daemon's end of that socket, and `serve_in_thread` the process's.
+The daemon sends the thread's module and descriptors over a socket that the process has inherited.
+`ThreadHost` is the daemon's end of that socket, and `serve_in_thread` the process's.
 """
 
 import asyncio
@@ -15,8 +15,10 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from importlib import import_module
 from typing import Any
 
+from p2pdiloco_daemon.system.processes.channel import READ_BYTES
 from p2pdiloco_daemon.system.processes.child import C, Child
 from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.waiting import is_set_within
@@ -110,7 +112,7 @@ class ThreadHost:
         self._process = None
         self._is_open.clear()
 
-    async def start(self, name: str, data_fd: int) -> Child[C]:
+    async def start(self, name: str, module: str, data_fd: int) -> Child[C]:
         """Waits until a process serves requests, and starts a thread in it. Raises OSError.
 
         The process's own supervisor limits that wait, and shows its reason.
@@ -122,9 +124,11 @@ class ThreadHost:
         control, their_control = socket.socketpair()
         last_words, their_last_words = socket.socketpair()
         try:
-            with their_control, their_last_words:
+            with their_control, their_last_words, self._requests.dup() as requests:
                 fds = [their_control.fileno(), data_fd, their_last_words.fileno()]
-                socket.send_fds(self._requests, [b"\0"], fds)
+                socket.send_fds(requests, [module.encode()], fds)
+                # macOS may lose a descriptor that is closed before it has been received.
+                await asyncio.get_running_loop().sock_recv(requests, 1)
             reader, writer = await asyncio.open_unix_connection(sock=control)
         except BaseException:
             control.close()
@@ -135,27 +139,31 @@ class ThreadHost:
         )
 
 
-def serve_in_thread(requests_fd: int, run: Callable[[int, int], Exit]) -> None:
-    """Starts a thread that calls `run` for each request, one after another.
+def serve_in_thread(requests_fd: int, shared: object) -> None:
+    """Starts a thread that serves the requests one after another.
 
-    `run` gets the descriptors of the control socket and the shared memory, and must not close them.
-    The thread outlasts each call, because the processes that it starts are bound to its life.
+    For each, it calls the module's `run_thread(shared, control_fd, data_fd)`, which must not close
+    the descriptors. The thread outlasts each call, since the processes that it starts die with it.
     """
 
     def serve() -> None:
         with socket.socket(fileno=requests_fd) as requests, suppress(ConnectionError):
-            while fds := socket.recv_fds(requests, 1, _NUM_FDS)[1]:
-                _run_once(run, *fds)
+            while True:
+                module, fds, *_ = socket.recv_fds(requests, READ_BYTES, _NUM_FDS)
+                if not module:
+                    return
+                requests.sendall(b"\0")
+                _run_once(module.decode(), shared, *fds)
 
     threading.Thread(target=serve, name="child thread", daemon=True).start()
 
 
-def _run_once(run: Callable[[int, int], Exit], control_fd: int, data_fd: int, fd: int) -> None:
+def _run_once(module: str, shared: object, control_fd: int, data_fd: int, words_fd: int) -> None:
     try:
-        code, words = run(control_fd, data_fd)
+        code, words = import_module(module).run_thread(shared, control_fd, data_fd)
     except Exception:  # This is the thread's main part. The process and its other work go on.
         code, words = 1, traceback.format_exc()
     os.close(control_fd)
     os.close(data_fd)
-    with socket.socket(fileno=fd) as last_words, suppress(ConnectionError):
+    with socket.socket(fileno=words_fd) as last_words, suppress(ConnectionError):
         last_words.sendall(bytes([code]) + words.encode(errors="replace"))

@@ -58,8 +58,10 @@ class WorkerPlan:
     """The size of the KV cache while the learner rests."""
     learning_cache_bytes: int
     """Its size while the learner steps."""
-    evaluation_cache_bytes: int
-    """The cache for held-out tasks, which are played while the learner rests."""
+    evaluating_cache_bytes: int
+    """Its size while held-out tasks are played, which happens only while the learner rests."""
+    held_out_cache_bytes: int
+    """The cache of those tasks, whose engine also has trained weights of its own."""
     total_bytes: int
     """The most memory that the worker may take beside the learner's passes, with its cache."""
     prepacked_bytes: int = 0
@@ -115,15 +117,17 @@ def plan_worker(
         resting_bytes = state_bytes(spec, precision, traits)
         resting_bytes -= host_embedding_bytes(spec, precision, traits)
         lent_bytes = max(0, room_bytes - resting_bytes - prepacked_bytes - learning_bytes)
-    resting_cache_bytes = max(learning_bytes, min(learning_bytes + lent_bytes, useful_bytes))
+    cache_bytes = max(learning_bytes, min(learning_bytes + lent_bytes, useful_bytes))
+    evaluation_bytes = min(lent_bytes, cache_bytes // 2)
+    evaluation_cache_bytes = evaluation_bytes - _trained_bytes(spec, precision, traits)
+    if backend == VLLM:  # The size of its cache is fixed.
+        cache_bytes = learning_bytes
     return WorkerPlan(
         precision=precision,
-        # The size of vLLM's cache is fixed.
-        cache_bytes=resting_cache_bytes if backend == TORCH else learning_bytes,
+        cache_bytes=cache_bytes,
         learning_cache_bytes=learning_bytes,
-        evaluation_cache_bytes=max(
-            CACHE_BYTES_MIN, trajectory, min(lent_bytes, resting_cache_bytes // 2)
-        ),
+        evaluating_cache_bytes=max(learning_bytes, cache_bytes - evaluation_bytes),
+        held_out_cache_bytes=max(CACHE_BYTES_MIN, trajectory, evaluation_cache_bytes),
         total_bytes=fixed_bytes + learning_bytes + prepacked_bytes,
         prepacked_bytes=prepacked_bytes,
     )
@@ -199,9 +203,8 @@ def worker_bytes(
     has_own_base: bool = False,
 ) -> int:
     """Returns the least memory that a worker needs on its device, beside the learner's."""
-    assert spec.genesis
     sizes = config_sizes(spec)
-    weights = spec.genesis.num_parameters * _value_bytes(precision, traits)
+    weights = _trained_bytes(spec, precision, traits)
     if has_own_base or backend == VLLM:
         weights += frozen_bytes(spec, precision, traits)
     if precision == "4bit" and traits.precision == "float32":
@@ -234,6 +237,12 @@ def trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) 
 
 def _sequence_bytes(spec: RunSpec, length: int, precision: Precision, traits: DeviceTraits) -> int:
     return config_sizes(spec).cache_bytes(length + _SPARE_TOKENS, _value_bytes(precision, traits))
+
+
+def _trained_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
+    """Returns the size of an engine's own copy of the trained weights."""
+    assert spec.genesis
+    return spec.genesis.num_parameters * _value_bytes(precision, traits)
 
 
 def _value_bytes(precision: Precision, traits: DeviceTraits) -> int:

@@ -41,14 +41,24 @@ def heartbeats(beat: Callable[[], None]) -> Iterator[None]:
 
 
 def beat_after_layers(model: torch.nn.Module, beat: Callable[[], None]) -> None:
-    """Makes the model call `beat` every few seconds, as long as its forward passes make progress.
+    """Makes the model call `beat` every few seconds, as long as its passes make progress.
 
-    This suits generation, whose passes are too short to afford a hook on every module.
+    This suits a process that generates, whose passes are too short for a hook on every module.
     """
-    beat_if_due = _throttled(beat)
+    call_after_layers(model, _throttled(beat))
 
-    def after_layer(*_: object) -> None:
-        beat_if_due()
+
+def call_after_layers(model: torch.nn.Module, call: Callable[[], object]) -> None:
+    """Makes the model's forward and backward passes make a call at each layer."""
+
+    def in_backward(_gradients: object) -> None:
+        call()
+
+    def after_layer(_layer: object, _inputs: object, output: object) -> None:
+        call()
+        hidden = output[0] if isinstance(output, tuple) else output
+        if isinstance(hidden, torch.Tensor) and hidden.grad_fn:
+            hidden.grad_fn.register_prehook(in_backward)
 
     for layer in blocks_of(model):
         layer.register_forward_hook(after_layer)

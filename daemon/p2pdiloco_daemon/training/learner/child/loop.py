@@ -118,7 +118,7 @@ class LearnerProcess:
         self._control.activity = Activity.WAITING
         self._control.beat()
         self._device.set_learning(False)
-        with self._device.released():
+        with self._device.released(self._control.beat):
             self._control.wait(HEARTBEAT_S)
 
     def _may_step(self) -> bool:
@@ -247,7 +247,7 @@ class LearnerProcess:
         self._has_stepped = True
         self._device.set_learning(True)
         with self._steps.running():
-            self._device.offer()
+            self._device.offer(self._control.beat)
             result = self._trainer.step()
         self._server.tokens_trained += result.tokens
         step_s, step_queued_s = self._steps.take()

@@ -42,6 +42,7 @@ from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
 from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.child_thread import serve_in_thread
 from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
@@ -53,11 +54,15 @@ from p2pdiloco_daemon.training.learner.child.change_reporter import ChangeReport
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.child.episode_feed import feed_of
 from p2pdiloco_daemon.training.learner.child.group import Group, build_trainer, join_group
-from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
+from p2pdiloco_daemon.training.learner.child.heartbeat import (
+    beat_after_layers,
+    call_after_layers,
+    heartbeats,
+)
 from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
 from p2pdiloco_daemon.training.learner.child.out_of_memory import lacks_memory
-from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
+from p2pdiloco_daemon.training.learner.child.shared_model import SharedModel
 from p2pdiloco_daemon.training.learner.child.stopwatch import queued_clock
 from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
 from p2pdiloco_daemon.training.learner.example_results import (
@@ -82,9 +87,8 @@ class _Rank:
     task: Task
     trainer: LocalModel
     why_fit: str
-    device: SharedDevice
-    start_worker: Callable[[int], None] | None
-    """Starts the thread of the rollout worker, if that shares this rank's model."""
+    shared: SharedModel | None
+    """None unless the node's rollout worker generates on this rank's base."""
     checkpoint_problem: str | None
     """Why the inner checkpoint could not be loaded, if that failed."""
     compiled: CompiledLayers | None
@@ -107,7 +111,7 @@ def main(control_fd: int, memory_fd: int, threads_fd: int | None = None) -> None
     for fd in filter(None, (control_fd, *fds)):
         os.set_inheritable(fd, False)
     control = LearnerSocket(socket.socket(fileno=control_fd))
-    with suppress(EOFError), heartbeats(control.beat):
+    with suppress(EOFError):
         start = receive_start(control)
         control.beat()  # The daemon times the load from here.
         run = _run_group if start.more_devices else _run_alone
@@ -148,17 +152,18 @@ def _as_memory_error() -> Iterator[None]:
 
 @_as_memory_error()
 def _run_alone(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
-    spec, task = _open(start)
-    choice = choose_fit(spec, start, task.prefix_tokens(), task.tree_tokens())
-    fit = choice.fit
-    with _counting_load(control):
-        model = task.fitted_model(fit, start.device)
-    if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
-        # This is raised now, before an evaluation can report NaN.
-        raise NotFiniteError("the model overflows fp16")
-    trainer = task.trainer(model, start.node_key, start.device, fit)
-    overhead_s = _warm_up(control, task, trainer)
-    local = _prepare(start, spec, task, trainer, choice)
+    with heartbeats(control.beat):
+        spec, task = _open(start)
+        choice = choose_fit(spec, start, task.prefix_tokens(), task.tree_tokens())
+        fit = choice.fit
+        with _counting_load(control):
+            model = task.fitted_model(fit, start.device)
+        if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
+            # This is raised now, before an evaluation can report NaN.
+            raise NotFiniteError("the model overflows fp16")
+        trainer = task.trainer(model, start.node_key, start.device, fit)
+        overhead_s = _warm_up(control, task, trainer)
+        local = _prepare(start, spec, task, trainer, choice)
     local = replace(local, overhead_s=overhead_s)
     keep_example_results(task, fit.precision, control.count)
     evaluator = TaskEvaluator(control, task, model)
@@ -212,7 +217,7 @@ def _run_group(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
         fit = choice.fit
         with nullcontext() if rank else _counting_load(control):
             trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
-        local = _prepare(own, spec, task, trainer, choice)
+        local = _prepare(replace(own, worker="") if rank else own, spec, task, trainer, choice)
         if rank:  # Sharded ranks evaluate together, so all must know the same examples.
             restore_example_results(task, fit.precision)
         else:
@@ -227,7 +232,8 @@ def _run_group(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
         group.serve()
 
     with running_ranks(devices, serve), _as_memory_error(), suppress(EOFError):
-        local, group = join(0)
+        with heartbeats(control.beat):
+            local, group = join(0)
         _lead(
             start,
             control,
@@ -245,7 +251,8 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
     quiet_libraries()
     torch.set_num_threads(start.threads)
     spec = RunSpec.model_validate_json(start.spec)
-    activate(start.device, is_exact=spec.traits.rolls_out)
+    # TF32 would fail the test that a rollout worker makes of its engine.
+    activate(start.device, is_exact=spec.traits.rolls_out or bool(start.worker))
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
         # Otherwise the heap keeps most of the memory that gradient checkpointing frees.
         unmap_large_blocks()
@@ -255,12 +262,8 @@ def _open(start: Start) -> tuple[RunSpec, Task]:
 def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, choice: Choice) -> _Rank:
     """Shares the model with a rollout worker, reseeds torch, compiles the layers if that is wanted,
     and loads the inner checkpoint."""
-    device = SharedDevice()
-    start_worker = None
-    if start.worker and shares_base(spec, start.device, start.is_sharded):
-        from p2pdiloco_daemon.training.rl.worker.thread import WorkerThread  # Few nodes need it.
-
-        start_worker = WorkerThread(trainer.model, choice, device).start
+    is_shared = start.worker and shares_base(spec, start.device, start.is_sharded)
+    shared = SharedModel.of(trainer.model, choice) if is_shared else None
     # Forked ranks, and GPUs that were seeded while the model was built, would otherwise all use the
     # same dropout masks.
     torch.seed()
@@ -268,9 +271,7 @@ def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, choic
     if Preferences.model_validate_json(start.preferences).compiles:
         compiled = CompiledLayers(trainer.model, start.device)
     checkpoint_problem = _restore(trainer, start)
-    return _Rank(
-        spec, task, trainer, choice.reason, device, start_worker, checkpoint_problem, compiled
-    )
+    return _Rank(spec, task, trainer, choice.reason, shared, checkpoint_problem, compiled)
 
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:
@@ -323,12 +324,17 @@ def _lead(
         write_limit=start.write_limit,
         configure=on_settings,
         stepping=Activity.TRAINING if is_observed else Activity.TRAINING_UNOBSERVED,
-        device=local.device,
+        device=local.shared.device if local.shared else None,
     )
     # The priority is lowered only now, because everything else waits for the learner's start.
     work_in_background()
-    if local.start_worker and fds.threads is not None:
-        local.start_worker(fds.threads)
+    if local.shared is None or fds.threads is None:
+        with heartbeats(control.beat):
+            process.run()
+        return
+    beat_after_layers(local.trainer.model, control.beat)
+    call_after_layers(local.trainer.model, partial(local.shared.device.offer, control.beat))
+    serve_in_thread(fds.threads, local.shared)
     process.run()
 
 

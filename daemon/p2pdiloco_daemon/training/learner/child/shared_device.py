@@ -11,11 +11,8 @@ each gets half of the time.
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
-import torch
-
-from p2pdiloco.models.hardware.sharding import blocks_of
 from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S
 from p2pdiloco_daemon.training.learner.child.stopwatch import Clock
 
@@ -30,7 +27,7 @@ def _nothing() -> None:
 class SharedDevice:
     """The right to use the device. The thread that creates it holds it.
 
-    The methods that wait call `beat` every few seconds meanwhile, which must not raise an error.
+    The methods that wait call `beat` every few seconds meanwhile.
     """
 
     def __init__(self, clock: Clock = time.perf_counter) -> None:
@@ -87,21 +84,6 @@ class SharedDevice:
             self._release()
             self._acquire(beat)
 
-    def offer_after_layers(self, model: torch.nn.Module) -> None:
-        """Makes the model's forward and backward passes offer the device at each layer."""
-
-        def in_backward(_gradients: object) -> None:
-            self.offer()
-
-        def after_layer(_layer: object, _inputs: object, output: object) -> None:
-            self.offer()
-            hidden = output[0] if isinstance(output, tuple) else output
-            if isinstance(hidden, torch.Tensor) and hidden.grad_fn:
-                hidden.grad_fn.register_prehook(in_backward)
-
-        for layer in blocks_of(model):
-            layer.register_forward_hook(after_layer)
-
     def _acquire(self, beat: Callable[[], None]) -> None:
         with self._handed_over:
             if not self._is_held:
@@ -110,7 +92,8 @@ class SharedDevice:
             self._wanted_since = self._clock()
             before = self._num_handovers
         while not self._is_handed_over(before):
-            beat()
+            with suppress(EOFError):  # The thread may end only once it has been handed the device.
+                beat()
 
     def _is_handed_over(self, num_before: int) -> bool:
         with self._handed_over:

@@ -9,21 +9,19 @@ start.
 import json
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import count
 
 from p2pdiloco.tasks.rl.environments import REWARD_MAX
+from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.rl.user_code.code_process import CodeProcess, Reply
 
 REMEMBERED_BYTES_MAX = 32 << 20
 """The size of the cache, which holds the replies in a thousand trajectories of 8,000 tokens."""
 _ENTRY_BYTES = 1000
 """Python's approximate overhead for a reply, beside its text."""
-
-Waiting = Callable[[], AbstractContextManager[object]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)

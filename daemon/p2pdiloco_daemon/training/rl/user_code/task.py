@@ -36,6 +36,7 @@ from p2pdiloco.tasks.rl.environments import (
     Task,
 )
 from p2pdiloco.tasks.rl.rules import rl_of, task_of
+from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.code_facts import Contents
 from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProcess
 from p2pdiloco_daemon.training.rl.user_code.contents import (
@@ -44,7 +45,7 @@ from p2pdiloco_daemon.training.rl.user_code.contents import (
     TRAINING,
     read_row,
 )
-from p2pdiloco_daemon.training.rl.user_code.reply_cache import History, ReplyCache, Waiting
+from p2pdiloco_daemon.training.rl.user_code.reply_cache import History, ReplyCache
 
 NO_REWARD = Failed("every reward is None")
 

@@ -9,13 +9,14 @@ of an RL run share the engine, but are handled in `turns.py`.
 
 import json
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco_daemon.system.processes.channel import is_too_large
+from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.rl.worker.detokenizer import (
     Detokenizer,
     ModelDetokenizer,
@@ -81,16 +82,18 @@ class Answers:
         trained_length: int,
         *,
         has_turns: bool = False,
+        waiting: Waiting = nullcontext,
     ) -> None:
         """Creates the handler. `trained_length` is the sequence length of training.
 
         `has_turns` says that the run is an RL run. In an exact run, the engine decides a near tie
         between two tokens by a float64 pass. The worker's memory is planned for such a pass of
-        `trained_length`, so longer requests do without it.
+        `trained_length`, so longer requests do without it. A schema is compiled within `waiting()`.
         """
         self._engine = engine
         self._detokenizer = detokenizer
         self._post = post
+        self._waiting = waiting
         self._trained_length = trained_length
         self._length_max = context_length(engine, trained_length, has_turns=has_turns)
         self._grammars: Grammars | None = None
@@ -195,7 +198,8 @@ class Answers:
             prompter = self._detokenizer.prompter
             vocabulary: int = self._engine.model.config.get_text_config().vocab_size
             self._grammars = Grammars(prompter.tokenizer, prompter.end_tokens, vocabulary)
-        return self._grammars.constraint(schema)
+        with self._waiting():
+            return self._grammars.constraint(schema)
 
     def _request(
         self,

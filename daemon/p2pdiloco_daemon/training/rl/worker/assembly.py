@@ -182,7 +182,7 @@ class _Assembly:
             policy = resources.new_policy(plan.precision)
             beat_after_layers(policy, self._control.beat)
             limits = Limits(
-                cache_bytes=plan.evaluation_cache_bytes,
+                cache_bytes=plan.held_out_cache_bytes,
                 num_rows_max=self._start.rows_max,
                 num_waiting_max=num_tasks,
             )

@@ -4,6 +4,7 @@ The evaluated weights are not those of the run's current step. They therefore ge
 own, on the same base, which exists only during the evaluation.
 """
 
+import gc
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from torch import Tensor
 
 from p2pdiloco.errors import P2PDilocoError, one_line
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
-from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.backend import Backend, with_room
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.local_rollout import LocalRollout
 from p2pdiloco_daemon.training.rl.held_out import HELD_OUT_TASKS, mean_reward
@@ -71,7 +72,7 @@ class Evaluations:
     def cancel(self, number: int) -> None:
         """Cancels an evaluation. Unknown numbers are ignored."""
         if self._open and self._open.command.id == number:
-            self._open = None
+            self._close()
 
     def limit_cache(self, num_bytes: int) -> None:
         """Frees the cache down to this size, as `Backend.limit_cache` does."""
@@ -88,18 +89,21 @@ class Evaluations:
 
     def step(self) -> None:
         """Runs one pass, and answers after the last. A failure ends only the evaluation."""
-        evaluation = self._open
-        assert evaluation
+        assert self._open
         answer: Evaluated | RequestRefused | None
         try:
-            answer = self._step(evaluation)
+            answer = self._step(self._open)
         except (P2PDilocoError, MemoryError, RuntimeError) as error:
             if not (isinstance(error, P2PDilocoError) or is_out_of_memory(error)):
                 raise
-            answer = RequestRefused(evaluation.command.id, one_line(error), is_busy=False)
+            answer = RequestRefused(self._open.command.id, one_line(error), is_busy=False)
         if answer:
-            self._open = None
+            self._close()
             self._post(answer)
+
+    def _close(self) -> None:
+        self._open = None
+        gc.collect()  # A model's modules refer to each other.
 
     def _step(self, evaluation: _Evaluation) -> Evaluated | None:
         began_at = time.monotonic()
@@ -109,7 +113,7 @@ class Evaluations:
             engine.swap(evaluation.weights, version=0)
             evaluation.rollout = LocalRollout(engine, rules)
         else:
-            evaluation.rollout.step()
+            with_room(evaluation.rollout.engine, evaluation.rollout.step)
         evaluation.busy_s += time.monotonic() - began_at
         if not evaluation.rollout.is_done:
             return None

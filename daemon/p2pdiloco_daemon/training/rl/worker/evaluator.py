@@ -6,8 +6,9 @@
 from collections.abc import Sequence
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
-from p2pdiloco_daemon.training.learner.messages import IncomingScored
+from p2pdiloco_daemon.training.learner.messages import ExamplesScored, IncomingScored
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, StoppedError
 from p2pdiloco_daemon.training.rl.worker.messages import Evaluating
 from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent, Rollouts
@@ -49,11 +50,14 @@ class WorkerEvaluator:
             raise
         finally:
             self.evaluations.counts = (0, 0)
-        if self.evaluations.has_stepped:  # Time before the first step is not charged.
-            self.evaluations.account.charge(evaluated.seconds, sample_share=None)
-        return IncomingScored(
+        has_reused = not evaluated.seconds
+        if self.evaluations.has_stepped and not has_reused:  # Time before the first step is free.
+            self.evaluations.account.charge(evaluated.seconds, STANDARD_SAMPLE)
+        return ExamplesScored(
             -evaluated.reward,
             was_scored=True,
             precision=evaluated.precision,
             num_examples=evaluated.num_tasks,
+            seconds=evaluated.seconds,
+            has_reused=has_reused,
         )

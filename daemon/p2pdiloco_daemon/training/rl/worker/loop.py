@@ -16,9 +16,8 @@ from typing import TypeVar, assert_never
 
 import torch
 
-from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.backend import Backend, with_room
 from p2pdiloco.rollout.pace import REPORT_SMOOTHING
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
@@ -111,7 +110,12 @@ class RolloutLoop:
         self._evaluations = evaluations
         self._clock = clock
         self._answers = Answers(
-            engine, detokenizer, control.post, length_max, has_turns=turns is not None
+            engine,
+            detokenizer,
+            control.post,
+            length_max,
+            has_turns=turns is not None,
+            waiting=partial(device.released, control.beat),
         )
         self._num_tokens = 0
         self._busy_s = 0.0
@@ -185,29 +189,22 @@ class RolloutLoop:
         """
         plan = self._plan
         cache_bytes = plan.cache_bytes
-        evaluation_bytes = 0
+        held_out_bytes = 0
         if self._device.is_learning:
             cache_bytes = plan.learning_cache_bytes
         elif self._may_evaluate():
-            evaluation_bytes = plan.evaluation_cache_bytes
-            cache_bytes = max(plan.learning_cache_bytes, cache_bytes - evaluation_bytes)
+            cache_bytes = plan.evaluating_cache_bytes
+            held_out_bytes = plan.held_out_cache_bytes
         if self._evaluations is not None:
-            self._evaluations.limit_cache(evaluation_bytes)
+            self._evaluations.limit_cache(held_out_bytes)
         if cache_bytes != self._cache_bytes:
             self._cache_bytes = cache_bytes
             self._engine.limit_cache(cache_bytes)
             self._has_capacity_changed = True
 
     def _with_room(self, work: Callable[[], T]) -> T:
-        """Runs `work`, and repeats it with a smaller engine whenever memory runs out."""
-        while True:
-            try:
-                return work()
-            except (MemoryError, RuntimeError) as error:
-                if not is_out_of_memory(error):
-                    raise
-            self._engine.shrink()
-            self._control.post(Noted("the rollout worker ran out of memory, and now uses less"))
+        note = Noted("the rollout worker ran out of memory, and now uses less")
+        return with_room(self._engine, work, partial(self._control.post, note))
 
     def _handle(self, command: Command) -> None:
         match command:

@@ -260,7 +260,7 @@ class Evaluated:
     num_tasks: int
     precision: str
     seconds: float
-    """The time that the worker has spent on the tasks."""
+    """The time that the worker has spent on the tasks, or 0 if it knew the result."""
 
 
 @dataclass(frozen=True, slots=True)

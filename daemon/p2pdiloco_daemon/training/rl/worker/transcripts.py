@@ -1,6 +1,6 @@
 """Shortened transcripts of a worker's episodes, for the status page.
 
-The rollout process decodes them, as it has the tokenizer and is not the daemon's event loop.
+The rollout worker decodes them, as it has the tokenizer and is not the daemon's event loop.
 """
 
 import json

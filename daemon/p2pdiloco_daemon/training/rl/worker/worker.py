@@ -154,6 +154,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
 
     name = "the rollout worker"
     module = "p2pdiloco_daemon.training.rl.worker.process"
+    thread_module = "p2pdiloco_daemon.training.rl.worker.thread"
     messages = get_args(Message)
     goodbye = Stop()
     asked_s = STOP_ASKED_S
@@ -179,9 +180,13 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         self._is_installing = False
         self._rests_until = 0.0
         self._num_crashes = 0
-        self._is_evaluating = asyncio.Lock()
-        self.is_failing = False
-        """Whether the worker keeps failing before it is ready."""
+        self._evaluating = asyncio.Lock()
+        self._is_in_crash_loop = False
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the worker keeps ending before it serves, or has to `rest`."""
+        return self._is_in_crash_loop or asyncio.get_running_loop().time() < self._rests_until
 
     def rest(self, reason: str, seconds: float) -> None:
         """Ends the worker for this reason, and gives its successor no policy for `seconds`.
@@ -195,7 +200,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
 
     async def evaluate(self, anchors: Sequence[Vector]) -> Evaluated:
         """Returns the held-out reward of these weights. Raises RolloutsBusy or TurnRefused."""
-        async with self._is_evaluating:
+        async with self._evaluating:
             loop = asyncio.get_running_loop()
             await loop.run_in_executor(self._executor, _copy, anchors, self._memory.outgoing)
             return await self._evaluate()
@@ -232,7 +237,9 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
 
     async def _start_child(self) -> Child[Command]:
         host = self._options.host
-        return await (host.start(self.name, self._memory_fd) if host else super()._start_child())
+        if host is None:
+            return await super()._start_child()
+        return await host.start(self.name, self.thread_module, self._memory_fd)
 
     def _on_hang(self, reason: str) -> None:
         if self._options.host:  # A thread cannot be killed without its process.
@@ -241,8 +248,9 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     def _report_crash(self, death: Death, restart_in_s: float) -> None:
         logger.warning("%s; started again in %.0f s", death.reason, restart_in_s)
         self._on_event(Died(death.reason, restart_in_s, death=death))
-        self.is_failing = death.num_in_a_row >= CRASH_LOOP_DEATHS
-        if self._kill_reason is None:  # An end that `rest` has caused is not a crash.
+        self._is_in_crash_loop = death.num_in_a_row >= CRASH_LOOP_DEATHS
+        # An end that `rest` or the learner has caused is not the worker's crash.
+        if self._kill_reason is None and death.subject in ("", self.name):
             self._num_crashes += 1
         if self._options.backend == VLLM and self._num_crashes >= VLLM_DEATHS_MAX:
             logger.warning("the rollout worker keeps failing, so it no longer tries vLLM")
@@ -277,13 +285,13 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                 if answer := self._answers.pop(message.id, None):
                     answer.put_nowait(message)
             case Installed():
+                self._is_in_crash_loop = False
                 self._watchdog.progress(Activity.GENERATING)
                 self._installed.put_nowait(message)
             case Noted() if message.text:
                 logger.warning("%s", message.text)
             case Ready():
                 child.is_ready = True
-                self.is_failing = False
                 self.chats = message.chats
                 self.length_max = message.length_max
                 logger.info("%s generates on %s, %s", self.name, message.device, message.plan)

@@ -11,6 +11,7 @@ import pytest
 from rollout_builders import small_model
 from torch import arange
 
+from p2pdiloco_daemon.training.learner.child.heartbeat import call_after_layers
 from p2pdiloco_daemon.training.learner.child.shared_device import CREDIT_S_MAX, SharedDevice
 
 
@@ -73,7 +74,7 @@ def test_a_worker_that_has_waited_for_a_compilation_does_not_hold_up_merges_as_l
 def test_the_worker_gets_turns_in_the_forward_and_in_the_backward_pass() -> None:
     bench = Bench()
     model = small_model().requires_grad_()
-    bench.device.offer_after_layers(model)
+    call_after_layers(model, bench.device.offer)
     with bench.beside(lambda: bench.work("worker", 0.0)):
         loss = model(input_ids=arange(8)[None]).logits.sum()
         bench.log.append(("between", 0.0))

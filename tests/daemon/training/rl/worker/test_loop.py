@@ -90,7 +90,8 @@ class Stage:
                 precision="float32",
                 cache_bytes=Limits(**limits).cache_bytes,
                 learning_cache_bytes=2 * TRAINED_LENGTH * self.engine.cache.rows.slot_bytes,
-                evaluation_cache_bytes=0,
+                evaluating_cache_bytes=0,
+                held_out_cache_bytes=0,
                 total_bytes=0,
             ),
         )

@@ -15,7 +15,7 @@ import asyncio
 import json
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, aclosing, closing, nullcontext, suppress
+from contextlib import ExitStack, aclosing, closing, nullcontext, suppress
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
@@ -36,6 +36,7 @@ from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.scheduler import require_place, too_long
 from p2pdiloco.rollout.verify import NoTieBreaker, logits_in_chunks
+from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.rl.worker.vllm.server import Server, VllmFailed
 
 STEP_S_MAX = 0.05
@@ -81,7 +82,7 @@ class VllmEngine:
         length_max: int,
         dtype: torch.dtype,
         device: torch.device,
-        waiting: Callable[[], AbstractContextManager[object]] = nullcontext,
+        waiting: Waiting = nullcontext,
     ) -> None:
         """Starts a server with the checkpoint of `model`, which has an adapter. `swap` must come
         before the first request. Each wait for the server takes place within `waiting()`."""

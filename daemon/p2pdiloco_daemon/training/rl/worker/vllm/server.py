@@ -4,8 +4,8 @@ The server runs in vLLM's own Python environment, as a child of the rollout work
 ids, not text, and leaves the sampling to our logits processor (`processor.py`), so that peers can
 verify its tokens. Each new policy is loaded as a LoRA adapter.
 
-The server is in the worker's process group, so the node ends both together. If the node is killed,
-a guard does that, since vLLM's engine process outlives its parent and would keep its VRAM.
+The server is in the group of the worker's process, so the node ends both together. If the node is
+killed, a guard does that, since vLLM's engine outlives its parent and would keep its VRAM.
 
 Adapters are passed in memory files: one every few seconds would wear a disk.
 """
