@@ -1,16 +1,17 @@
-"""Do four members, one of which is killed again and again, learn a task as well as one machine?
+"""What accuracy do four members lose if one of them is killed again and again?
 
-    python -m benchmarks.finetuning.killed_member FOLDER [--arms alone killed] [--seeds 0 1 2]
+    python -m benchmarks.finetuning.killed_member FOLDER JOB [--arms killed] [--seeds 0 1 2]
 
-FOLDER has BANKING77, as for `real_clock`, whose job `intents` this is: SmolLM2-135M-Instruct learns
-ten intents from 340 questions, with LoRA. Stored runs are skipped.
+FOLDER has the files of `benchmarks.convergence.own_data`. JOB is `small` or `135m`, and
+`killed_member_jobs.py` has their models, data and seeds. Stored runs are skipped.
 
-Arms. `alone` is one member, and `killed` four, of which one fails (`killed_member_run.py`).
-`unharmed` is four without failures, and runs on request. All have the spec that `train` drafts,
+Arms. `unharmed` is four members that share their data, and `killed` is the same swarm, of which one
+member fails (`killed_member_run.py`). `alone` is one member. All have the spec that `train` drafts,
 and so end when the tokens of three epochs are merged. Work that a kill destroys does not count.
 
-Metric. The final model is exported, and must give the exact label of 400 test questions. No model
-is chosen by its score. The goal is a mean accuracy within 1.5 points of `alone`, over three seeds.
+Metric. The final model is exported, and must give the exact label of each test question. No model
+is chosen by its score. Arms are paired by seed, with Student's t interval of the differences. The
+goal is that the mean of `killed` is at most one point below that of `unharmed`, in the job `small`.
 
 A run with failures fails, after storing its figures, unless the member was killed repeatedly, lost
 work, and had new work merged after each return.
@@ -20,6 +21,7 @@ import argparse
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -29,14 +31,15 @@ from typing import Any
 import torch
 
 from benchmarks.finetuning import banking
+from benchmarks.finetuning.killed_member_jobs import JOBS
 from benchmarks.finetuning.killed_member_run import Conditions, SimulatedRun
 from benchmarks.finetuning.real_clock_job import Workload
 from benchmarks.finetuning.real_clock_members import HELD_OUT_STRIDE
 from benchmarks.finetuning.real_clock_score import score
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
+from benchmarks.pacing.comparison import t_interval
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.preflight.build import build_run
@@ -48,6 +51,7 @@ ARMS = {
     "killed": Conditions(num_members=4, has_kills=True),
     "unharmed": Conditions(num_members=4),
 }
+COMPARISONS = (("killed", "unharmed"), ("unharmed", "alone"), ("killed", "alone"))
 KILLS_MIN = 2
 
 Figures = dict[str, Any]
@@ -83,8 +87,8 @@ def flaws(run: Figures) -> list[str]:
 def report(stored: Mapping[str, Figures]) -> str:
     runs = [run for _name, run in sorted(stored.items())]
     columns = ["arm", "seed", "accuracy", "loss", "tokens trained", "merged", "lost to kills"]
-    columns += ["kills", "returns with merged work", "simulated seconds"]
-    comparisons = (_comparison(runs, arm) for arm in ARMS if arm != "alone")
+    columns += ["kills", "returns with merged work", "merges of each fragment", "simulated seconds"]
+    comparisons = (_comparison(runs, arm, baseline) for arm, baseline in COMPARISONS)
     return "\n\n".join([table(columns, map(_row, runs)), *filter(None, comparisons)])
 
 
@@ -92,22 +96,24 @@ def _row(run: Figures) -> list[object]:
     scores = [f"{_percent(run):.2f} %", run["loss"]]
     tokens = [run["tokens_trained"], run["tokens_merged"], run["tokens_lost_to_kills"]]
     kills = [len(run["kills"]), sum(kill["merged_after"] > 0 for kill in run["kills"])]
-    return [run["arm"], run["seed"], *scores, *tokens, *kills, run["simulated_s"]]
+    return [run["arm"], run["seed"], *scores, *tokens, *kills, run["merges"], run["simulated_s"]]
 
 
-def _comparison(runs: Sequence[Figures], arm: str) -> str:
-    """Compares an arm with one machine, on the seeds that both have."""
-    alone = {run["seed"]: _percent(run) for run in runs if run["arm"] == "alone"}
-    swarm = {run["seed"]: _percent(run) for run in runs if run["arm"] == arm}
-    seeds = sorted(alone.keys() & swarm.keys())
-    if not seeds:
+def _comparison(runs: Sequence[Figures], arm: str, baseline: str) -> str:
+    """Compares two arms on the seeds that both have. An interval needs two of those."""
+    of_arm = {run["seed"]: _percent(run) for run in runs if run["arm"] == arm}
+    of_baseline = {run["seed"]: _percent(run) for run in runs if run["arm"] == baseline}
+    seeds = sorted(of_arm.keys() & of_baseline.keys())
+    if len(seeds) < 2:
         return ""
-    differences = [swarm[seed] - alone[seed] for seed in seeds]
+    differences = [of_arm[seed] - of_baseline[seed] for seed in seeds]
+    mean, low, high = t_interval(differences)
     by_seed = ", ".join(f"{each:+.2f}" for each in differences)
     return (
-        f"`{arm}` has {fmean(swarm[seed] for seed in seeds):.1f} %, and `alone`"
-        f" {fmean(alone[seed] for seed in seeds):.1f} %. The difference is"
-        f" **{fmean(differences):+.1f} points**, and by seed {by_seed}."
+        f"`{arm}` has {fmean(of_arm[seed] for seed in seeds):.2f} %, and `{baseline}`"
+        f" {fmean(of_baseline[seed] for seed in seeds):.2f} %. The difference is"
+        f" **{mean:+.2f} points**, with a 95 % interval of {low:+.2f} to {high:+.2f}."
+        f" By seed it is {by_seed}."
     )
 
 
@@ -137,9 +143,9 @@ def _arguments() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=["alone", "killed"])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
-    parser.add_argument("--model", default=CHAT_MODEL)
+    parser.add_argument("job", choices=JOBS)
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))
+    parser.add_argument("--seeds", nargs="+", type=int, help="by default, those of the job")
     parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     return parser.parse_args()
 
@@ -148,19 +154,20 @@ def main() -> None:
     options = _arguments()
     quiet_libraries()
     torch.set_num_threads(1)
-    workload = Workload.read(options.folder, is_tiny=False)
-    path = options.output / "killed_member"
-    for seed, arm in product(options.seeds, options.arms):
+    job = JOBS[options.job](options.folder)
+    path = options.output / job.result
+    for seed, arm in product(options.seeds or job.seeds, options.arms):
         name = f"{arm}, seed {seed}"
         if name in read_json(path):
             continue
+        conditions = replace(ARMS[arm], speed=job.speed)
         started = time.process_time()
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
-            spec, run = measure(workload, options.model, ARMS[arm], seed, Path(work))
+            spec, run = measure(job.workload, job.model, conditions, seed, Path(work))
         run |= {"arm": arm, "seed": seed, "cpu_s": round(time.process_time() - started)}
         stored = read_json(path) | {name: run}
-        write(path, stored, report(stored), {"spec": spec, "conditions": ARMS[arm]}, name)
-        if ARMS[arm].has_kills and flaws(run):
+        write(path, stored, report(stored), {"spec": spec, "conditions": conditions}, name)
+        if conditions.has_kills and flaws(run):
             sys.exit(f"{name}: {'; '.join(flaws(run))}")
 
 

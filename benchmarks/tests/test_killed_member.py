@@ -13,13 +13,16 @@ from benchmarks.finetuning.real_clock_job import Workload
 
 def run_of(arm: str, seed: int, right: int) -> Figures:
     tokens = {"tokens_trained": 110, "tokens_merged": 100, "tokens_lost_to_kills": 10}
-    course = {"kills": 2 * [{"merged_after": 5}], "have_one_model": True, "simulated_s": 9}
+    kills = 2 * [{"merged_after": 5}]
+    course = {"kills": kills, "have_one_model": True, "merges": 25, "simulated_s": 9}
     return {"arm": arm, "seed": seed, "right": right, "tested": 400, "loss": 0.1} | tokens | course
 
 
-def test_arms_are_compared_on_the_seeds_that_both_have() -> None:
-    runs = [run_of("alone", 0, 380), run_of("alone", 1, 100), run_of("killed", 0, 376)]
-    assert "**-1.0 points**" in report(dict(zip("abc", runs, strict=True)))
+def test_the_cost_of_kills_is_paired_on_the_seeds_that_both_swarms_have() -> None:
+    runs = [run_of("unharmed", seed, right) for seed, right in enumerate([380, 300, 100])]
+    runs += [run_of("killed", 0, 378), run_of("killed", 1, 294)]
+    text = report({str(index): run for index, run in enumerate(runs)})
+    assert "**-1.00 points**, with a 95 % interval of -7.35 to +5.35" in text
 
 
 @pytest.mark.parametrize(
