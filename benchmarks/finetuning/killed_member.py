@@ -21,7 +21,6 @@ import argparse
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -160,7 +159,7 @@ def main() -> None:
         name = f"{arm}, seed {seed}"
         if name in read_json(path):
             continue
-        conditions = replace(ARMS[arm], speed=job.speed)
+        conditions = ARMS[arm]
         started = time.process_time()
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
             spec, run = measure(job.workload, job.model, conditions, seed, Path(work))

@@ -11,11 +11,9 @@ from benchmarks.finetuning.banking import Question
 from benchmarks.finetuning.real_clock_job import Workload
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 
-SMALL_FILE = File("mixed", 1200)
-"""The rows that the members of `own_data`'s cell `alike` have between them."""
-SMALL_SPEED = 2.0
-"""At this speed, an unharmed swarm merges each fragment at least 25 times. It was chosen on seed 0,
-by the number of merges alone."""
+SMALL_FILE = File("mixed", 600)
+"""With so many rows, a swarm merges each fragment at least 25 times. The number was chosen on seed 0,
+by the merges and without a look at the scores."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,13 +22,12 @@ class Job:
 
     model: str
     workload: Workload
-    speed: float
     seeds: range
     result: str
 
 
 def _small(folder: Path) -> Job:
-    """The Llama of `own_data` learns twenty intents from 1,200 questions, and is tested on 800."""
+    """The Llama of `own_data` learns twenty intents from 600 questions, and is tested on 800."""
     rows = Rows(folder)
     if not (BASE / "model.safetensors").exists():
         write_base(rows.of_base, BASE)
@@ -39,7 +36,6 @@ def _small(folder: Path) -> Job:
     return Job(
         model=str(BASE),
         workload=Workload(train, test, EPOCHS),
-        speed=SMALL_SPEED,
         seeds=range(1, 9),
         result="killed_member_small",
     )
@@ -48,9 +44,7 @@ def _small(folder: Path) -> Job:
 def _pretrained(folder: Path) -> Job:
     """SmolLM2-135M-Instruct learns ten intents from 340 questions, and is tested on 400."""
     workload = Workload.read(folder, is_tiny=False)
-    return Job(
-        model=CHAT_MODEL, workload=workload, speed=1.0, seeds=range(3), result="killed_member"
-    )
+    return Job(model=CHAT_MODEL, workload=workload, seeds=range(3), result="killed_member")
 
 
 JOBS: dict[str, Callable[[Path], Job]] = {"small": _small, "135m": _pretrained}

@@ -49,8 +49,6 @@ class Conditions:
     overhead_s: float = 5.0
     """The fixed cost of an update. It has the ratio to `example_s` that `step_cost` measures for
     short chats on a CPU, so that members choose the batches that they would there."""
-    speed: float = 1.0
-    """Both times are divided by this."""
     uplink_mbit_s: float = 20.0
     alive_s: tuple[float, float] = (90.0, 150.0)
     """The range of the time from a life's first step to its kill: two or three merges."""
@@ -142,13 +140,12 @@ class SimulatedRun:
         task = self.task()
         device = Device(MEMORY_BYTES, cpu_threads=1, prefix_tokens=task.prefix_tokens())
         fit = plan_fit(self._spec, device, Preferences())
-        conditions = self._conditions
         return Member(
             name,
             task.trainer(task.fitted_model(fit, "cpu"), name, "cpu", fit),
-            step_s=conditions.example_s * self._spec.inner.step_examples / conditions.speed,
-            overhead_s=conditions.overhead_s / conditions.speed,
-            uplink_mbit_s=conditions.uplink_mbit_s,
+            step_s=self._conditions.example_s * self._spec.inner.step_examples,
+            overhead_s=self._conditions.overhead_s,
+            uplink_mbit_s=self._conditions.uplink_mbit_s,
         )
 
     def _ledger(self, name: str) -> Totals:
