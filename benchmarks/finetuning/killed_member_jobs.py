@@ -12,8 +12,8 @@ from benchmarks.finetuning.real_clock_job import Workload
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 
 SMALL_FILE = File("mixed", 600)
-"""With so many rows, a swarm merges each fragment at least 25 times. The number was chosen on seed 0,
-by the merges and without a look at the scores."""
+"""With so many rows, a swarm merges each fragment at least 25 times. The number was chosen on
+seed 0, by the merges and without a look at the scores."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
