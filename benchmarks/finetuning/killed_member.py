@@ -35,8 +35,8 @@ from benchmarks.finetuning.killed_member_run import Conditions, SimulatedRun
 from benchmarks.finetuning.real_clock_job import Workload
 from benchmarks.finetuning.real_clock_members import HELD_OUT_STRIDE
 from benchmarks.finetuning.real_clock_score import score
+from benchmarks.harness.intervals import t_interval
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
-from benchmarks.pacing.comparison import t_interval
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions

@@ -38,12 +38,12 @@ from typing import TypeAlias
 import aiohttp
 import psutil
 
+from benchmarks.harness.intervals import Interval, t_interval
 from benchmarks.harness.network.lab import Rate, open_lab, why_not
 from benchmarks.harness.reporting import WHOLE, machine, read_json, table, write_json, write_report
 from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, RECORDED, STATUS_PORT, Member, Swarm, run_swarm
 from benchmarks.pacing.arms import ARMS, BLOCKS, BLOCKS_FILE, SERVER, Block, blocks_of
-from benchmarks.pacing.comparison import Interval, t_interval
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from p2pdiloco.pacing.completions import PROMPT_TOKEN_WEIGHT
 from p2pdiloco.spec import DEFAULTS, InnerSpec, ModelSpec, RunSpec, SyncSpec

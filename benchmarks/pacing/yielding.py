@@ -34,6 +34,7 @@ from statistics import fmean, median, quantiles
 
 import psutil
 
+from benchmarks.harness.intervals import t_interval
 from benchmarks.harness.launchers import Forked
 from benchmarks.harness.network.lab import Rate, open_lab
 from benchmarks.harness.reporting import WHOLE, machine, read_json, table, write_json, write_report
@@ -41,7 +42,6 @@ from benchmarks.links.options import common_parser, noise_run, working_directory
 from benchmarks.links.swarm import READY_S, Member, Swarm, run_swarm
 from benchmarks.pacing import serving
 from benchmarks.pacing.arms import SERVER, Block
-from benchmarks.pacing.comparison import t_interval
 from benchmarks.pacing.loads import Schedule
 from benchmarks.pacing.yielding_arms import (
     ARMS,

@@ -5,9 +5,10 @@ from itertools import pairwise
 
 import pytest
 
+from benchmarks.harness.intervals import t_interval
 from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.pacing.arms import ARMS, Block, InterleavedPacer, blocks_of
-from benchmarks.pacing.comparison import share_of_oracle, t_interval
+from benchmarks.pacing.comparison import share_of_oracle
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Outcome, Replay, Trace
 from benchmarks.pacing.served_age import Answer, Look, age_s
