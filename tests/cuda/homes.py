@@ -33,10 +33,10 @@ class Homes:
         return SharedCard(CARDS[name], self.folder / f"card-{name}")
 
     def train(
-        self, card: str, model: Path, data: Path, *options: str, launcher: Launcher = FORKED
+        self, card: str, model: Path, data: Path | None, *options: str, launcher: Launcher = FORKED
     ) -> PagedDaemon:
         """Starts a run that ends with the export `run-model`."""
-        what = ["--model", str(model), "--data", str(data), *options]
+        what = ["--model", str(model), *(["--data", str(data)] if data else []), *options]
         where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
         words = ["train", str(self.folder / "run.toml"), *what, *where]
         words += ["--no-upnp", "--verbose"]

@@ -9,7 +9,7 @@ import pytest
 from costly_cases import exhaustive
 from tiny_checkpoint import write_checkpoint
 
-from benchmarks.harness.devices import null_steps
+from benchmarks.harness.devices import null_rl, null_steps
 from benchmarks.harness.devices.cards import null_card
 from benchmarks.harness.devices.real_sizes import MODELS, write_zeros
 from benchmarks.harness.families import FAMILIES
@@ -87,6 +87,18 @@ def test_the_default_plan_of_each_model_takes_its_longest_chats(name: str, tmp_p
     outcome = null_steps.run(case)
     assert not outcome.num_out_of_memory
     assert outcome.allocator_bytes <= case.card.free_bytes - RESERVED_VRAM_BYTES
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("name", "gib"), [("Qwen3-4B", 8), ("Qwen3-8B", 12)])
+def test_a_gaming_card_generates_twelve_answers_at_once_and_learns_from_them(
+    name: str, gib: int, tmp_path: Path
+) -> None:
+    base = write_zeros(tmp_path, name)
+    card = null_card(gib)
+    outcome = null_rl.run(null_rl.Case(base=base, length=1280, card=card))
+    assert outcome.num_rows >= 12 and not outcome.num_out_of_memory
+    assert outcome.allocator_bytes <= card.free_bytes - RESERVED_VRAM_BYTES
 
 
 def test_sample_runs_qwen3_8b_on_the_card_that_trained_it(qwen: Path) -> None:

@@ -6,15 +6,22 @@ from pathlib import Path
 
 import pytest
 from chat_loss import answer_loss
+from costly_cases import exhaustive
+from own_tasks import write_sources
 from tiny_checkpoint import unseen_chats, write_chats, write_checkpoint
 from tiny_vlm import write_labelled_pictures, write_picture, write_vlm
 
+from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.null_gpu.counters import counting
+from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.status.view import JsonObject
 from tests.cuda.homes import Homes, output_of, own_node, setup_of
 from tests.integration.commands.test_train import answer_beyond
+from tests.integration.rl.test_four_bit_swarm import REWARDS
+from tests.support.accusations import is_accusation
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
@@ -89,4 +96,31 @@ def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) 
     status = own_node(owner)
     assert setup_of(status) == ("cuda", "bf16", 0) and status["rollouts"]["restarts"] == 0
     card = homes.card("3090")
-    assert card.used_bytes() == card.used_bytes(owner.learner().pid), "one process has the base"
+    assert card.users() == [owner.learner().pid], "one process has the base"
+
+
+@pytest.mark.parametrize("family", ["qwen3", exhaustive("qwen3_5_text")])
+def test_two_cards_learn_from_rewards_and_each_holds_the_base_once(
+    family: str, homes: Homes, tmp_path: Path
+) -> None:
+    rows = [{"prompt": [{"role": "user", "content": f"Say {n}"}]} for n in range(40)]
+    write_sources(tmp_path, REWARDS, rows)
+    base = write_checkpoint(tmp_path / "base", FAMILIES[family].model().bfloat16())
+    files = [f"--code={tmp_path / 'rewards.py'}", f"--prompts={tmp_path / 'prompts.jsonl'}"]
+    step = ["--set=rl.num_groups=2", "--set=rl.group_size=4", "--set=rl.replayed_share=1.0"]
+    options = [*files, *step, "--set=rl.answer_tokens_max=3", "--precision=4bit", "--wait-for=2"]
+    owner = homes.train("4060", base, None, *options)
+    consent = ["--allow-code", sha256_of(tmp_path / "rewards.py")]
+    anna = homes.join("2060", owner.line_starting(PREFIX), consent)
+    card = homes.card("4060")
+    own_node(owner)
+
+    def is_evaluated(status: JsonObject) -> bool:
+        assert card.users() == [owner.learner().pid], "nothing else loads it"
+        return len(status["reward_curve"]) >= 2 and status["overview"]["evaluation"]["reward"]
+
+    owner.until("two steps and a held-out reward", is_evaluated)
+    assert setup_of(anna.get()) == setup_of(own_node(owner)) == ("cuda", "4bit", 0)
+    assert main(["finish", "--dir", owner.get()["directory"]]) == 0
+    said = output_of(owner) + output_of(anna)
+    assert "held-out reward in 4bit" in said and not any(map(is_accusation, said.splitlines()))

@@ -61,6 +61,11 @@ class SharedCard:
         """Returns the memory that one process holds, or all of them."""
         return sum(map(_held_bytes, self.folder.glob(f"{pid}-*" if pid else "*")))
 
+    def users(self) -> list[int]:
+        """Returns the processes that hold memory."""
+        files = filter(_held_bytes, self.folder.glob("*-*"))
+        return sorted({int(file.name.partition("-")[0]) for file in files})
+
     @contextmanager
     def taken(self, num_bytes: int) -> Iterator[None]:
         """Holds memory during the block, as another program would."""
