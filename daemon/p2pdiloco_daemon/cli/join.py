@@ -188,8 +188,7 @@ def add_serving_options(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="answer OpenAI's API (/v1/chat/completions, /v1/completions) on the port of the "
         "status page, and of the other nodes, with the newest merge, and show a chat box on the "
-        "page (takes memory for a second copy of the model, except for a bf16 base on a CPU; a "
-        "node of an RL run has that copy anyway)",
+        "page (takes memory for a cache, and for a copy of the trained weights)",
     )
     group.add_argument(
         "--rollout-backend",
