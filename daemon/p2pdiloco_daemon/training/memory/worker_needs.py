@@ -7,6 +7,7 @@ memory of the learner's passes.
 A worker that `has_own_base` is a process of its own, and cannot borrow the learner's memory.
 """
 
+import sys
 from collections.abc import Container
 from dataclasses import dataclass, replace
 
@@ -184,9 +185,11 @@ def plan_learner(
         left = replace(device, free_bytes=device.free_bytes - taken)
         return plan_fit(spec, left, preferences, num_failures, have_shrunk)
 
-    # A worker in a lower precision leaves more room, so 4 bits are taken only if 16 do not fit.
+    # Choose the fastest precision that fits beside a worker, and 4 bits only if 16 do not fit.
+    unlimited = replace(device, free_bytes=sys.maxsize)
+    fastest = plan_fit(spec, unlimited, wanted).precision
     unquantized = wanted.model_copy(update={"may_quantize": False})
-    precision = beside(plan_fit(spec, device, unquantized).precision, unquantized).precision
+    precision = beside(fastest, unquantized).precision
     if beside(precision, wanted).precision == "4bit":
         precision = "4bit"
     fits = [beside(precision, wanted.in_precision(precision))]

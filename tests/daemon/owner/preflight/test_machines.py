@@ -90,7 +90,7 @@ def test_a_card_with_room_for_16_bits_is_admitted_by_their_figures() -> None:
     assert needs.given(24 * GB).host_bytes < needs.host_bytes - GB
 
 
-@pytest.mark.parametrize(("free_gb", "precision"), [(20, "4bit"), (50, "bf16"), (99, "float32")])
+@pytest.mark.parametrize(("free_gb", "precision"), [(10, "4bit"), (25, "bf16"), (50, "float32")])
 def test_a_node_that_also_generates_quantizes_last(free_gb: int, precision: str) -> None:
     mac = Device(free_gb * GB, traits=MPS)
     assert plan_learner(llama(), mac, Preferences(), TORCH).precision == precision
