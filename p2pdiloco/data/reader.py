@@ -49,7 +49,8 @@ from p2pdiloco.data.row_shapes.rows import RowConverter, Shapes
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_sources, unreadable
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.files import exclusions
-from p2pdiloco.files.by_products import MAY_BE_DATA, is_for_evaluation
+from p2pdiloco.files.by_products import MAY_BE_DATA
+from p2pdiloco.files.splits import is_for_evaluation
 from p2pdiloco.spec import DataSpec
 
 PIECE_CHARACTERS_MAX = 1 << 16

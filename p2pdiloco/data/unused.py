@@ -22,6 +22,7 @@ from p2pdiloco.data.cells import NAME_CHARACTERS_MAX, abridged, as_text, is_blan
 from p2pdiloco.data.marks import mark_meaning, truth
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Document, Record, Tally
+from p2pdiloco.files.splits import is_for_evaluation
 
 PROSE_CHARACTERS_MIN = 200
 """The length from which a text counts as content under any name. Titles and categories are
@@ -61,7 +62,6 @@ _NEGATIVE = re.compile(
 _PROVENANCE = re.compile(r"original_.*|(.*_)?(ids?|uuid|hash|source|title|license|signature)")
 _HARMLESS = {"eot", "ipython", "is_error", "redacted", "parallel_tool_calls", "tool_plan"}
 _HARMLESS |= {"custom_instruction", "skip_prompt_formatting"}  # as in OpenHermes
-_HELD_OUT = ("test", "testing", "val", "valid", "validation", "dev", "eval")
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,7 +231,7 @@ def _may_be_mark(name: str, value: JsonValue) -> bool:
     # `said` is True for a yes, False for a no, and None for any other value.
     said = truth(value)
     if name in SPLIT_COLUMNS:
-        return str(value).lower() in _HELD_OUT
+        return is_for_evaluation(str(value))
     if kind.is_negative and said is not None:
         return said
     if name == "mask":  # Some trainers learn what has a mask of 1, and others what has not.

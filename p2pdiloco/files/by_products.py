@@ -7,6 +7,7 @@ from itertools import takewhile
 from pathlib import PurePath
 
 from p2pdiloco.files.exclusions import TABLE_ENDINGS
+from p2pdiloco.files.splits import is_for_evaluation, is_for_training
 
 MODEL = "a model's file or folder; name a file itself to train on it"
 LOG = "a log or a trainer's output; name it to train on it"
@@ -28,12 +29,7 @@ _LOG = re.compile(
     r"|((train(er|ing)?|running)[-_])?log\.txt|train(er|ing)?[-_]log\.\w+|logging\.jsonl"
     r"|(all|train|eval)_results\.json|generated_predictions\.\w+"
 )
-_TRAINING = re.compile(r"(?<![a-z])train(ing)?(set|data|split|val)?(?![a-z])")
 _NO_DATA = {".toml", ".png", ".jpg", ".jpeg", ".pdf"}
-_EVALUATION = re.compile(
-    r"(?<![a-z])(test(ing)?|val(id(ation|ate)?)?|dev(el)?|eval(uation)?|h[eo]ld[-_ ]?out)"
-    r"(set|data|split)?(?![a-z])"
-)
 
 
 def by_products(
@@ -48,7 +44,7 @@ def by_products(
     depth = len(list(takewhile(lambda names: len(set(names)) == 1, levels)))
     below = {f: [f, *f.parents[: len(f.parts) - depth - 1]] for f in files}
     holds_model = cache(lambda p: any(_MARKS_A_MODEL.fullmatch(n.lower()) for n in names_in(p)))
-    has_training = any(_TRAINING.search(p.name.lower()) for f in files for p in below[f])
+    has_training = any(is_for_training(p.name) for f in files for p in below[f])
 
     def is_model(place: PurePath, file: PurePath) -> bool:
         if _OF_A_MODEL.fullmatch(place.name.lower()):
@@ -62,8 +58,8 @@ def by_products(
         """Detects a test split. Prose such as "blood test.txt" counts only beside a
         training split."""
         is_split = split == "train" and (has_training or bool(TABLE_ENDINGS & {*file.suffixes}))
-        inner = "/".join(file.parts[len(place.parts) - 1 :]).lower()
-        return is_split and is_for_evaluation(place.name) and not _TRAINING.search(inner)
+        inner = "/".join(file.parts[len(place.parts) - 1 :])
+        return is_split and is_for_evaluation(place.name) and not is_for_training(inner)
 
     def is_workbook(place: PurePath, file: PurePath) -> bool:
         return place == file and file.suffix.lower() in (".xlsx", ".xlsm")
@@ -78,9 +74,3 @@ def by_products(
         if matches is is_model or has_other_data:
             found |= more
     return found
-
-
-def is_for_evaluation(name: str) -> bool:
-    """Returns whether a name suggests evaluation data, as `test.jsonl` and `myDevSet` do."""
-    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", name)
-    return not name.endswith(".py") and any(_EVALUATION.search(n.lower()) for n in (name, words))

@@ -24,10 +24,7 @@ from p2pdiloco.data.paths import Search, locate, shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
-
-TRAINING_SPLITS = ("train", "training")
-HELD_OUT_SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "testing")
-"""The first of these that the data has is held out, and the others are not used."""
+from p2pdiloco.files.splits import IMAGE_EVALUATION_SPLITS, TRAINING_SPLITS
 
 LAYOUT = "one folder per class, such as photos/cats/1.jpg and photos/dogs/2.jpg"
 
@@ -47,7 +44,7 @@ _ENDINGS = frozenset(
     | {".ppm", ".pgm", ".jp2", ".heic", ".heif"}
 )
 _UNLABELLED = ("pred", "predict", "prediction", "predictions", "unlabeled", "unlabelled")
-_SPLITS = (*TRAINING_SPLITS, *HELD_OUT_SPLITS, *_UNLABELLED)
+_SPLITS = (*TRAINING_SPLITS, *IMAGE_EVALUATION_SPLITS, *_UNLABELLED)
 _WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 """Matches one word of a name, also in CamelCase."""
 _SPLIT_ENDING = re.compile("(data)?(sets?)?$|(images|imgs|dir|val)$")
@@ -79,7 +76,7 @@ def folder_images(
     folders = _FolderLayout(search, report, known).class_folders(paths)
     _warn_of_doubtful_classes(folders, report, known)
     splits = {folder.split for folder in folders}
-    held_out = next((name for name in HELD_OUT_SPLITS if name in splits), None)
+    held_out = next((name for name in IMAGE_EVALUATION_SPLITS if name in splits), None)
     if splits.isdisjoint(TRAINING_SPLITS):
         held_out = None
         folders = [_ClassFolder(folder.path, "train") for folder in folders]
@@ -318,7 +315,7 @@ def _warn_of_doubtful_classes(
     labels = {folder.label for folder in inner}
     counts = Counter(name for names in (labels, *inner.values()) for name in names)
     splits = set(map(split_named, labels))
-    has_both_splits = bool(splits & {*TRAINING_SPLITS} and splits & {*HELD_OUT_SPLITS})
+    has_both_splits = bool(splits & {*TRAINING_SPLITS} and splits & {*IMAGE_EVALUATION_SPLITS})
     for folder, names in inner.items():
         if folder.label in known:
             continue

@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from p2pdiloco.data.cells import column_name
-from p2pdiloco.data.classification.folders import HELD_OUT_SPLITS, class_name
+from p2pdiloco.data.classification.folders import class_name
 from p2pdiloco.data.hub import explained, is_selection
 from p2pdiloco.data.marks import mark_meaning
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
 from p2pdiloco.data.unused import SPLIT_COLUMNS
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.splits import IMAGE_EVALUATION_SPLITS, is_for_evaluation
 from p2pdiloco.spec import DataSpec
 
 _LABEL_COLUMNS = ("label", "labels", "class", "category", "target")
@@ -50,8 +51,7 @@ def parquet_images(paths: Sequence[Path], data: DataSpec, report: DataReport) ->
     import datasets
 
     for path in paths:
-        words = re.findall("[a-z]+", path.name.lower())
-        if any(word in HELD_OUT_SPLITS for word in words):
+        if is_for_evaluation(path.name):
             report.warn("a file that is named like test data is trained on", shown(path))
     name = ", ".join(map(str, paths[:3]))
     files = [str(path.absolute()) for path in paths]
@@ -73,7 +73,7 @@ def _images_of(
             f"data.split: expected a split of {shown(name)} ({', '.join(splits)}), "
             f'got "{data.split}"'
         )
-    candidates = [split for split in HELD_OUT_SPLITS if split in splits and split not in training]
+    candidates = [s for s in IMAGE_EVALUATION_SPLITS if s in splits and s not in training]
     held_out = candidates[:1]
     for split in splits:
         if split not in (*training, *held_out):

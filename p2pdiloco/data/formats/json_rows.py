@@ -2,8 +2,8 @@
 
 A top-level value is a row, an array of rows, or a wrapper such as {"train": [rows]}.
 
-The rows of a wrapper are the lists under its keys. A key that is named like a split is read only if
-it is the spec's split. An object counts as a row if its keys are columns that `Shapes` recognizes.
+The rows of a wrapper are the lists under its keys. Of the usual splits, only the spec's is read. An
+object counts as a row if its keys are columns that `Shapes` recognizes.
 
 JSON Lines are parsed line by line. Other JSON goes through a `_Cursor`, which parses one item of an
 array at a time, so that the file is never in memory whole.
@@ -23,9 +23,10 @@ from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Change, DataReport
-from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows
+from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows, warnings_of_test_keys
 from p2pdiloco.data.row_shapes.rows import PASSAGES, PROMPTS, Shapes
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.splits import USUAL_SPLITS
 
 WHOLE_CHARACTERS_MAX = 1 << 20
 """The largest top-level object that is parsed whole. A larger one is streamed key by key, because
@@ -39,7 +40,6 @@ _JSON_START = re.compile(
 )
 """Matches `{"key":`, perhaps inside arrays, or the start of an array of strings."""
 _NOT_BLANK = re.compile(r"[^\s\ufeff]")
-_SPLITS = {"train", "test", "validation", "valid", "val", "dev", "eval"}
 
 
 def json_format(head: str, ending: str) -> str | None:
@@ -152,7 +152,7 @@ class JsonRows:
             return [value] if is_message(value[0]) else value
         if not isinstance(value, dict) or self._is_row(value):
             return [value]
-        may_be_row = (is_line or has_subject(value)) and _SPLITS.isdisjoint(value)
+        may_be_row = (is_line or has_subject(value)) and value.keys().isdisjoint(USUAL_SPLITS)
         if may_be_row and nests_rows(value, self._shapes):
             return [value]  # Its other keys belong to each of the rows in its list.
         lists = {
@@ -195,7 +195,7 @@ class JsonRows:
             return False
         # Where the columns need not be known, ten or more objects are taken for a table.
         is_table = self._may_be_row(items[0]) and len(items) > 9
-        return is_table or key in ("data", "texts", *_SPLITS) or self._is_row(items[0])
+        return is_table or key in ("data", "texts", *USUAL_SPLITS) or self._is_row(items[0])
 
     def _is_at_list_of_rows(self, key: str, cursor: "_Cursor") -> bool:
         """Returns whether the cursor's next value is a list of rows that should be streamed."""
@@ -217,12 +217,13 @@ class JsonRows:
 
     def _in_split(self, key: str, items: Iterable[JsonValue]) -> Iterator[JsonValue]:
         """Yields the items under a key, unless the key names another split than the spec's."""
-        for number, item in enumerate(items, 1):
-            if key == self._split or key not in _SPLITS:
-                yield item
-            else:
-                place = f"{self._place}, row {number} of {shown(key)}"
-                self._report.skip(f'not part of data.split "{self._split}"', place)
+        if key == self._split or key not in USUAL_SPLITS:
+            self._report.note(warnings_of_test_keys([key], self._split), self._place)
+            yield from items
+            return
+        for number, _ in enumerate(items, 1):
+            place = f"{self._place}, row {number} of {shown(key)}"
+            self._report.skip(f'not part of data.split "{self._split}"', place)
 
     def _is_row(self, value: JsonValue) -> bool:
         """Returns whether a value is an object whose keys match a shape."""

@@ -16,7 +16,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
-from p2pdiloco.files.by_products import is_for_evaluation
+from p2pdiloco.files.splits import is_for_evaluation
 
 if TYPE_CHECKING:
     from p2pdiloco.data.formats.sheet_cells import SheetRow

@@ -8,18 +8,14 @@ from pathlib import Path
 from typing import Literal
 
 from p2pdiloco.data.cells import Row
-from p2pdiloco.data.classification.folders import (
-    TRAINING_SPLITS,
-    class_name,
-    is_named_like_image,
-    split_named,
-)
+from p2pdiloco.data.classification.folders import class_name, is_named_like_image, split_named
 from p2pdiloco.data.formats.decoding import TextDecoder
 from p2pdiloco.data.limits import CHUNK_BYTES, RowError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sources import Source
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.files.splits import TRAINING_SPLITS
 
 _CAPTION_ENDINGS = (".txt", ".caption")
 _CAPTION_FOLDERS = ("caption", "captions")

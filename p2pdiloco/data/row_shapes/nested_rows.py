@@ -14,10 +14,11 @@ from itertools import product
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Row, WithOptions, check_value, column_name, is_blank
+from p2pdiloco.data.cells import Row, WithOptions, abridged, check_value, column_name, is_blank
 from p2pdiloco.data.chat.conversations import SYSTEMS, TOOLS, Cells, holds_messages
 from p2pdiloco.data.chat.exports import is_export
 from p2pdiloco.data.limits import NothingToLearnError, RowError
+from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Change, DataReport, Omission
 from p2pdiloco.data.row_shapes.lost_fields import lost_fields
 from p2pdiloco.data.row_shapes.nested_values import (
@@ -30,6 +31,7 @@ from p2pdiloco.data.row_shapes.nested_values import (
 )
 from p2pdiloco.data.row_shapes.rows import CLASS_NAME, COMPLETIONS, PASSAGES, PROMPTS, Shapes
 from p2pdiloco.data.unused import is_media, is_redundant, report_lost_fields
+from p2pdiloco.files.splits import is_for_evaluation
 
 INHERITED_ITEMS_MAX = 100
 """A longer list beside the questions is another table. To give it to each would take quadratic
@@ -87,6 +89,21 @@ def nests_rows(row: Cells, shapes: Shapes) -> bool:
 def has_subject(row: Cells) -> bool:
     """Returns whether an object has a picture or a passage that its questions may be about."""
     return any(is_media(name) or name in PASSAGES for name in map(column_name, row))
+
+
+def warnings_of_test_keys(keys: Iterable[str], split: str) -> list[str]:
+    """Returns a warning for each key of JSON whose rows are read, but that is named like test data.
+
+    There are none if the `split` that is being read is itself for evaluation.
+    """
+    if is_for_evaluation(split):
+        return []
+    return [
+        f"key {shown(abridged(key))} is named like test data, but its rows are trained on (to "
+        "leave them out, move them to a file of their own)"
+        for key in keys
+        if is_for_evaluation(key)
+    ]
 
 
 class _Flattener:
@@ -181,6 +198,7 @@ class _Flattener:
                 nested[name] = rows
         if not nested:
             return []
+        self.remarks += warnings_of_test_keys(nested, self._shapes.split)
         parent = _without(cells, *nested)
         tables = [name for name in parent.keys() - self._shapes.columns if _is_long(parent[name])]
         if tables:

@@ -108,7 +108,10 @@ class Shapes:
     def __init__(self, data: DataSpec) -> None:
         self.text = column_name(data.text_column)
         self.messages = column_name(data.messages_column or "messages")
-        self._unnamed = DataSpec(system=data.system, class_names=data.class_names, rules=data.rules)
+        self._unnamed = DataSpec(
+            system=data.system, class_names=data.class_names, rules=data.rules, split=data.split
+        )
+        self.split = data.split
         self.system = data.system
         self.is_labelled = data.labelled
         self.names_classes = data.class_names

@@ -15,6 +15,7 @@ from p2pdiloco.data.sources import Source
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.splits import USUAL_SPLITS
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 
@@ -22,15 +23,13 @@ RECORDS_MAX = 100_000
 """The most validation records that are read. Each takes a few hundred bytes of memory while the
 training data is compared with them."""
 
-_SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "train")
-"""If a file or folder has several splits, the first of these that it has is read."""
-
 
 class Validation:
     """The records of the validation files, which must be kept out of the training data.
 
     The constructor reads the files, and raises UserError if they have no rows. They are read as
-    text unless the `task` has a reader of its own, which may need the `tokenizer`.
+    text unless the `task` has a reader of its own, which may need the `tokenizer`. Of several
+    splits, the first among `USUAL_SPLITS` is read.
     """
 
     def __init__(
@@ -41,7 +40,7 @@ class Validation:
         tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> None:
         errors = []
-        for split in _SPLITS:
+        for split in USUAL_SPLITS:
             self.report = DataReport()
             update = {"source": "files", "paths": data.eval_paths, "dataset": None, "split": split}
             self._data = data.model_copy(update=update)

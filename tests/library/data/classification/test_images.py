@@ -16,7 +16,7 @@ from PIL import ExifTags, Image
 
 from p2pdiloco.data.classification import shards as image_shards
 from p2pdiloco.data.classification.decoding import decode_image
-from p2pdiloco.data.classification.folders import HELD_OUT_SPLITS, look_like_images
+from p2pdiloco.data.classification.folders import look_like_images
 from p2pdiloco.data.classification.reader import open_images, prepare_images
 from p2pdiloco.data.classification.shards import (
     Classes,
@@ -28,6 +28,7 @@ from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import DataReport, Pixels
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.files.splits import IMAGE_EVALUATION_SPLITS
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD
 
@@ -168,7 +169,7 @@ def test_val_is_held_out_and_a_class_that_it_lacks_gives_up_some(
         ("trainset", "valset"),
         ("TrainData", "test1"),
         ("train/train", "test/test"),
-        *(("train", split) for split in HELD_OUT_SPLITS),
+        *(("train", split) for split in IMAGE_EVALUATION_SPLITS),
     ],
 )
 def test_splits_are_recognized_by_a_word_of_their_name(
