@@ -6,5 +6,6 @@
 and `sharding/` stores them for the nodes to read.
 
 `classification/` does the same for labelled images, and `image_chat/` reads chats with pictures.
-For a new run, `tables/` chooses which columns to learn.
+For a new run, `tables/` chooses which columns to learn. `column_names.py` has the names by which
+all of them know a column's role.
 """

@@ -15,12 +15,9 @@ from p2pdiloco.data.chat.turns import (
     turn,
     with_calls_joined,
 )
+from p2pdiloco.data.column_names import CONTEXTS, SYSTEMS, TOOLS
 from p2pdiloco.data.limits import NothingToLearnError, RowError
 from p2pdiloco.data.records import Conversation
-
-CONTEXTS = ("input", "context", "passage")
-SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
-TOOLS = ("tools", "functions")
 
 _MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content|parts)["']\s*:""")
 _ANSWER_AS_TEXT = re.compile(

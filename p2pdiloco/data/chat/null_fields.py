@@ -9,7 +9,8 @@ from contextlib import suppress
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import structured
-from p2pdiloco.data.chat.conversations import TOOLS, Cells, holds_messages
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
+from p2pdiloco.data.column_names import TOOLS
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import Change
 

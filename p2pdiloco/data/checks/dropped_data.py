@@ -9,9 +9,10 @@ import shlex
 from collections.abc import Callable, Iterator
 from itertools import accumulate, chain
 
+from p2pdiloco.data.column_names import CLASS_NAME
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Example, Tally
-from p2pdiloco.data.row_shapes.rows import CLASS_NAME, EMPTY_TEXT
+from p2pdiloco.data.row_shapes.rows import EMPTY_TEXT
 from p2pdiloco.data.tables.columns import as_flags, choose_columns, names_in
 from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError

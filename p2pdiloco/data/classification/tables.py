@@ -10,11 +10,11 @@ from typing import Any
 
 from p2pdiloco.data.cells import column_name
 from p2pdiloco.data.classification.folders import class_name
+from p2pdiloco.data.column_names import SPLIT_COLUMNS
 from p2pdiloco.data.hub import explained, is_selection
 from p2pdiloco.data.marks import mark_meaning
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
-from p2pdiloco.data.unused import SPLIT_COLUMNS
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import IMAGE_EVALUATION_SPLITS, is_for_evaluation
 from p2pdiloco.spec import DataSpec

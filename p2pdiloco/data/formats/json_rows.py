@@ -19,12 +19,13 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import JSON_DECODER, Row, column_name, json_problem, parse_json
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.turns import is_message
+from p2pdiloco.data.column_names import PASSAGES, PROMPTS
 from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Change, DataReport
 from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows, warnings_of_test_keys
-from p2pdiloco.data.row_shapes.rows import PASSAGES, PROMPTS, Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import USUAL_SPLITS
 

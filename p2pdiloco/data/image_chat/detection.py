@@ -8,14 +8,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pdiloco.data.cells import WithOptions
-from p2pdiloco.data.chat.conversations import CONTEXTS
 from p2pdiloco.data.classification.folders import is_named_like_image
+from p2pdiloco.data.column_names import CHOSEN, CLASS_NAME, CONTEXTS
 from p2pdiloco.data.image_chat.folders import picture_folder
 from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION
 from p2pdiloco.data.image_chat.rows import PICTURE_COLUMNS
 from p2pdiloco.data.image_chat.sample import PictureSample, picture_sample
-from p2pdiloco.data.row_shapes.pair_rows import CHOSEN
-from p2pdiloco.data.row_shapes.rows import CLASS_NAME, Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.tables.columns import Keys, names_in, names_under
 from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tables.table import Column, Table

@@ -13,7 +13,8 @@ from string import ascii_lowercase
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import WithOptions, as_text, is_blank
-from p2pdiloco.data.chat.conversations import CONTEXTS, Cells
+from p2pdiloco.data.chat.conversations import Cells
+from p2pdiloco.data.column_names import CONTEXTS
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Conversation, DataReport
 

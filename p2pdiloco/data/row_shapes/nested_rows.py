@@ -7,7 +7,6 @@
 Each new row inherits the other columns. The survey and the reader both see only the result.
 """
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
@@ -15,8 +14,26 @@ from itertools import product
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, WithOptions, abridged, check_value, column_name, is_blank
-from p2pdiloco.data.chat.conversations import SYSTEMS, TOOLS, Cells, holds_messages
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.exports import is_export
+from p2pdiloco.data.column_names import (
+    ANSWER_NAME,
+    ANSWERS,
+    CAPTIONS,
+    CLASS_NAME,
+    COMPLETIONS,
+    DIALOGUES,
+    OPTIONS,
+    PASSAGE_NAME,
+    PASSAGES,
+    PROMPTS,
+    QUESTIONS,
+    SOLUTION_NAME,
+    SUBJECT_NAME,
+    SYSTEMS,
+    TOOLS,
+    is_media,
+)
 from p2pdiloco.data.limits import NothingToLearnError, RowError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Change, DataReport, Omission
@@ -29,8 +46,8 @@ from p2pdiloco.data.row_shapes.nested_values import (
     passage_in,
     texts_in,
 )
-from p2pdiloco.data.row_shapes.rows import CLASS_NAME, COMPLETIONS, PASSAGES, PROMPTS, Shapes
-from p2pdiloco.data.unused import is_media, is_redundant, report_lost_fields
+from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.unused import is_redundant, report_lost_fields
 from p2pdiloco.files.splits import is_for_evaluation
 
 INHERITED_ITEMS_MAX = 100
@@ -38,18 +55,8 @@ INHERITED_ITEMS_MAX = 100
 time."""
 
 _SPEAKERS = [(user, model) for user in ("user", "human") for model in ("assistant", "gpt", "bot")]
-_DIALOGUES = ("conversation", "conversations", "dialog", "dialogue", "turns")
-_ANSWERS = ("answers", "answer")
-_ANSWER = re.compile(r"((correct|gold|golden|long|reference)_)?answers?(_?(spans?|texts?|key))?")
-_QUESTIONS = ("q", "stem", "question_text", "question_stem")
-_OPTIONS = ("choices", "options")
-_CAPTIONS = ("caption", "captions")
-_PASSAGE = re.compile(rf"({'|'.join(PASSAGES)}|ctx|doc)s?")
-_ABOUT = re.compile(r"(.*_)?(text|content|description|summary|review)")
-"""Matches what nested questions are about, if their row has neither a passage nor a picture."""
-_NO_QUESTIONS = ("history", "meta", "metadata", *_OPTIONS, *TOOLS, *COMPLETIONS)
+_NO_QUESTIONS = ("history", "meta", "metadata", *OPTIONS, *TOOLS, *COMPLETIONS)
 """The columns whose objects are never rows of their own."""
-_SOLUTION = re.compile(r".*correct.*|gold.*|right.*|answer_?(index|idx|key)")
 
 _UNNESTED = Change("nested questions, answers, passages and options are taken apart")
 _ALTERNATIVES = Omission("all but the commonest of the annotated answers to a question")
@@ -136,7 +143,7 @@ class _Flattener:
     def _flat(self, cells: Cells) -> list[Cells]:
         cells = self._without_annotations(cells)
         if self._shapes.matching_named(cells):
-            return _one_per_caption(cells) if any(map(self._is_named, _CAPTIONS)) else [cells]
+            return _one_per_caption(cells) if any(map(self._is_named, CAPTIONS)) else [cells]
         rows = self._of_parallel_lists(cells)
         if rows:
             return rows
@@ -155,8 +162,8 @@ class _Flattener:
 
     def _of_parallel_lists(self, cells: Cells) -> list[Cells]:
         """Returns the rows of a list of questions beside a list of their answers, or none."""
-        names = [name for name in ("questions", "question", *_ANSWERS) if name in cells]
-        if len(names) != 2 or names[0] in _ANSWERS or names[1] not in _ANSWERS:
+        names = [name for name in ("questions", "question", *ANSWERS) if name in cells]
+        if len(names) != 2 or names[0] in ANSWERS or names[1] not in ANSWERS:
             return []
         questions, answers = (self._one_text_each(cells[name]) for name in names)
         is_single = len(questions) == 1 and names[0] == "question"
@@ -167,7 +174,7 @@ class _Flattener:
         options = cells.get("options", cells.get("choices"))
         if not (isinstance(options, list) and len(options) == len(questions)):
             return [_as_chat(parent, exchanges)]
-        parent = self._with_passage(_without(parent, *_OPTIONS))
+        parent = self._with_passage(_without(parent, *OPTIONS))
         return [
             parent | {"question": question, "answer": answer, "options": own}
             for (question, answer), own in zip(exchanges, options, strict=True)
@@ -222,7 +229,7 @@ class _Flattener:
         if cells.keys().isdisjoint(PROMPTS) or isinstance(cells.get("question"), list):
             return cells
         plain = dict(cells)
-        for name in ("question", *_ANSWERS):
+        for name in ("question", *ANSWERS):
             texts = texts_in(cells.get(name))
             if texts is not None and is_annotated(cells[name]):
                 plain[name] = self._commonest(texts, _ALTERNATIVES)
@@ -235,8 +242,14 @@ class _Flattener:
         if isinstance(question, dict) and "stem" in question:
             plain = _without(cells, "question") | question
         plain = _with_usual_names(plain)
-        names = [name for name in plain if _ANSWER.fullmatch(name) or _may_hold_the_answer(name)]
-        if len(names) != 1 or plain.keys().isdisjoint(PROMPTS) or not _ANSWER.fullmatch(names[0]):
+        names = [
+            name for name in plain if ANSWER_NAME.fullmatch(name) or _may_hold_the_answer(name)
+        ]
+        if (
+            len(names) != 1
+            or plain.keys().isdisjoint(PROMPTS)
+            or not ANSWER_NAME.fullmatch(names[0])
+        ):
             return cells
         answers = texts_in(plain[names[0]])
         if answers is None or self._is_named(names[0]):
@@ -253,12 +266,12 @@ class _Flattener:
             return cells
         question = next(cells[name] for name in PROMPTS if name in cells)
         answer = next(cells[name] for name in COMPLETIONS if name in cells)
-        parts = {name: passage_in(cells[name]) for name in cells if _PASSAGE.fullmatch(name)}
-        parts |= {name: options_in(cells[name], answer) for name in _OPTIONS if name in cells}
+        parts = {name: passage_in(cells[name]) for name in cells if PASSAGE_NAME.fullmatch(name)}
+        parts |= {name: options_in(cells[name], answer) for name in OPTIONS if name in cells}
         if not isinstance(question, str) or any(map(holds_messages, cells.values())):
             return cells
         new = {name: text for name, text in parts.items() if text}
-        for name in _OPTIONS:
+        for name in OPTIONS:
             if name in new and _lists_options(question, cells[name]):
                 del new[name]
         is_nested = any(isinstance(cells[name], list | dict) for name in new)
@@ -269,7 +282,7 @@ class _Flattener:
         if has_other_context or not parts:
             return cells
         joined = [name for name in parts if not self._is_named(name)]
-        passage = "\n\n".join(text for name, text in parts.items() if name not in _OPTIONS)
+        passage = "\n\n".join(text for name, text in parts.items() if name not in OPTIONS)
         context = WithOptions("\n\n".join(parts.values()), passage)
         return _without(cells, *joined) | {"context": context}
 
@@ -287,7 +300,7 @@ def _lacks_answer(cells: Cells, shapes: Shapes) -> bool:
     """Returns whether the answer is empty. That is no matter if another column is learnt."""
     named = shapes.matching_named(cells)
     learnt = named[0][-1] if named else "answer"
-    return learnt in _ANSWERS and learnt in cells and is_blank(cells[learnt])
+    return learnt in ANSWERS and learnt in cells and is_blank(cells[learnt])
 
 
 def _as_chat(parent: Cells, exchanges: Sequence[tuple[JsonValue, JsonValue]]) -> Cells:
@@ -310,7 +323,7 @@ def _one_per_caption(cells: Cells) -> list[Cells]:
     has_several = any(isinstance(value, list) and len(value) > 1 for value in pictures)
     if not pictures or has_several or _is_exchange(cells):
         return [cells]
-    for name in _CAPTIONS:
+    for name in CAPTIONS:
         captions = texts_in(cells.get(name))
         if captions:
             return [cells | {name: caption} for caption in captions]
@@ -319,7 +332,7 @@ def _one_per_caption(cells: Cells) -> list[Cells]:
 
 def _with_usual_names(cells: Cells) -> Cells:
     """Renames a question such as `q`, and its answer `a` unless that is one of several options."""
-    question = next((name for name in _QUESTIONS if name in cells), None)
+    question = next((name for name in QUESTIONS if name in cells), None)
     if question is None or not cells.keys().isdisjoint(PROMPTS):
         return cells
     names = {question: "question"}
@@ -330,7 +343,7 @@ def _with_usual_names(cells: Cells) -> Cells:
 
 def _dialogue(column: str, items: list[Cells]) -> list[tuple[JsonValue, JsonValue]]:
     """Returns the exchanges of a list whose name or keys show that it is one conversation."""
-    speakers = [*_SPEAKERS, *product(PROMPTS, COMPLETIONS)] if column in _DIALOGUES else _SPEAKERS
+    speakers = [*_SPEAKERS, *product(PROMPTS, COMPLETIONS)] if column in DIALOGUES else _SPEAKERS
     for user, model in speakers:
         if all(user in item and model in item for item in items):
             return [(item[user], item[model]) for item in items]
@@ -349,7 +362,7 @@ def _is_id(name: str) -> bool:
 
 def _may_hold_the_answer(name: str) -> bool:
     """Beside such a column, `answers` may list the options of a multiple choice."""
-    return name in COMPLETIONS or bool(_SOLUTION.fullmatch(name) or CLASS_NAME.fullmatch(name))
+    return name in COMPLETIONS or bool(SOLUTION_NAME.fullmatch(name) or CLASS_NAME.fullmatch(name))
 
 
 def _is_exchange(cells: Cells) -> bool:
@@ -364,9 +377,9 @@ def _is_long(value: JsonValue) -> bool:
 
 def _passages(cells: Cells) -> dict[str, str]:
     """Returns the columns that the row's nested questions are about, as text."""
-    names = [name for name in cells if _PASSAGE.fullmatch(name)]
+    names = [name for name in cells if PASSAGE_NAME.fullmatch(name)]
     if not (names or any(is_media(name) or name == "file_name" for name in cells)):
-        names = [name for name in cells if _ABOUT.fullmatch(name)]
+        names = [name for name in cells if SUBJECT_NAME.fullmatch(name)]
     texts = {name: passage_in(cells[name]) for name in names}
     return {name: text for name, text in texts.items() if text}
 

@@ -12,12 +12,10 @@ from dataclasses import dataclass
 
 from p2pdiloco.data.cells import NAME_CHARACTERS_MAX, abridged, is_blank
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
+from p2pdiloco.data.column_names import CHOSEN
 from p2pdiloco.data.marks import truth
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Conversation, Document, Record
-
-CHOSEN = ("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred_output")
-REJECTED = (*(name.replace("chosen", "rejected") for name in CHOSEN[:-1]), "non_preferred_output")
 
 NO_PROMPT = "chosen and rejected have no prompt"
 """The beginning of every cause for which a pair without a prompt is skipped."""

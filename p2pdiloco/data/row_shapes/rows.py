@@ -6,7 +6,7 @@ are the prompt. `RowConverter` builds the record.
 
 A row's other columns have one of four uses. Optional ones, such as `system` and `tools`, become
 part of the conversation. One such as `weight` marks whether the row is learnt. A preference pair
-has a column for its rejected answer. The rest is unused, and gets a warning if it could matter.
+has a column for its rejected answer. The rest is unused, and the report names it.
 """
 
 import json
@@ -28,9 +28,6 @@ from p2pdiloco.data.cells import (
     structured,
 )
 from p2pdiloco.data.chat.conversations import (
-    CONTEXTS,
-    SYSTEMS,
-    TOOLS,
     Cells,
     holds_messages,
     read_conversation,
@@ -38,6 +35,22 @@ from p2pdiloco.data.chat.conversations import (
 )
 from p2pdiloco.data.chat.exports import read_export
 from p2pdiloco.data.chat.null_fields import without_filled_nulls
+from p2pdiloco.data.column_names import (
+    CHOSEN,
+    CLASS_NAME,
+    COMPLETIONS,
+    CONTEXTS,
+    GROUP_ID,
+    MESSAGES,
+    OPTIONS,
+    PASSAGES,
+    PROMPTS,
+    REJECTED,
+    SYSTEMS,
+    TOOLS,
+    hints_of,
+    is_media,
+)
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.marks import VERDICTS, read_marks, truth
 from p2pdiloco.data.paths import shown
@@ -52,20 +65,12 @@ from p2pdiloco.data.records import (
 )
 from p2pdiloco.data.row_shapes.choices import ChoiceCheck, names_choices
 from p2pdiloco.data.row_shapes.lost_fields import content_of, lost_fields
-from p2pdiloco.data.row_shapes.pair_rows import (
-    CHOSEN,
-    REJECTED,
-    is_a_note,
-    prompt_doubt,
-    rejected_column,
-)
+from p2pdiloco.data.row_shapes.pair_rows import is_a_note, prompt_doubt, rejected_column
 from p2pdiloco.data.row_shapes.values import value_warnings, with_class_names
 from p2pdiloco.data.unused import (
-    could_matter,
     count_unseen,
-    is_media,
+    marks_beside_text,
     report_lost_fields,
-    unused_beside_text,
     unused_in_chat,
 )
 from p2pdiloco.errors import UserError
@@ -76,16 +81,6 @@ BAD_ROWS_MAX = 1000
 
 EMPTY_TEXT = "the text is empty"
 
-_MESSAGES = ("messages", "conversations", "conversation", "contents")
-PROMPTS = ("instruction", "prompt", "question", "query", "problem", "input", "user")
-COMPLETIONS = ("output", "completion", "response", "solution", "answer", "assistant")
-_WORKS = ("story", "article", "document", "transcript")
-PASSAGES = (*CONTEXTS, *_WORKS, "paragraph", "chunk", "content", "body", "abstract")
-_GROUP_ID = re.compile(r"(conv(ersation)?|chat|dialog(ue)?|thread|session|doc(ument)?|group)_?id")
-CLASS_NAME = re.compile(
-    r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
-)
-"""Matches the name of a column of classes, such as `label` or `intent_name`."""
 PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
 """Text that stands for a picture, a video or a recording."""
 
@@ -137,14 +132,14 @@ class Shapes:
         complete = [names for names in named if all(names)]
         self.named = [tuple(column_name(name) for name in names if name) for names in complete]
         self._shapes = self.named or [
-            *((prompt, chosen) for prompt in (*_MESSAGES, *PROMPTS) for chosen in CHOSEN),
-            *((name,) for name in (*CHOSEN, *_MESSAGES)),
+            *((prompt, chosen) for prompt in (*MESSAGES, *PROMPTS) for chosen in CHOSEN),
+            *((name,) for name in (*CHOSEN, *MESSAGES)),
             *((prompt, completion) for prompt in PROMPTS for completion in COMPLETIONS),
             ("text",),
         ]
         usual = {*PROMPTS, *COMPLETIONS, *self.rejected, *CONTEXTS, *SYSTEMS, *TOOLS}
         self.columns = usual.union(
-            *self._shapes, ["text", "choices", "options", "history", "label", "chat_messages"]
+            *self._shapes, [*OPTIONS, "text", "history", "label", "chat_messages"]
         )
         """The known column names. A JSON key with such a name belongs to a single row, so its value
         is never taken for a list of rows."""
@@ -153,9 +148,9 @@ class Shapes:
     def reads(self, name: str) -> bool:
         """Returns whether a column could matter, so that its values need to be read."""
         name = column_name(name)
-        is_group_id = self.has_rules_of_0_7 and bool(_GROUP_ID.fullmatch(name))
+        is_group_id = self.has_rules_of_0_7 and bool(GROUP_ID.fullmatch(name))
         is_known = name in self.columns or is_group_id or names_choices(name)
-        return self.takes_any or is_known or could_matter(name)
+        return self.takes_any or is_known or bool(hints_of(name))
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         """Returns the shapes whose columns are all among `names`, in order of preference."""
@@ -315,7 +310,7 @@ class RowConverter:
             record, about_pair = self._pair(record, cells, shape, rejected, others)
             warnings += about_pair
         if isinstance(record, Document):
-            warnings += unused_beside_text(others, record.text, is_named=bool(self._shapes.named))
+            warnings += marks_beside_text(others)
         else:
             warnings += self._unused_columns(others, record)
             record = _with_subjects(record, cells, used)
@@ -527,7 +522,7 @@ def _with_subjects(chat: Conversation, cells: Cells, used: Collection[str]) -> C
     values = [cells[name] for name in used if name in PASSAGES and name != "input"]
     texts = [each.passage if isinstance(each, WithOptions) else str(each) for each in values]
     passages = [text for text in texts if " " in text.strip() or not text.isascii()]
-    ids = [cells[name] for name in cells if _GROUP_ID.fullmatch(name)]
+    ids = [cells[name] for name in cells if GROUP_ID.fullmatch(name)]
     subjects = (*passages, *(str(each) for each in ids if not is_blank(each)))
     return replace(chat, subjects=subjects) if subjects else chat
 

@@ -18,13 +18,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pdiloco.data.cells import abridged, column_name
-from p2pdiloco.data.chat.conversations import CONTEXTS
-from p2pdiloco.data.row_shapes.pair_rows import CHOSEN, REJECTED, is_a_note, share_a_prompt
-from p2pdiloco.data.row_shapes.rows import PASSAGES
+from p2pdiloco.data.column_names import (
+    CHOSEN,
+    CONTEXTS,
+    NUMBERED_OPTION_NAME,
+    OPTION_NAME,
+    PASSAGES,
+    REJECTED,
+    VERDICT_WORD,
+    WORSE_WORD,
+    names_an_input,
+)
+from p2pdiloco.data.row_shapes.pair_rows import is_a_note, share_a_prompt
 from p2pdiloco.data.tables.file_sample import FileSample, RowKind
 from p2pdiloco.data.tables.survey import DataSurvey, TableSample, as_table
 from p2pdiloco.data.tables.table import COMPARED_ROWS_MAX, Column, Table
-from p2pdiloco.data.unused import names_an_input
 from p2pdiloco.display import escaped
 from p2pdiloco.spec.data import OTHER_TABLES_MAX
 
@@ -41,19 +49,10 @@ FineWeb."""
 _SIDE_KEYS = {"chosen_column", "rejected_column"}
 _USER_MESSAGE = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human)["']""", re.IGNORECASE)
 _ANSWER_MESSAGE = re.compile(r"""["'](role|from)["']\s*:\s*["'](assistant|gpt|model)["']""")
-_OPTION = re.compile("[a-e]|.*(choice|option).*")
-"""Matches the name of a column that holds an option of a multiple-choice question."""
-_NUMBERED_OPTION = re.compile(r"(opt?|ans|answer|alternative|ending)_?[a-e\d]")
 _OPTION_KEY = re.compile(r"\(?[a-z\d][.)]?", re.IGNORECASE)
 """Matches an answer that only refers to an option, such as "B", "(b)" or "2."."""
-_VERDICT = re.compile(
-    r"(^|_)(winner|won|prefer\w*|better|best|choice|chosen|verdict|vote|label|score|rating|rank)"
-)
-"""Finds a word in a column's name that suggests a judgement between two answers."""
 _SIDE = re.compile(r"(\w+[ _])?[ab012]|left|right|first|second|tie.*|both|neither", re.IGNORECASE)
 """Matches a value that names the winner of a pair, such as "model_a", "left" or "tie"."""
-_WORSE = re.compile("bad|worse|wrong|incorrect|los[et]|negative|reject|dispreferred")
-"""Finds a word in a column's name that suggests the rejected side."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,9 +285,10 @@ def _further_inputs(
 
 def _is_named_like_an_input(column: Column) -> bool:
     """Returns whether a column is named like part of a question, and is not a reference to one."""
-    if _NUMBERED_OPTION.fullmatch(column.name):
+    if NUMBERED_OPTION_NAME.fullmatch(column.name):
         return True
-    return names_an_input(column.name) and (column.is_prose or bool(_OPTION.fullmatch(column.name)))
+    is_option = bool(OPTION_NAME.fullmatch(column.name))
+    return names_an_input(column.name) and (column.is_prose or is_option)
 
 
 def _complete_named(table: Table, named: Keys) -> ColumnChoice:
@@ -436,7 +436,7 @@ def _varying_winner_refusal(table: Table, guess: Keys) -> str:
     """Returns a refusal if a column says for each row which of the guessed sides is better."""
     worse = names_under("rejected_column", guess)
     # A column that is named as the worse one is the worse one in every row.
-    if not worse or worse[0] in REJECTED or _WORSE.search(worse[0]):
+    if not worse or worse[0] in REJECTED or WORSE_WORD.search(worse[0]):
         return ""
     for column in table.columns:
         # A verdict's values may be words for a side, or the names of the table's columns.
@@ -444,7 +444,7 @@ def _varying_winner_refusal(table: Table, guess: Keys) -> str:
             _SIDE.fullmatch(value) or column_name(value) in table.examples
             for value in column.values
         )
-        is_verdict = names_sides or (_VERDICT.search(column.name) and not column.is_prose)
+        is_verdict = names_sides or (VERDICT_WORD.search(column.name) and not column.is_prose)
         if is_verdict and column.num_distinct > 1 and not column.is_bookkeeping:
             return (
                 f"column {escaped(abridged(column.name))} seems to say which of two answers has "
@@ -478,7 +478,7 @@ def _guessed_sides(
         is_named = all(each.is_named_answer for each in columns if each.name in answers)
         is_clear = is_named and len(others) == 1
     # The earlier column is taken for the better one, unless its name says otherwise.
-    answers.sort(key=lambda name: bool(_WORSE.search(name)))
+    answers.sort(key=lambda name: bool(WORSE_WORD.search(name)))
     better = chosen[0] if chosen else answers[0]
     worse = rejected[-1] if rejected else answers[-1]
     prompts = inputs or [each.name for each in others[:1]]

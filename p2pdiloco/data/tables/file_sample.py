@@ -18,13 +18,13 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import Row, check_value, column_name
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice, is_export
+from p2pdiloco.data.column_names import CHOSEN
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import json_size, reservoir, until_full
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.nested_rows import RowOfDocument, flat_rows
-from p2pdiloco.data.row_shapes.pair_rows import CHOSEN
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.data.sources import Source
 from p2pdiloco.errors import UserError

@@ -11,11 +11,21 @@ from functools import cached_property
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import is_blank
-from p2pdiloco.data.chat.conversations import SYSTEMS, TOOLS, Cells, holds_messages
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
+from p2pdiloco.data.column_names import (
+    BOOKKEEPING_NAME,
+    CLASS_NAME,
+    ORIGIN_NAME,
+    PROPERTY_NAME,
+    REQUESTS,
+    SPLIT_COLUMNS,
+    SYSTEMS,
+    TOOLS,
+    names_an_answer,
+)
 from p2pdiloco.data.formats.csv_layout import UNNAMED
 from p2pdiloco.data.marks import mark_meaning
-from p2pdiloco.data.row_shapes.rows import CLASS_NAME, COMPLETIONS, PROMPTS
-from p2pdiloco.data.unused import SPLIT_COLUMNS, is_redundant
+from p2pdiloco.data.unused import is_redundant
 
 EXAMPLE_CHARACTERS_MAX = 60
 """The characters of an example value that are kept, so that it fits a line with its column's
@@ -25,13 +35,6 @@ COMPARED_ROWS_MAX = 50
 """The most rows that are compared to see whether a column repeats others. Each row takes a search,
 and this many are enough."""
 
-_ANSWERS = (*COMPLETIONS, "summary", "translation", "reply", "target_text", "output_text")
-_BOOKKEEPING = re.compile(
-    r"(.*_)?(date|time|timestamp|at|url|path|count|length|tokens|license|crawl|dump|snapshot)"
-    r"|id|meta(data)?|added|created|updated|modified|perplexity|language_score|unnamed:.*"
-)
-_ORIGIN = re.compile(r"(.*_)?(id|source|title|file|filename|chapter|page|year|index|idx)|__index.*")
-_PROPERTY = re.compile(r"(.*_)?(author|lang|language|domain)")
 _NUMBER = re.compile(r"[-+]?\d+([.,]\d+)?")
 _KEY = re.compile(r"(?=.*\d)[\w<>:#/-]+|https?://\S+|\d+[-/.]\d+[-/.]\d+[ \w:.+-]{0,22}", re.ASCII)
 
@@ -50,7 +53,7 @@ class Table:
         self.columns = [
             Column(name, rows, is_first=index == 0)
             for index, (name, count) in enumerate(counts.items())
-            if self.examples[name] and (5 * count >= len(rows) or _names_an_answer(name))
+            if self.examples[name] and (5 * count >= len(rows) or names_an_answer(name))
         ]
         """The columns that hold any value. A key that fewer than a fifth of the rows have counts
         only if it is named like an answer."""
@@ -104,13 +107,13 @@ class Column:
         self.num_distinct = len(set(self.values))
         self.repeats = 2 * self.num_distinct <= len(self.values)
         """Whether at most half of its values are distinct, as with classes."""
-        self.is_named_prompt = name in PROMPTS and name != "user"
-        self.is_named_answer = _names_an_answer(name)
+        self.is_named_prompt = name in REQUESTS
+        self.is_named_answer = names_an_answer(name)
         self.is_answer = self.is_named_answer or (self.repeats and self.num_distinct > 1)
         """Whether it is named like an answer, or its values repeat as classes do."""
-        self.tells_origin = bool(_ORIGIN.fullmatch(name)) and not _names_class_ids(name)
+        self.tells_origin = bool(ORIGIN_NAME.fullmatch(name)) and not _names_class_ids(name)
         """Whether it is named like a title or a source."""
-        self.is_named_like_metadata = self.tells_origin or bool(_PROPERTY.fullmatch(name))
+        self.is_named_like_metadata = self.tells_origin or bool(PROPERTY_NAME.fullmatch(name))
         """A column such as `title` or `author` could still be the answer."""
 
     @property
@@ -129,7 +132,7 @@ class Column:
         name = self.name
         if self.has_a_known_name and name != "id":
             return False
-        if self.has_another_use or _BOOKKEEPING.fullmatch(name):
+        if self.has_another_use or BOOKKEEPING_NAME.fullmatch(name):
             return True
         if UNNAMED.fullmatch(name) and self._is_first and self.is_numeric:
             return True  # It is the index that pandas writes.
@@ -193,10 +196,6 @@ class Column:
             return False
         numbers = [float(value.replace(",", ".")) for value in self.values]
         return numbers != sorted(numbers)
-
-
-def _names_an_answer(name: str) -> bool:
-    return name in _ANSWERS or bool(CLASS_NAME.fullmatch(name))
 
 
 def _names_class_ids(name: str) -> bool:

@@ -357,7 +357,7 @@ def test_rows_become_conversations(row: object, messages: list[Any], context: li
 def test_the_spec_names_columns_and_left_out_content_is_reported() -> None:
     write(table([{"My Q": "Q", "My A": "A", "context": "C", "log": json.dumps(CHAT * 2)}]))
     [record], report = read("data", prompt_column="My Q", completion_column="my a")
-    assert record.messages == CHAT and "warning: column context" in report
+    assert record.messages == CHAT and "(not used: context, log)" in report
     assert read("data", messages_column="log")[0][0].messages == CHAT * 2
     assert read("data", text_column="context")[0] == ["C"]
     write(lines({"conversation": "Q", "summary": "A"}))

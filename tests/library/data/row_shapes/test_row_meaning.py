@@ -266,12 +266,8 @@ def test_pictures_in_parquet_are_named_without_being_read() -> None:
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("choices", ["x", "y"]),
-        ("option_b", "x"),
-        ("sql_context", "CREATE TABLE"),
-        ("complex_cot", "hm"),
         ("story", "Once upon a time. " * 20),
-        ("chat_template_kwargs", {"enable_thinking": False}),
+        ("complex_cot", "Let me think. " * 20),
         ("videos", ["a.mp4"]),
         ("weight", 0.5),
         ("loss_mask", [0, 1]),
@@ -285,7 +281,7 @@ def test_pictures_in_parquet_are_named_without_being_read() -> None:
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_what_could_matter_and_is_not_used_is_named(name: str, value: object) -> None:
+def test_an_unused_long_text_picture_or_mark_gets_a_warning(name: str, value: object) -> None:
     for ending in ("jsonl", "csv", "parquet"):
         remarks = Learnt(*[{**PAIR, name: value}] * 3, ending=ending).remarks
         assert remarks.startswith(f"warning: column {name} ") and remarks.endswith("(3 in all)")
@@ -295,13 +291,37 @@ def test_what_could_matter_and_is_not_used_is_named(name: str, value: object) ->
 
 
 @pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("choices", ["x", "y"]),
+        ("option_b", "x"),
+        ("sql_context", "CREATE TABLE"),
+        ("complex_cot", "hm"),
+        ("correct_answer", "x"),
+        ("chat_template_kwargs", {"enable_thinking": False}),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_any_other_unused_field_is_named_without_a_warning(name: str, value: object) -> None:
+    for row in (PAIR, {"text": "T"}):
+        for ending in ("jsonl", "csv", "parquet"):
+            report = DataReport()
+            list(read_records(saved(({**row, name: value},) * 3, ending), Path(), report))
+            assert report.columns_with("left out") == [name]
+            assert not report.warnings
+    assert f"messages[].{name} (1)" in Learnt(answered("good", **{name: value})).remarks
+    in_part = answered([{"type": "text", "text": "good", name: value}])
+    assert f"messages[].content[].{name} (1)" in Learnt(in_part).remarks
+
+
+@pytest.mark.parametrize(
     ("row", "words"),
     [
         ({**PAIR, "metadata": {"train": False}}, "column metadata"),
         ({"messages": [{**USER, "train": True}, GOOD]}, "a user message is marked to be learnt"),
         (answered([{"type": "redacted_thinking"}, "good"]), "redacted"),
         (answered("", tool_calls=[{"name": "f", "weight": 0}]), "a tool call's mark"),
-        ({"text": "Q", "response": "A"}, "column response"),
+        ({"text": "T", "weight": 0.5}, "column weight"),
     ],
 )
 def test_other_things_that_are_not_honoured_are_named(row: object, words: str) -> None:
