@@ -108,8 +108,7 @@ class DataSurvey:
 
     def first_rows(self) -> TableSample:
         """Is like `table`, but reads only the starts of the largest files, as 0.5.0 did."""
-        shapes = self._any_shapes()
-        shapes.needs_simple_header = True
+        shapes = _FallbackShapes(self._parsing)
 
         def starts(group: list[Source]) -> list[FileSample]:
             return [
@@ -146,17 +145,11 @@ class DataSurvey:
     def _sample(self, source: Source) -> FileSample:
         key = (os.path.realpath(source.name), self._parsing, self._only_start)
         if key not in self._cache:
-            shapes = self._any_shapes()
-            shapes.takes_pictures = True
+            shapes = _AnyShapes(self._parsing)
             share = source.quota.share if source.quota else 1
             sampler = FileSampler(self.data, shapes, share, only_start=self._only_start)
             self._cache[key] = sampler.sample(source)
         return self._cache[key]
-
-    def _any_shapes(self) -> Shapes:
-        shapes = Shapes(self._parsing)
-        shapes.takes_any = True
-        return shapes
 
     @cached_property
     def _parsing(self) -> DataSpec:
@@ -201,6 +194,20 @@ def as_table(files: Sequence[FileSample], *kinds: RowKind | None) -> TableSample
         needs_names=bool(to_name),
         error=next((file.error for file in files if file.error), ""),
     )
+
+
+class _AnyShapes(Shapes):
+    """Reads tables of any columns, with their pictures."""
+
+    takes_any = True
+    takes_pictures = True
+
+
+class _FallbackShapes(Shapes):
+    """Reads the tables that 0.5.0 found."""
+
+    takes_any = True
+    needs_simple_header = True
 
 
 class _NamedShapes(Shapes):
