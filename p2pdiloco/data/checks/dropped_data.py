@@ -1,6 +1,6 @@
 """Warns when much of the data is not learnt, and says how to fix that.
 
-"Loss" here means lost data: skipped rows, truncated text, unused columns and skipped files.
+Data is dropped with skipped rows, truncated text, unused columns and skipped files.
 """
 
 import json
@@ -18,7 +18,7 @@ from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 
 NOTABLE_SHARE = 0.1
-"""The share of rows or text from which a problem gets a warning. Smaller losses are only listed in
+"""The share of rows or text from which a problem gets a warning. A smaller share is only listed in
 the report."""
 
 MOST = 0.5
@@ -34,10 +34,13 @@ Trainable = Callable[[int], int | None]
 """Returns the longest length, up to the given one, that this machine has the memory for, if any."""
 
 
-def loss_warnings(
+def dropped_data_warnings(
     report: DataReport, num_examples: int, positions: int | None, trainable: Trainable | None = None
 ) -> Iterator[str]:
-    """Yields a warning for each large loss of data. `positions` is the model's longest input."""
+    """Yields a warning for each large part that is dropped.
+
+    `positions` is the model's longest input.
+    """
     skipped_rows = _skipped_rows(report, num_examples)
     num_skipped = sum(skipped_rows.values())
     share_of_rows = num_skipped / max(1, num_skipped + num_examples)

@@ -6,7 +6,7 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
-from p2pdiloco.data.checks.dropped_data import NOTABLE_SHARE, Trainable, loss_warnings
+from p2pdiloco.data.checks.dropped_data import NOTABLE_SHARE, Trainable, dropped_data_warnings
 from p2pdiloco.data.checks.target_checks import TargetChecks
 from p2pdiloco.data.classes import classes_among, spelling_warnings
 from p2pdiloco.data.records import ChatPiece, DataReport, Example
@@ -71,7 +71,7 @@ class Judge:
 
         A chat template without an end token is not among them, since `report` has that warning.
         """
-        yield from loss_warnings(report, self._num_rows, positions, trainable)
+        yield from dropped_data_warnings(report, self._num_rows, positions, trainable)
         yield from spelling_warnings(classes_among(report.answers))
         yield from self._targets.warnings()
         if data.max_tokens and not self._has_seen_all:

@@ -15,7 +15,7 @@ from openpyxl import Workbook
 from PIL import Image
 from pyarrow import ipc, parquet
 
-from p2pdiloco.data.checks.dropped_data import loss_warnings
+from p2pdiloco.data.checks.dropped_data import dropped_data_warnings
 from p2pdiloco.data.image_chat.chat import PICTURE_MARK, PictureChat, with_parts
 from p2pdiloco.data.image_chat.detection import LABEL_QUESTION, find_pictures
 from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION, read_picture_chats
@@ -254,7 +254,7 @@ def test_a_row_that_cannot_be_used_is_named(row: Any, cause: str, subject: str) 
     [(found, note)] = read.report.skipped.items()
     assert cause in found
     assert note.places == [f"data/rows.jsonl, line 2{subject}"]
-    [warning] = loss_warnings(read.report, len(read.chats), None)
+    [warning] = dropped_data_warnings(read.report, len(read.chats), None)
     assert warning.startswith("about 33% of the data is skipped")
 
 
