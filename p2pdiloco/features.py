@@ -43,16 +43,6 @@ class Features:
 
     plans_rl: bool
     """The rounds of RL may adapt to the measured links."""
-    fits_payloads: bool
-    """The period of a dense codec fits the uplinks, and a slow merge does not raise the density."""
-    has_calibrated_rounds: bool
-    """Rounds are planned as in the runs on which the forecast of the speed-up was calibrated."""
-    tree_broadcast: bool
-    """A large merge goes down a binomial tree, and a joiner fetches version 0 unannounced."""
-    spaces_launches: bool
-    """Rounds that fill the links are spread over nearly the whole period."""
-    ends_sparse: bool
-    """If the learning rates have decayed, only the shortest runs end with a dense merge."""
 
     vouches_for_siblings: bool
     """An unwitnessed merge may show the witnesses of another merge of the same parent."""
@@ -64,8 +54,6 @@ class Features:
     balances_on_request: bool
     """A pretrained mixture of experts has a balancing loss only if its config asks for the routers'
     logits."""
-    outlasts_outages: bool
-    """Nobody merges alone while the only other member is silent for a few seconds."""
     allows_for_scores: bool
     """Nobody merges alone while the only other member evaluates. The bootstrap peer's trials of
     unwitnessed work also keep to the time budget of the learner that evaluates for it."""
@@ -91,8 +79,6 @@ class Features:
     passed down a tree while it arrives. The plan fills the uplinks and relays of that tree."""
     keeps_fast_pace: bool
     """No round is lengthened for a slow learner or uplink, and late work is weighted by its age."""
-    ends_by_merged_tokens: bool
-    """The rates count as decayed once the run's tokens are merged, even if our own count lags."""
     scales_outer_only: bool
     """With an outer EMA, only the outer step is scaled with the number of members."""
     has_partner_mix2: bool
@@ -103,10 +89,6 @@ class Features:
     """The period allows for the processor time of merges."""
     counts_group_members: bool
     """A two-stage merge is scaled by the members of its groups, and not by the number of groups."""
-    hurries_at_rest: bool
-    """While all learners rest, each round opens as soon as the one before has ended."""
-    spreader_streams: bool
-    """A spreader passes a merge on while it arrives, and not only once it has applied it."""
     skips_lost_vectors: bool
     """A round of gossip ends without a vector that was lost, and the partner may still mix."""
     counts_partners_exactly: bool
@@ -145,16 +127,10 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         merges_when_resting=protocol >= 8,
         follows_trl=since("0.4") or protocol == 8,  # 0.4.0 goes by the protocol alone
         plans_rl=since("0.4"),
-        fits_payloads=plans_rounds and since("0.4"),
-        has_calibrated_rounds=plans_rounds and since("0.4"),
-        tree_broadcast=plans_rounds and since("0.4"),
-        spaces_launches=plans_rounds and since("0.4"),
-        ends_sparse=plans_rounds and since("0.4"),
         vouches_for_siblings=protocol >= 9,
         speeds_may_rise=protocol >= 9,
         measures_passes=protocol >= 9,
         balances_on_request=protocol >= 9,
-        outlasts_outages=protocol >= 9,
         allows_for_scores=protocol >= 9,
         has_one_rank=since("0.5"),
         always_fills_links=plans_rounds and since("0.5"),
@@ -165,13 +141,10 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         reads_contacts=protocol >= 11,
         streams_merges=plans_rounds and since("0.6"),
         keeps_fast_pace=plans_rounds and since("0.6"),
-        ends_by_merged_tokens=plans_rounds and since("0.6"),
         scales_outer_only=plans_rounds and since("0.6"),
         has_partner_mix2=since("0.6"),
         budgets_cpu=plans_rounds and since("0.7"),
         counts_group_members=plans_rounds and since("0.7"),
-        hurries_at_rest=plans_rounds and since("0.7"),
-        spreader_streams=plans_rounds and since("0.7"),
         skips_lost_vectors=since("0.7"),
         counts_partners_exactly=since("0.7"),
         uses_blake3=since("0.7"),

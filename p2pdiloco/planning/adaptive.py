@@ -40,7 +40,7 @@ SYNCS_PER_FULL_PERIOD = 1.25
 LEAD_STEPS = 1
 """A round opens during the last step of its period, because snapshots are taken between steps."""
 DENSITY_FILLED = 1 / 16
-"""Under the rules of 0.4, payloads exceed this density only if they fit the shortest period.
+"""Payloads exceed this density only if they fit the shortest period.
 
 Otherwise a slow merge would lengthen the period, whose denser payloads would make the next merge
 slower still. This does not apply with a spreader, which passes a merge on at once.
@@ -494,7 +494,7 @@ def _period_bounds(
             link_s = fixed_share.link_s(payloads.num_values, payloads.density, uplink)
         whose = _name_of_planned_uplink(measured)
         bounds.append((link_s, f"lengthened to fit {whose} of {mbit_s_of(uplink)}"))
-    if payloads.features.fits_payloads and payloads.dense_bytes and measured.uplinks:
+    if payloads.dense_bytes and measured.uplinks:
         bounds.append(_dense_bound(least, payloads, measured))
     return bounds
 
@@ -531,7 +531,7 @@ def _density(
     if budget is None:
         return fixed_share.density_for(payloads.num_values, density, own, measured.uplinks, room_s)
     planned = _planned_uplink(measured)
-    if payloads.features.fits_payloads and not budget.has_spreader:
+    if not budget.has_spreader:
         spare_s = least_s
         if budget.is_streamed:
             spare_s *= SPARE_SHARE * _median_uplink(measured) / planned

@@ -2,8 +2,7 @@
 
 That depends on how often the swarm exchanges each value, so a run needs enough merges, and enough
 uplink per parameter. Both limits are rough, and lie below the shortest run of `benchmarks.worth`.
-Since the rules of 0.4, a run with an adapter gets a forecast of its speed-up instead, which is
-fitted to that benchmark.
+A run with an adapter gets a forecast of its speed-up instead, which is fitted to that benchmark.
 """
 
 import math

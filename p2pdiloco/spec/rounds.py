@@ -50,9 +50,6 @@ def rounds_of(run: Run) -> Rounds:
     can_autoscale = is_steered_quorum and slack_allows_it
     autoscales = run.inner.autoscale and sync.adaptive and can_autoscale
 
-    has_calibrated_rounds = sync.is_sparse and features.has_calibrated_rounds
-    has_calibrated_training = autoscales and run.adapter is not None and has_outer_ema
-
     uses_momentum = run.outer.momentum > 0 or has_outer_ema
     # Nodes before protocol 3 expect a momentum in every state, even if it is unused.
     always_stores_momentum = sync.gossips or not has_key_of_protocol_3(run)
@@ -66,7 +63,7 @@ def rounds_of(run: Run) -> Rounds:
         can_autoscale=can_autoscale,
         autoscales=autoscales,
         scales_outer_only=features.scales_outer_only and has_outer_ema,
-        has_forecast=has_calibrated_rounds and has_calibrated_training,
+        has_forecast=autoscales and sync.is_sparse and run.adapter is not None and has_outer_ema,
         stores_momentum=uses_momentum or always_stores_momentum,
     )
 

@@ -79,7 +79,8 @@ class Allowance:
             return 1
         if node.wait.reason:
             return 0
-        hurries = node.config.features.hurries_at_rest and not node.config.gossip
+        # Only adaptive rounds open without delay while all learners rest.
+        hurries = node.config.adaptive and node.config.features.merges_when_resting
         surplus = SURPLUS if hurries else SURPLUS_UNHURRIED
         tokens = node.wait.head_start or node.end_tokens
         left = max(0, math.ceil(self._progress.share_left((1 + surplus) * tokens)))

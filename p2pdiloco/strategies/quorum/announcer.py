@@ -100,7 +100,7 @@ class Announcer(ABC):
         """Asks the spreader to pass our merge on, and starts watching whether it does."""
         node = self.node
         others = {member.peer for member in node.membership.alive(node.now)} - {spreader}
-        if node.config.features.spreader_streams and stream_tree.uses_trees(node):
+        if stream_tree.uses_trees(node):
             tree = stream_tree.plan_spreading(node, record, spreader)
             stream_tree.tell_children(node, record, tree)
             # Only the spreader's own branch shows whether it does its work.

@@ -71,10 +71,8 @@ TURNOVERS_MIN = 32
 
 Until then, much of what the fragment has learnt is still in the members' error buffers.
 """
-TURNOVERS_MIN_DECAYED = 2.0
+TURNOVERS_MIN_DECAYED = 0.25
 """Replaces `TURNOVERS_MIN` if the learning rates have decayed, which leaves less unsent."""
-TURNOVERS_MIN_SPARSE_END = 0.25
-"""Replaces `TURNOVERS_MIN_DECAYED` in runs with the feature `ends_sparse`."""
 DENSE_UPLOADS = 6
 """A dense merge is given the time of this many uploads of the model.
 
@@ -304,9 +302,7 @@ class QuorumState(CoreState):
         if density is None:
             return False
         has_decayed = self.config.decays and self._is_at_end()
-        ends_sparse = self.config.features.ends_sparse
-        decayed = TURNOVERS_MIN_SPARSE_END if ends_sparse else TURNOVERS_MIN_DECAYED
-        least = decayed if has_decayed else TURNOVERS_MIN
+        least = TURNOVERS_MIN_DECAYED if has_decayed else TURNOVERS_MIN
         offer = register.offer
         head = register.chain.head if register.chain else None
         is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
@@ -318,8 +314,7 @@ class QuorumState(CoreState):
         """Returns whether the learners have trained the run's tokens, merged or not."""
         if self.end_tokens is None:
             return False
-        are_merged = self.is_ending and all(map(self.has_reached_end, self.registers))
-        if are_merged and self.config.features.ends_by_merged_tokens:
+        if self.is_ending and all(map(self.has_reached_end, self.registers)):
             return True  # `run_tokens` lags behind the merge that has just ended the run.
         return self.learner.run_tokens >= self.end_tokens
 

@@ -98,10 +98,9 @@ class AdaptiveTiming(FixedTiming):
         if not node.plan:
             return super().launch_spacing(num_owned)
         launched_at = max(self.launched_at, node.launch_seen_at)
-        if node.config.features.hurries_at_rest and self._is_swarm_idle():
+        if self._is_swarm_idle():
             return launched_at, 0.0
-        is_full = node.config.fills_links and node.config.features.spaces_launches
-        share = schedule.FLOOR_SHARE_FULL if is_full else schedule.FLOOR_SHARE
+        share = schedule.FLOOR_SHARE_FULL if node.config.fills_links else schedule.FLOOR_SHARE
         floor_s = schedule.launch_floor_s(
             node.times, node.pace_s(), node.times.num_fragments, share
         )

@@ -43,8 +43,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     if (node.standstill.is_stalled or not node.learner_alive) and not node.local_steps(register):
         return False
     own = node.invite_of(node.me)
-    outage_s = OUTAGE_S if node.config.features.outlasts_outages else 0.0
-    others = [h for invite, h in node.merge_partners(outage_s) if invite != own] or _joining(node)
+    others = [h for invite, h in node.merge_partners(OUTAGE_S) if invite != own] or _joining(node)
     if not others:
         return False
     if register.first_try[0] != register.version:

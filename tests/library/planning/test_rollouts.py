@@ -19,7 +19,7 @@ def plan(mbit_s: Sequence[float], work_s: float, density: float | None = LEAST) 
     measured = Measurements(
         steps_s=[], uplinks=[*filter(None, uplinks)], own_uplink=uplinks[0], sync_s=0.0
     )
-    payloads = Payloads(num_values=18_000_000, density=density, rules="0.4")
+    payloads = Payloads(num_values=18_000_000, density=density)
     return plan_waits(TIMES, payloads, measured, len(uplinks), work_s)
 
 

@@ -127,7 +127,7 @@ def test_any_claim_of_speed_gives_a_bounded_batch(claim: float) -> None:
 def adapter_plan(
     mbit: list[float], sync_s: float = 0.0, scales: bool = True, spreads: bool = False, **keys
 ) -> RoundPlan:
-    payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, rules="0.4", density=1 / 32)
+    payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, density=1 / 32)
     uplinks = [each * MBIT for each in mbit]
     scale = replace(CARD, has_spreader=spreads, own_step_s=1)
     measured = Measurements(
@@ -145,10 +145,6 @@ def test_a_dense_contribution_and_merge_fit_into_every_uplink(mbit: list[float],
     size = 21 * 10**6
     chosen = adapter_plan(mbit, scales=scales, density=None, dense_bytes=size)
     assert chosen.period_s * min(mbit) * MBIT > 2 * size and "uplink" in chosen.period_reason
-
-
-def test_a_run_of_0_3_plans_its_dense_rounds_as_before() -> None:
-    assert adapter_plan([5] * 4, density=None, dense_bytes=21 * 10**6, rules="0.3").period_s == 6
 
 
 def test_a_slow_merge_does_not_bring_payloads_that_would_slow_it_further() -> None:

@@ -49,7 +49,7 @@ def test_at_the_end_a_member_sends_what_the_round_asks_for(
 def test_a_member_that_returns_to_a_finished_run_adds_no_dense_merge(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(state, "TURNOVERS_MIN_SPARSE_END", 0)
+    monkeypatch.setattr(state, "TURNOVERS_MIN_DECAYED", 0)
     world = started(1, [5], has_observer=True, end_tokens=20_000)
     member, _ = world.machines.values()
     run_until(world, 600, partial(has_ended, world))
@@ -57,7 +57,7 @@ def test_a_member_that_returns_to_a_finished_run_adds_no_dense_merge(
     for machine in world.up:
         world.leave(machine)
     # A new process has yet to measure its link, and so estimates the density anew.
-    monkeypatch.setattr(state, "TURNOVERS_MIN_SPARSE_END", 10**6)
+    monkeypatch.setattr(state, "TURNOVERS_MIN_DECAYED", 10**6)
     world.start(member)
     world.run(world.now + 60)
     assert list(member.replica) == final

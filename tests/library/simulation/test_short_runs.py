@@ -71,12 +71,12 @@ def test_so_do_random_ones_of_which_each_has_35_steps_or_more(seed: int) -> None
     assert steps <= finish(world, machines, within_s=1200) <= 1.2 * steps
 
 
-@pytest.mark.parametrize(("rules", "steps"), [("0.6", 132), ("0.7", 129)])
-def test_a_new_run_takes_fewer_steps_past_its_end(rules: str, steps: int) -> None:
+@pytest.mark.parametrize("rules", ["0.6", "0.7"])
+def test_a_lone_member_takes_one_step_past_the_end(rules: str) -> None:
     payloads = replace(SWARMS["scaled"].adaptive, rules=rules)
     world, machines = short_run([0.01], 128, adaptive=payloads)
     world.start_all()
-    assert finish(world, machines, within_s=120) == steps
+    assert finish(world, machines, within_s=120) == 129
 
 
 @pytest.mark.parametrize("num_members", [1, 2, 4])

@@ -135,9 +135,9 @@ def test_a_false_claim_of_a_large_batch_is_bounded(tmp_path: Path, inner, believ
     assert swarm.play(scenario) == believed
 
 
-@pytest.mark.parametrize(("rules", "is_dense"), [("0.3", True), ("0.4", False)])
+@pytest.mark.parametrize("rules", ["0.3", NEW.sync.rules])
 def test_a_short_run_whose_rates_have_decayed_spares_its_links_a_dense_end(
-    tmp_path: Path, rules: str, is_dense: bool
+    tmp_path: Path, rules: str
 ) -> None:
     swarm = swarm_of(tmp_path, {"rules": rules}, end=EndSpec(tokens=2 * 24 * TOKENS_PER_STEP))
 
@@ -148,4 +148,4 @@ def test_a_short_run_whose_rates_have_decayed_spares_its_links_a_dense_end(
                 await swarm.train(1)
         return {r.chain.head.density == DENSE for r in swarm.nodes["m0"].node.state.registers}
 
-    assert swarm.play(scenario) == {is_dense}
+    assert swarm.play(scenario) == {False}

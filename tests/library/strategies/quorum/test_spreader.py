@@ -83,12 +83,12 @@ def test_those_whom_the_spreader_serves_tell_nobody() -> None:
     assert not told(apply(slow_swarm(), BOOT, Committed(THEIRS, route="passed_on")))
 
 
-def test_in_a_new_run_the_spreader_is_asked_to_stream_to_all_others() -> None:
+@pytest.mark.parametrize("rules", ["0.6", "0.7"])
+def test_in_a_run_that_streams_the_spreader_is_asked_to_stream_to_all_others(rules: Rules) -> None:
     leaves = tuple(Descendant(peer, 0) for peer in (B, C, D))
-    done = commit(slow_swarm(rules="0.7"))
+    done = commit(slow_swarm(rules=rules))
     assert told(done) == {BOOT: "stream"}
     assert Send(BOOT, Committed(OURS, route="stream", descendants=leaves)) in done
-    assert told(commit(slow_swarm(rules="0.6"))) == {BOOT: "pass_on"}
 
 
 @pytest.mark.parametrize("rules", ["0.3", "0.7"])
