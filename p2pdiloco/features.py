@@ -99,10 +99,6 @@ class Features:
     """Sparse contributions and merges of a high density have the form of `compress/grid.py`."""
     keeps_roster: bool
     """Members with their own data announce its size, and are waited for while they are absent."""
-    quantizes_scales: bool
-    """A base that is quantized as it loads has 8-bit scales: QLoRA's double quantization."""
-    avoids_emulated_bf16: bool
-    """A GPU without room for float32 quantizes the base rather than emulate bf16."""
 
 
 @cache
@@ -150,6 +146,4 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         uses_blake3=since("0.7"),
         sends_grids=since("0.7"),
         keeps_roster=since("0.7"),
-        quantizes_scales=since("0.7"),
-        avoids_emulated_bf16=since("0.7"),
     )

@@ -11,13 +11,13 @@ import json
 from pathlib import Path
 
 import numpy as np
-from transformers import AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.harness.reporting import RESULTS, table, write
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.evaluate import example_losses
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss, paired_difference
-from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.checkpoint import load_config, load_weights
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
@@ -45,7 +45,16 @@ def shortest_problems(data: Path) -> list[Example]:
 
 def measure(arm: str, examples: list[Example]) -> list[ExampleLoss]:
     precision, quantizes_scales = ARMS[arm]
-    model = load_checkpoint(MODEL, precision, quantizes_scales=quantizes_scales)
+    config = load_config(MODEL)
+    model = load_weights(
+        AutoModelForCausalLM,
+        MODEL,
+        config,
+        precision,
+        "cpu",
+        print,
+        quantizes_scales=quantizes_scales,
+    )
     return example_losses(model, examples)
 
 

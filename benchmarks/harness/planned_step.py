@@ -68,12 +68,7 @@ def run_of(base: Path, length: int) -> RunSpec:
 def loop_of(spec: RunSpec, fit: Fit, lengths: Sequence[int], device: str = DEVICE) -> InnerLoop:
     assert spec.adapter
     with streaming_layers(fit.num_streamed_layers):
-        model = load_checkpoint(
-            str(spec.model.checkpoint),
-            fit.precision,
-            device,
-            quantizes_scales=spec.features.quantizes_scales,
-        )
+        model = load_checkpoint(str(spec.model.checkpoint), fit.precision, device)
     add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
     balance_on_request(model)
     fragments = plan_fragments(parameter_shapes(model), 1, ())

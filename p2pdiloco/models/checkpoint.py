@@ -115,14 +115,13 @@ def load_checkpoint(
     genesis: GenesisSpec | None = None,
     *,
     keeps_towers: bool = False,
-    quantizes_scales: bool = False,
     is_reproducible: bool = False,
 ) -> PreTrainedModel:
     """Loads a language model in training mode, without its towers unless `keeps_towers` is set.
 
     `warn` is called if the checkpoint has tensors that the model does not use. Given the `genesis`
-    of a signed run, this builds the same model as the owner had. `quantizes_scales` is the run's
-    feature of that name. `load_weights` explains `is_reproducible`.
+    of a signed run, this builds the same model as the owner had. `load_weights` explains
+    `is_reproducible`.
     """
     config = load_config(source)
     # If the run's config has another model type, the owner built only the checkpoint's text model.
@@ -142,7 +141,7 @@ def load_checkpoint(
         device,
         warn,
         trim=trim,
-        quantizes_scales=quantizes_scales,
+        quantizes_scales=True,
         is_reproducible=is_reproducible,
     )
     state_own_head(model)
@@ -185,7 +184,8 @@ def load_weights(
     `trim` may remove modules from the loaded model. Only those, and the top-level modules in
     `new_modules`, such as a new classifier, may be missing from the checkpoint or have another
     shape there. With the precision "4bit", the weights are quantized as they load, unless they are
-    stored so. With any other precision, a 4-bit checkpoint is dequantized.
+    stored so. With any other precision, a 4-bit checkpoint is dequantized. With
+    `quantizes_scales`, the scales of quantized weights have 8 bits: QLoRA's double quantization.
 
     With `is_reproducible`, every device quantizes from bf16, also one that then computes in fp16.
     Weights that were rounded to another type first would often fall on another of NF4's 16 values.

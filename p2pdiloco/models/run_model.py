@@ -116,12 +116,7 @@ def rebuild_model(
     adapter = None
     if spec.adapter:
         model = base or load_checkpoint(
-            str(files.base),
-            precision,
-            device,
-            genesis=genesis,
-            quantizes_scales=spec.features.quantizes_scales,
-            is_reproducible=spec.loads_in_4bit,
+            str(files.base), precision, device, genesis=genesis, is_reproducible=spec.loads_in_4bit
         )
         adapter = add_adapter(
             model,

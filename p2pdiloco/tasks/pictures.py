@@ -59,13 +59,7 @@ class PictureTask(ChatTask):
 
     def model(self, precision: Precision = "float32", device: str = "cpu") -> PreTrainedModel:
         processor = self.processor  # A missing library is named before the weights are loaded.
-        base = load_checkpoint(
-            str(self.files.base),
-            precision,
-            device,
-            keeps_towers=True,
-            quantizes_scales=self.spec.features.quantizes_scales,
-        )
+        base = load_checkpoint(str(self.files.base), precision, device, keeps_towers=True)
         split_off_tower(base, processor)
         return rebuild_model(self.spec, self.files, base=base).model
 

@@ -219,11 +219,7 @@ class _Node:
 def _load(spec: RunSpec, fit: Fit) -> PreTrainedModel:
     assert spec.adapter
     model = load_checkpoint(
-        str(spec.model.checkpoint),
-        fit.precision,
-        "cuda",
-        quantizes_scales=spec.features.quantizes_scales,
-        is_reproducible=spec.loads_in_4bit,
+        str(spec.model.checkpoint), fit.precision, "cuda", is_reproducible=spec.loads_in_4bit
     )
     add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
     return model

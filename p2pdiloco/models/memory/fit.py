@@ -378,9 +378,8 @@ def pass_memory(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> Pa
 def _packed_bytes(spec: RunSpec, num_in_matrices: int, num_in_experts: int) -> int:
     """Returns the size of so many values in 4 bits. A 4-bit checkpoint keeps its own scales."""
     assert spec.footprint
-    is_double = spec.features.quantizes_scales and spec.traits.has_sequences
     per_value = NF4_BYTES_PER_PARAMETER
-    if is_double and not spec.footprint.base_is_4bit:
+    if spec.traits.has_sequences and not spec.footprint.base_is_4bit:
         per_value = DOUBLE_NF4_BYTES_PER_PARAMETER
     return int(num_in_matrices * per_value + num_in_experts * DOUBLE_NF4_BYTES_PER_PARAMETER)
 

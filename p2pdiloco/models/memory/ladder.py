@@ -100,10 +100,9 @@ def objection_to_streaming(spec: RunSpec, wanted: Preferences, traits: DeviceTra
     return None
 
 
-def skips_16_bits(spec: RunSpec, traits: DeviceTraits) -> bool:
+def skips_16_bits(traits: DeviceTraits) -> bool:
     """Returns whether a GPU prefers 4 bits, as it would emulate bf16 without fused attention."""
-    is_emulated = "fp16" in traits.fuses_attention and traits.half not in traits.fuses_attention
-    return is_emulated and spec.features.avoids_emulated_bf16
+    return "fp16" in traits.fuses_attention and traits.half not in traits.fuses_attention
 
 
 def could_load_in_4bit(spec: RunSpec) -> bool:
@@ -226,7 +225,7 @@ def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list
         half_bytes = learner_bytes(spec, Fit(traits.half, 1, gradient_checkpointing=True), traits)
         packed_bytes = learner_bytes(spec, Fit("4bit", 1, gradient_checkpointing=True), traits)
         if packed_bytes < USABLE_SHARE * half_bytes:
-            return ["4bit"] if skips_16_bits(spec, traits) else [traits.half, "4bit"]
+            return ["4bit"] if skips_16_bits(traits) else [traits.half, "4bit"]
     return [traits.half]
 
 

@@ -38,7 +38,7 @@ def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTra
         return f", so {held}; {faster} would need {decimal(needed)}"
     if fit.precision != "4bit" or wanted.precision or stored_precision(spec) == "4bit":
         return ""
-    if skips_16_bits(spec, traits):
+    if skips_16_bits(traits):
         return f", so the base is quantized; this GPU has no fast attention in {traits.half}"
     half_fit = Fit(traits.half, micro_batch_size=1, gradient_checkpointing=True)
     half_bytes = learner_bytes(spec, half_fit, traits) / USABLE_SHARE

@@ -242,9 +242,7 @@ def _load(directory: Path, device: str, *, takes_pictures: bool = False) -> PreT
         if revision and not Path(source).is_dir():
             source = snapshot_download(source, revision=revision, allow_patterns=_MODEL_FILES)
         with avoiding_fp16():  # Some models overflow it, and a few answers need little speed.
-            model = load_checkpoint(
-                source, "4bit", placement.device, keeps_towers=takes_pictures, quantizes_scales=True
-            )
+            model = load_checkpoint(source, "4bit", placement.device, keeps_towers=takes_pictures)
     else:
         arguments: dict[str, object] = {"device_map": placement.device} if placement else {}
         if placement and placement.precision != _stored_precision(config):

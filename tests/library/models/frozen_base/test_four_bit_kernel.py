@@ -81,7 +81,7 @@ def test_a_gradient_is_right_despite_a_fault(
     torch.nn.init.normal_(base.model.layers[0].self_attn.v_proj.bias)
     base.save_pretrained(tmp_path)
     spoil(monkeypatch, range(513), 0.5)
-    model = adapted(load_checkpoint(str(tmp_path), "4bit", quantizes_scales=True))
+    model = adapted(load_checkpoint(str(tmp_path), "4bit"))
     assert loop_of(model, examples, Fit("4bit", 2)).remarks == {kernel_warning()}
 
     def gradient() -> torch.Tensor:
