@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from p2pdiloco.features import Features, Rules, features_of
+from p2pdiloco.features import Features
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import fixed_share, link_budget, scaling
@@ -110,12 +110,6 @@ class Payloads:
     """The share of the values that the largest fragment has."""
     dense_bytes: int = 0
     """The size of all values in the run's codec, if that is dense."""
-    rules: Rules = "0.3"
-    """The run's `sync.rules`, from which the plan's `features` follow."""
-
-    @property
-    def features(self) -> Features:
-        return features_of(rules=self.rules, plans_rounds=True)
 
     def density_of(self, fragment: int, density: float) -> float:
         """Returns one fragment's density, given the planned `density` of all.
@@ -258,14 +252,16 @@ class RoundPlan:
 Plan = TypeVar("Plan", bound=RoundPlan)
 
 
-def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
+def plan_rounds(
+    least: SyncTimes, payloads: Payloads, measured: Measurements, features: Features
+) -> RoundPlan:
     """Plans the rounds. `least` has the spec's H and tau, which are the minimums.
 
     `measured` must have the step time of at least one learner.
     """
     scale = measured.scale
-    if not (scale and payloads.features.budgets_cpu):
-        return _plan(least, payloads, measured)
+    if not (scale and features.budgets_cpu):
+        return _plan(least, payloads, measured, features)
     # A longer period gets denser payloads, so the budget allows for the densest.
     budget = CpuBudget(
         work=MergeWork(payloads.num_values, DENSITY_MAX, scale.num_members),
@@ -273,12 +269,14 @@ def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) ->
     )
     crowded_share = sum(map(_speed, measured.crowded_steps_s)) / sum(map(_speed, measured.steps_s))
     cpu_s = budget.period_s(scale.run_s, crowded_share)
-    plan = _plan(least, payloads, measured, (cpu_s, "lengthened, because merges take CPU time"))
+    reason = "lengthened, because merges take CPU time"
+    plan = _plan(least, payloads, measured, features, (cpu_s, reason))
     lone_s = budget.lone_period_s(measured.alone_s)
     # Only with scaled settings does a lone member learn the same at any period.
     if not scale.steers or lone_s <= plan.period_s:
         return plan
-    lone = _plan(least, payloads, measured, (lone_s, "lengthened, because one member trains alone"))
+    reason = "lengthened, because one member trains alone"
+    lone = _plan(least, payloads, measured, features, (lone_s, reason))
     return replace(
         lone,
         batch_factor=plan.batch_factor,
@@ -291,6 +289,7 @@ def _plan(
     least: SyncTimes,
     payloads: Payloads,
     measured: Measurements,
+    features: Features,
     affordable: tuple[float, str] = (0.0, ""),
 ) -> RoundPlan:
     """Plans rounds that the links can carry. `affordable` is a least period, with its reason."""
@@ -306,8 +305,8 @@ def _plan(
     period_s = least_s
     period_reason = "fixed, because the run paces its merges"
     # Before the rules of 0.5, a run with `slack_steps` keeps the shortest period.
-    if payloads.features.always_fills_links or not least.slack_steps:
-        bounds = _period_bounds(least, budget, payloads, measured, pace_s)
+    if features.always_fills_links or not least.slack_steps:
+        bounds = _period_bounds(least, budget, payloads, measured, features, pace_s)
         period_s, period_reason = max((least_s, least_reason), *bounds)
     density, density_reason = _density(budget, payloads, measured, least_s, period_s)
 
@@ -329,7 +328,7 @@ def _plan(
         period_reason=period_reason,
         density=density,
         density_reason=density_reason,
-        keeps_fast_pace=payloads.features.keeps_fast_pace,
+        keeps_fast_pace=features.keeps_fast_pace,
     )
     if budget and measured.own_uplink and plan.keeps_fast_pace:
         # The usual density is the one that we would choose if we had the planned uplink.
@@ -465,6 +464,7 @@ def _period_bounds(
     budget: LinkBudget | None,
     payloads: Payloads,
     measured: Measurements,
+    features: Features,
     pace_s: float,
 ) -> list[tuple[float, str]]:
     """Returns the lower bounds on the period, each with its reason."""
@@ -473,7 +473,7 @@ def _period_bounds(
     hidden_s = SYNCS_PER_FULL_PERIOD * sync_s if budget else fixed_share.hidden_s(sync_s, pace_s)
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
     scale = measured.scale
-    if scale and scale.batch_steps > 1 and not payloads.features.keeps_fast_pace:
+    if scale and scale.batch_steps > 1 and not features.keeps_fast_pace:
         # The period leaves time for the slowest learner that is within `INCLUDED_RATIO` of the
         # pace.
         slow_max_s = INCLUDED_RATIO * pace_s

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from p2pdiloco import recipes
+from p2pdiloco.features import Rules
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning.adaptive import Payloads
@@ -86,6 +87,7 @@ class Swarm:
     mixes_below_quorum: bool = False
     adaptive: Payloads | None = None
     """If set, rounds adapt, nodes know their uplinks, and sparse payloads vary in size."""
+    rules: Rules = "0.3"
     keep_in_flight: float = 0.0
     contributors_max: int = CONTRIBUTORS_MAX
     rolls_out: bool = False
@@ -117,7 +119,7 @@ class Swarm:
         """Returns the same machines with the settings that a new run gets."""
         spec = _new_run()
         sync = spec.sync
-        sizes = Payloads(num_values=num_parameters, density=sync.density, rules=sync.rules)
+        sizes = Payloads(num_values=num_parameters, density=sync.density)
         return replace(
             self,
             num_fragments=sync.num_fragments,
@@ -125,6 +127,7 @@ class Swarm:
             overlap_steps=sync.overlap_steps,
             quorum=sync.quorum,
             adaptive=replace(sizes, largest_share=1 / sync.num_fragments),
+            rules=sync.rules,
             keep_in_flight=sync.keep_in_flight,
             takes_orders=True,
             is_robust=spec.security.robust,
@@ -156,7 +159,7 @@ class Swarm:
         sync = {key: getattr(self, key) for key in periods + others} | {
             "strategy": "diloco" if self.blocks else "quorum",
             "adaptive": bool(self.adaptive or self.autoscales),
-            "rules": self.adaptive.rules if self.adaptive else "0.3",
+            "rules": self.rules,
             "pacing": "random" if self.slack_steps else "fixed",
             "gossip_below_quorum": self.mixes_below_quorum,
         }

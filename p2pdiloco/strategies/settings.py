@@ -79,5 +79,4 @@ def payloads_of(spec: RunSpec) -> Payloads:
         num_embedding_values=first.size if all(s.is_embedding for s in first.slots) else 0,
         largest_share=max(p.size for p in fragments) / sum(p.size for p in fragments),
         dense_bytes=0 if density else dense_bytes,
-        rules=spec.sync.rules,
     )

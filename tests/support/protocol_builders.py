@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from p2pdiloco.features import features_of
+from p2pdiloco.features import Rules, features_of
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning.adaptive import Payloads
@@ -178,6 +178,7 @@ def make_node(
     takes_orders: bool = False,
     protocol: int = PROTOCOL_VERSION_MIN,
     adaptive: Payloads | None = None,
+    rules: Rules = "0.3",
     **times: Any,
 ) -> Node:
     config = NodeConfig(
@@ -196,7 +197,7 @@ def make_node(
         rolls_out=rolls_out,
         mixes_below_quorum=mixes_below_quorum,
         protocol_version=protocol,
-        features=features_of(protocol, adaptive.rules if adaptive else "0.3", bool(adaptive)),
+        features=features_of(protocol, rules, bool(adaptive)),
         adaptive=adaptive,
     )
     if takes_orders:

@@ -196,12 +196,13 @@ class QuorumState(CoreState):
             crowded_steps_s=[step_s for step_s, is_crowded in learners if step_s and is_crowded],
             alone_s=max(0.0, self.now - self._alone_since),
         )
+        times = self.config.times
+        payloads = self.config.adaptive
         if self.config.rolls_out:
-            times = self.config.times
             num_members = len(heard) + self.ready
-            self.plan = plan_waits(times, self.config.adaptive, measured, num_members, self.work_s)
+            self.plan = plan_waits(times, payloads, measured, num_members, self.work_s)
         elif measured.steps_s:
-            self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
+            self.plan = adaptive.plan_rounds(times, payloads, measured, self.config.features)
         # The plan names a needed uplink only if ours is too slow.
         self._review_help(bool(self.plan and self.plan.needed_uplink and self.step_s))
 

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pdiloco.features import features_of
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import adaptive
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, plan_rounds
@@ -17,7 +18,8 @@ MBIT = 125_000
 def plan(millions=10, steps_s=(1.0,) * 4, mbit=(5,) * 4, sync_s=1.0, least=LEAST) -> RoundPlan:
     uplinks = [each * MBIT for each in mbit]
     measured = Measurements(steps_s=steps_s, uplinks=uplinks, own_uplink=uplinks[0], sync_s=sync_s)
-    return plan_rounds(least, Payloads(num_values=millions * 10**6, density=1 / 32), measured)
+    payloads = Payloads(num_values=millions * 10**6, density=1 / 32)
+    return plan_rounds(least, payloads, measured, features_of(plans_rounds=True))
 
 
 def test_links_that_keep_up_leave_the_settings_of_the_spec() -> None:

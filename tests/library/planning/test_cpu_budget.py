@@ -1,9 +1,8 @@
 """How the plan allows for the processor time of merges."""
 
-from dataclasses import replace
-
 import pytest
 
+from p2pdiloco.features import features_of
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import cpu_budget
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
@@ -13,12 +12,12 @@ from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
 
 LEAST = SyncTimes(inner_steps=4, num_fragments=4, overlap_steps=2, quorum=1, grace_factor=0.8)
-ADAPTER = Payloads(num_values=20_000_000, density=1 / 32, largest_share=0.25, rules="0.7")
+ADAPTER = Payloads(num_values=20_000_000, density=1 / 32, largest_share=0.25)
 NIGHT_S = 30_000.0
 UPLINK = 2.5e6
 
 
-def plan(steps_s=(1.0, 1.0), payloads=ADAPTER, run_s=NIGHT_S, steers=True, **more) -> RoundPlan:
+def plan(steps_s=(1.0, 1.0), rules="0.7", run_s=NIGHT_S, steers=True, **more) -> RoundPlan:
     scale = Scale(
         num_members=len(steps_s),
         effective_members=len(steps_s),
@@ -31,7 +30,7 @@ def plan(steps_s=(1.0, 1.0), payloads=ADAPTER, run_s=NIGHT_S, steers=True, **mor
     measured = Measurements(
         steps_s=steps_s, uplinks=uplinks, own_uplink=UPLINK, sync_s=0.1, scale=scale, **more
     )
-    return plan_rounds(LEAST, payloads, measured)
+    return plan_rounds(LEAST, ADAPTER, measured, features_of(rules=rules, plans_rounds=True))
 
 
 def cpu_share(chosen: RoundPlan) -> float:
@@ -39,7 +38,7 @@ def cpu_share(chosen: RoundPlan) -> float:
 
 
 def test_merges_that_fit_a_spare_core_change_nothing() -> None:
-    assert plan() == plan(payloads=replace(ADAPTER, rules="0.6"))
+    assert plan() == plan(rules="0.6")
 
 
 def test_fast_steps_do_not_overload_the_worker_thread() -> None:
@@ -79,7 +78,6 @@ def test_all_steps_of_a_lengthened_period_count_even_if_it_is_put_off() -> None:
 
 @pytest.mark.parametrize("rules", ["0.3", "0.4", "0.5", "0.6"])
 def test_runs_of_earlier_releases_keep_their_plans(rules) -> None:
-    payloads = replace(ADAPTER, rules=rules)
-    burdened = plan((0.1,), payloads, alone_s=NIGHT_S, crowded_steps_s=(0.1,))
-    assert burdened == plan((0.1,), payloads)
+    burdened = plan((0.1,), rules, alone_s=NIGHT_S, crowded_steps_s=(0.1,))
+    assert burdened == plan((0.1,), rules)
     assert "CPU time" not in burdened.period_reason

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pdiloco.features import features_of
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
@@ -33,7 +34,7 @@ def plan(mbit=(20,) * 4, sync_s=8.0, steps_s=(0.05,) * 4, **scale) -> RoundPlan:
         sync_s=sync_s,
         scale=replace(CARD, **scale),
     )
-    return plan_rounds(LEAST, PAYLOADS, measured)
+    return plan_rounds(LEAST, PAYLOADS, measured, features_of(plans_rounds=True))
 
 
 def members_of(*tokens: int) -> float:
@@ -137,7 +138,7 @@ def adapter_plan(
         sync_s=sync_s,
         scale=scale if scales else None,
     )
-    return plan_rounds(LEAST, replace(payloads, **keys), measured)
+    return plan_rounds(LEAST, replace(payloads, **keys), measured, features_of(plans_rounds=True))
 
 
 @given(st.lists(st.floats(5, 20), min_size=4, max_size=4), st.booleans())
@@ -157,12 +158,13 @@ def test_with_a_spreader_a_long_period_is_filled() -> None:
 
 
 def new_plan(mbit: float, slack_steps: int = 0, steps_s=(1.0,) * 4, **keys) -> RoundPlan:
-    payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, rules="0.5", density=1 / 32)
+    payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, density=1 / 32)
     scale, uplink = replace(CARD, has_spreader=False, own_step_s=1, **keys), mbit * MBIT
     measured = Measurements(
         steps_s=steps_s, uplinks=[uplink], own_uplink=uplink, sync_s=2.0, scale=scale
     )
-    return plan_rounds(replace(LEAST, slack_steps=slack_steps), payloads, measured)
+    features = features_of(rules="0.5", plans_rounds=True)
+    return plan_rounds(replace(LEAST, slack_steps=slack_steps), payloads, measured, features)
 
 
 @pytest.mark.parametrize("mbit", [0.2, 5, 100])

@@ -25,7 +25,7 @@ def trained(
     swarm = Swarm(num_machines=len(steps_s), contributors_max=most, state_bytes=1000)
     swarm = replace(swarm.with_defaults(millions * 10**6), deals_data=False, **settings)
     if not swarm.autoscales:
-        swarm = replace(swarm, adaptive=replace(swarm.adaptive, rules="0.3"))
+        swarm = replace(swarm, rules="0.3")
     world = World(1, swarm)
     for machine, step_s, up in zip(world.machines.values(), steps_s, mbit, strict=True):
         machine.learner.step_s = step_s

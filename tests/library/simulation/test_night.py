@@ -24,7 +24,7 @@ def evening(
 ) -> tuple[World, Machine, Machine]:
     """The owner's node and a friend have made their first merges."""
     world = new_night(1, steps_s, run_s)
-    world.swarm = replace(world.swarm, adaptive=replace(world.swarm.adaptive, rules=rules))
+    world.swarm = replace(world.swarm, rules=rules)
     own, friend, _ = world.machines.values()
     world.start_all()
     world.run(until=40.0)

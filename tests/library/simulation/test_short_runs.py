@@ -73,8 +73,7 @@ def test_so_do_random_ones_of_which_each_has_35_steps_or_more(seed: int) -> None
 
 @pytest.mark.parametrize("rules", ["0.6", "0.7"])
 def test_a_lone_member_takes_one_step_past_the_end(rules: str) -> None:
-    payloads = replace(SWARMS["scaled"].adaptive, rules=rules)
-    world, machines = short_run([0.01], 128, adaptive=payloads)
+    world, machines = short_run([0.01], 128, rules=rules)
     world.start_all()
     assert finish(world, machines, within_s=120) == 129
 

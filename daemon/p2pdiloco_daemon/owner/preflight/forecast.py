@@ -202,13 +202,13 @@ def _planned_rounds(
     spec: RunSpec, config: NodeConfig, payloads: Payloads, measured: Measurements
 ) -> _Rounds:
     """Plans twice, as a node does: before its first merge, and after it has timed that."""
-    first = plan_rounds(config.times, payloads, measured)
+    first = plan_rounds(config.times, payloads, measured, config.features)
     fragment_values = payloads.largest_share * payloads.num_values
     work = MergeWork(fragment_values, first.density or DENSE, len(measured.steps_s))
     sync_s = ROUND_TRIPS_S + work.delay_s
     if not (config.fills_links and first.density):  # A plan that fills links allows for uploads.
         sync_s += _at_density(spec, measured, first).merge_s / config.times.num_fragments
-    second = plan_rounds(config.times, payloads, replace(measured, sync_s=sync_s))
+    second = plan_rounds(config.times, payloads, replace(measured, sync_s=sync_s), config.features)
     return _at_density(spec, measured, second)
 
 

@@ -19,8 +19,8 @@ DUE_S = SPREAD_S + 3 * OURS.payload_bytes / SLOW_MB_S / 1e6 + 0.1
 
 
 def slow_swarm(first_mb_s: float = 1.0, version: int = 6, rules: Rules = "0.3") -> Script:
-    payloads = Payloads(num_values=1000, density=0.1, rules=rules)
-    script = training(B, C, D, protocol=version, adaptive=payloads)
+    payloads = Payloads(num_values=1000, density=0.1)
+    script = training(B, C, D, protocol=version, adaptive=payloads, rules=rules)
     state = script.node.state
     state.uplink_mb_s, script.now = SLOW_MB_S, 0.5
     script.beat(B, C, D, uplink_mb_s=SLOW_MB_S)
