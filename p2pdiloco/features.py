@@ -1,7 +1,11 @@
 """The features of a run, which follow from the versions in its signed spec.
 
-A run keeps the behaviour of the release that signed it, so that old and new nodes can train
-together. Other code asks for a feature by name, instead of comparing versions.
+Old and new nodes can train together, because a run keeps whatever its members must agree on: the
+bytes on the wire, the arithmetic of a merge, which records are valid, and what its spec means.
+Other code asks for a feature by name, instead of comparing versions.
+
+A decision that each node makes for itself needs no feature, and improves in old runs too. An
+estimate of memory may not rise, however, because an upgrade must not lock a member out.
 """
 
 from dataclasses import dataclass
@@ -9,7 +13,7 @@ from functools import cache
 from typing import Literal, TypeAlias, get_args
 
 Rules: TypeAlias = Literal["0.3", "0.4", "0.5", "0.6", "0.7"]
-"""The values of `sync.rules`, oldest first. Each names the release whose rounds a run keeps."""
+"""The values of `sync.rules`, oldest first. Each names the release whose rules a run keeps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

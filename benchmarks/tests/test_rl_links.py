@@ -18,8 +18,9 @@ SHORT = Workload(cards=(BEST, BEST), num_groups=2, answer_tokens_median=30, step
         (replace(SHORT, uplink_mbit_s=100.0, num_values=5e6), True),
         (replace(SHORT, uplink_mbit_s=1.0), False),
         (replace(SHORT, sync={"wire": "int8"}), True),
+        (replace(SHORT, cards=(BEST, CARDS["16 GB"]), num_groups=12), False),
     ],
-    ids=["10 Mbit/s", "100 Mbit/s", "1 Mbit/s", "a dense codec"],
+    ids=["10 Mbit/s", "100 Mbit/s", "1 Mbit/s", "a dense codec", "a slower card"],
 )
 def test_every_round_merges_every_member(
     tmp_path: Path, workload: Workload, is_dense: bool

@@ -4,6 +4,8 @@ H is the number of minibatches in a learner's share, and the rollouts determine 
 the density is left to plan. Payloads are dense if a round's uploads then take a small part of the
 RL step. Otherwise they are as dense as fits that part; see `link_budget.py`. Values that are not
 sent arrive late, so the density never falls below the run's own setting.
+
+A step needs every learner, so under all rules this plan counts none as slow, and lets none sit out.
 """
 
 import math

@@ -26,6 +26,8 @@ DEFENCES: Recipe = {
     "security.by_invite": True,
 }
 
+NEWEST_RULES: Recipe = {"sync.rules": "0.7"}
+
 SCALED_ROUNDS: Recipe = {
     "inner.autoscale": True,
     "inner.schedule": "linear",
@@ -123,7 +125,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
     `sync.pacing` and `sync.weighting`.
     """
     if draft.rl:
-        return DEFENCES | _rl(draft)
+        return DEFENCES | NEWEST_RULES | _rl(draft)
     match draft.sync.strategy:
         case "quorum":
             recipe = _quorum(draft)
@@ -135,7 +137,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
         recipe |= {"data.long_rows": "split", "data.prefix_trees": True}
     if draft.traits.encoder and draft.data.source != "kjv":
         recipe["data.rules"] = "0.7"
-    return DEFENCES | recipe | {"sync.rules": "0.7"}
+    return DEFENCES | NEWEST_RULES | recipe
 
 
 def widest_window(inner_steps: int) -> Recipe:
@@ -225,7 +227,6 @@ def _pretraining(width: int) -> Recipe:
 
 def _rl(draft: RunSpec) -> Recipe:
     recipe: Recipe = {
-        "sync.rules": "0.5",  # A step needs every learner, and later rules wait for no slow one.
         "sync.adaptive": True,
         "sync.num_fragments": 1,  # A step is rolled out with one version of the whole model.
         "rl.verification": "tolerant",

@@ -11,8 +11,8 @@ Drafts and runs must mean the same under every later release. Three keys see to 
 
 - `defaults` names the release whose recipe fills in a draft. It matters only until signing, because
   a run keeps the resulting values.
-- `sync.rules` names the release whose way of timing rounds the run keeps. It is an ordinary signed
-  key, which a recipe may set.
+- `sync.rules` names the release whose way of merging the run keeps. It is an ordinary signed key,
+  which a recipe may set.
 - `protocol_version` says which nodes can join. It is computed at signing, as the lowest protocol
   that supports everything the run uses, including its rules. Older nodes therefore join if they
   can, and otherwise tell their users to update.
@@ -78,7 +78,7 @@ class RunSpec(Section):
     out: "0.2" to "0.8". A file without this key is read as 0.3.0 read it. That often differs from
     0.2.0, so a file from that release needs "0.2". The key is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
-    """Seeds the initial weights and every node's data order; in RL under the rules "0.5", also the
+    """Seeds the initial weights and every node's data order; in RL since the rules "0.5", also the
     tasks and the sampling."""
     protocol_version: int = Field(default=PROTOCOL_VERSION_MIN, ge=1)
     """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""

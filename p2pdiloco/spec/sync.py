@@ -34,13 +34,15 @@ class SyncSpec(Section):
     times. inner_steps and overlap_steps are then minimums. In RL it needs rules from "0.4", keeps
     H, and sends all values if the links allow, and never fewer than `density`."""
     rules: Rules = added("0.3")
-    """The release whose rules the run keeps. Most of them time the adaptive rounds of quorum.
-    With "0.4", the period of a dense codec fits the uplinks too, and merges spread sooner.
+    """The release whose rules the run keeps. They fix what all members must agree on.
+    With "0.4", the rounds of RL may adapt, and its scripts mean what they do in TRL.
     With "0.5", paced runs and scripts fill the links too. In every strategy, the best model is then
     exported, and an adapter keeps its rank on experts.
     With "0.6", merges are streamed, and no round is lengthened for a slow member. In factored, a
     sparse Mix2 then averages a node with its partners of that round, and the plan chooses its
-    density."""
+    density.
+    With "0.7", states are hashed with BLAKE3, payloads of a high density are grids, and the period
+    allows for the processor time of merges."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""
     num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)

@@ -74,6 +74,8 @@ def recipe_of_0_7(draft: RunSpec) -> Recipe:
     recipe = current.recipe_for(draft)
     recipe.pop("data.prefix_trees", None)
     recipe.pop("rl.answer_tokens_max", None)
+    if draft.rl:
+        recipe["sync.rules"] = "0.5"
     return recipe
 
 

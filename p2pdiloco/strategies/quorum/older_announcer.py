@@ -1,6 +1,6 @@
 """Spreads merges without streaming: a member passes a merge on only once it has applied it.
 
-Only runs with fixed rounds or with rules older than 0.6 use this. New RL runs are among them.
+Only runs with fixed rounds or with rules older than 0.6 use this.
 """
 
 import hashlib

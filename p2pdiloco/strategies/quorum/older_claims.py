@@ -1,6 +1,6 @@
 """Caps a claimed speed by the member's share of the work in merges, without using a clock.
 
-Only runs with fixed rounds or with rules older than 0.6 use this. New RL runs are among them.
+Only runs with fixed rounds or with rules older than 0.6 use this.
 """
 
 from collections import Counter

@@ -1,6 +1,6 @@
 """Decides how a slow learner takes part where rounds may be lengthened for it.
 
-Only runs with fixed rounds or with rules older than 0.6 use this. New RL runs are among them.
+Only runs with fixed rounds or with rules older than 0.6 use this.
 """
 
 from p2pdiloco.strategies.quorum.stragglers import UnweightedPolicy

@@ -307,6 +307,11 @@ def test_every_strategy_gets_the_newest_rules(strategy: str) -> None:
     assert not draft_warnings(draft(keys | {"sync.rules": "0.7"}))
 
 
+def test_rl_gets_the_newest_rules_unless_its_defaults_are_older() -> None:
+    rules = [with_defaults(draft(KINDS["rl"], each)).sync.rules for each in ("0.7", DEFAULTS)]
+    assert rules == ["0.5", "0.7"]
+
+
 def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
     started = with_defaults(draft({"sync.keep_in_flight": 0.5}))
     assert with_defaults(draft({}), started) == started
