@@ -65,7 +65,7 @@ def test_the_rate_and_the_advice_on_it_follow_the_width(width: int | None, rate:
 
 @pytest.mark.parametrize(
     ("defaults", "key", "limit", "protocol"),
-    [("0.8", "", 900, 12), ("0.8", "answer_tokens_max = 20", 20, 9), ("0.7", "", 1, 9)],
+    [("0.8", "", 900, 12), ("0.8", "answer_tokens_max = 20", 20, 11), ("0.7", "", 1, 9)],
 )
 def test_an_answer_gets_the_whole_length_unless_its_file_says_otherwise(
     defaults: str, key: str, limit: int, protocol: int
