@@ -35,7 +35,7 @@ class SyncSpec(Section):
     H, and sends all values if the links allow, and never fewer than `density`."""
     rules: Rules = added("0.3")
     """The release whose rules the run keeps. They fix what all members must agree on.
-    With "0.4", the rounds of RL may adapt, and its scripts mean what they do in TRL.
+    With "0.4", merges spread sooner, and the rounds of RL may adapt.
     With "0.5", paced runs and scripts fill the links too. In every strategy, the best model is then
     exported, and an adapter keeps its rank on experts.
     With "0.6", merges are streamed, and no round is lengthened for a slow member. In factored, a

@@ -183,7 +183,7 @@ class Follower(StateFetcher):
         The first heartbeat that announces the version starts the wait.
         """
         node = self.node
-        is_genesis = version == 0 and node.config.adaptive  # It has no record.
+        is_genesis = version == 0 and node.config.features.tree_broadcast  # It has no record.
         if version != register.version + 1 or is_genesis or self._is_small():
             return False
         if register.news_of != version:

@@ -67,22 +67,32 @@ class StoreAndForwardAnnouncer(Announcer):
             self._gossip(record, source)  # In a swarm this small, that reaches every member.
 
     def _tree_threshold_s(self) -> float:
-        num_receivers = len(self.node.membership.alive(self.node.now))
-        return TREE_THRESHOLD_S / max(1.0, num_receivers / DIRECT_RECEIVERS)
+        return TREE_THRESHOLD_S
 
     def _pending_peers(self, record: Record, source: PeerId) -> list[PeerId]:
-        """Returns the members to tell one at a time, from the end, where our children are."""
+        """Returns the members to tell one at a time, beginning at the end of the list."""
         node = self.node
         alive = filter(node.is_alive, self._receivers(record, source))
-        # The synchronizer goes on with the fastest member, and other holders with the slowest.
-        pending = sorted(alive, key=lambda p: (node.uplink_of(p), p), reverse=source != node.me)
-        children = [peer for peer in self._children(record) if peer in pending]
-        return [peer for peer in pending if peer not in children] + children[::-1]
+        # The synchronizer begins with the fastest member, and other holders with the slowest.
+        return sorted(alive, key=lambda p: (node.uplink_of(p), p), reverse=source != node.me)
 
     def _copy_s(self, record: Record, sender: PeerId) -> float:
         """Returns the sender's time to upload one copy of the merge; 0 if that is unknown."""
         uplink = self.node.uplink_of(sender) if self.node.config.adaptive else 0.0
         return min(self._bytes_of(record) / uplink, COPY_WAIT_MAX_S) if uplink else 0.0
+
+
+class BinomialAnnouncer(StoreAndForwardAnnouncer):
+    """Tells its children in a binomial tree first, as the rules of 0.4 and 0.5 do."""
+
+    def _tree_threshold_s(self) -> float:
+        num_receivers = len(self.node.membership.alive(self.node.now))
+        return TREE_THRESHOLD_S / max(1.0, num_receivers / DIRECT_RECEIVERS)
+
+    def _pending_peers(self, record: Record, source: PeerId) -> list[PeerId]:
+        pending = super()._pending_peers(record, source)
+        children = [peer for peer in self._children(record) if peer in pending]
+        return [peer for peer in pending if peer not in children] + children[::-1]
 
     def _children(self, record: Record) -> list[PeerId]:
         """Returns our children in a binomial tree, so that no two holders tell the same member.

@@ -36,7 +36,7 @@ from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined,
 from p2pdiloco.strategies.quorum import contributor, election, speed_limit, turns
 from p2pdiloco.strategies.quorum.announcer import Announcer, StreamAnnouncer
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
-from p2pdiloco.strategies.quorum.older_announcer import StoreAndForwardAnnouncer
+from p2pdiloco.strategies.quorum.older_announcer import BinomialAnnouncer, StoreAndForwardAnnouncer
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
 from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -566,9 +566,10 @@ class Synchronizer:
 
 
 def _announcer_of(node: QuorumState) -> Announcer:
-    if node.config.features.streams_merges:
+    features = node.config.features
+    if features.streams_merges:
         return StreamAnnouncer(node)
-    return StoreAndForwardAnnouncer(node)
+    return BinomialAnnouncer(node) if features.tree_broadcast else StoreAndForwardAnnouncer(node)
 
 
 def _mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:

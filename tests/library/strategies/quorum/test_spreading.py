@@ -111,7 +111,7 @@ def test_on_slow_links_the_holders_double_and_the_bootstrap_peer_is_served_last(
     def turns_of(me: PeerId) -> list[PeerId]:
         others = sorted(everybody - {me})
         payloads = Payloads(num_values=1000, density=0.1)
-        script = training(*others, me=me, adaptive=payloads)
+        script = training(*others, me=me, adaptive=payloads, rules="0.4")
         script.node.state.uplink_mb_s = mb_s
         script.now = 0.5
         script.beat(*others, uplink_mb_s=mb_s)
