@@ -71,10 +71,8 @@ TURNOVERS_MIN = 32
 
 Until then, much of what the fragment has learnt is still in the members' error buffers.
 """
-TURNOVERS_MIN_DECAYED = 2.0
+TURNOVERS_MIN_DECAYED = 0.25
 """Replaces `TURNOVERS_MIN` if the learning rates have decayed, which leaves less unsent."""
-TURNOVERS_MIN_SPARSE_END = 0.25
-"""Replaces `TURNOVERS_MIN_DECAYED` in runs with the feature `ends_sparse`."""
 DENSE_UPLOADS = 6
 """A dense merge is given the time of this many uploads of the model.
 
@@ -198,12 +196,13 @@ class QuorumState(CoreState):
             crowded_steps_s=[step_s for step_s, is_crowded in learners if step_s and is_crowded],
             alone_s=max(0.0, self.now - self._alone_since),
         )
+        times = self.config.times
+        payloads = self.config.adaptive
         if self.config.rolls_out:
-            times = self.config.times
             num_members = len(heard) + self.ready
-            self.plan = plan_waits(times, self.config.adaptive, measured, num_members, self.work_s)
+            self.plan = plan_waits(times, payloads, measured, num_members, self.work_s)
         elif measured.steps_s:
-            self.plan = adaptive.plan_rounds(self.config.times, self.config.adaptive, measured)
+            self.plan = adaptive.plan_rounds(times, payloads, measured, self.config.features)
         # The plan names a needed uplink only if ours is too slow.
         self._review_help(bool(self.plan and self.plan.needed_uplink and self.step_s))
 
@@ -304,9 +303,7 @@ class QuorumState(CoreState):
         if density is None:
             return False
         has_decayed = self.config.decays and self._is_at_end()
-        ends_sparse = self.config.features.ends_sparse
-        decayed = TURNOVERS_MIN_SPARSE_END if ends_sparse else TURNOVERS_MIN_DECAYED
-        least = decayed if has_decayed else TURNOVERS_MIN
+        least = TURNOVERS_MIN_DECAYED if has_decayed else TURNOVERS_MIN
         offer = register.offer
         head = register.chain.head if register.chain else None
         is_decided = (offer and offer.is_dense) or (head and head.density == DENSE)
@@ -318,8 +315,7 @@ class QuorumState(CoreState):
         """Returns whether the learners have trained the run's tokens, merged or not."""
         if self.end_tokens is None:
             return False
-        are_merged = self.is_ending and all(map(self.has_reached_end, self.registers))
-        if are_merged and self.config.features.ends_by_merged_tokens:
+        if self.is_ending and all(map(self.has_reached_end, self.registers)):
             return True  # `run_tokens` lags behind the merge that has just ended the run.
         return self.learner.run_tokens >= self.end_tokens
 
