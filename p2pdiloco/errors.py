@@ -3,6 +3,7 @@
     P2PDilocoError
     ├── UserError      the user's input is wrong; shown as one sentence, with exit code 2
     │   ├── DirectoryInUseError   another daemon has locked the directory
+    │   ├── OutdatedError         this p2pdiloco may be too old for a run or an invite
     │   ├── TooLittleMemoryError  even the smallest way to run a model does not fit the device
     │   ├── NotConvertibleError   only llama.cpp's own converter may write this model as GGUF
     │   ├── UnsupportedModelError a rollout engine would decode the model wrongly
@@ -34,6 +35,10 @@ class UserError(P2PDilocoError):
 
 class DirectoryInUseError(UserError):
     """Another daemon has locked the directory."""
+
+
+class OutdatedError(UserError):
+    """This p2pdiloco may be too old for a run or an invite. A command adds how to update it."""
 
 
 class TooLittleMemoryError(UserError):

@@ -1,11 +1,14 @@
 """Detects how p2pdiloco was installed, so that error messages suggest commands that work."""
 
 import json
+import os
 import shlex
 import sys
+from importlib.machinery import PathFinder
 from importlib.metadata import distribution, version
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from p2pdiloco.errors import install_command
 
@@ -13,6 +16,11 @@ from p2pdiloco.errors import install_command
 def is_uv_tool() -> bool:
     """Returns whether `uv tool install` has made this environment."""
     return Path(sys.prefix, "uv-receipt.toml").exists()
+
+
+def is_pipx() -> bool:
+    """Returns whether pipx has made this environment."""
+    return Path(sys.prefix, "pipx_metadata.json").exists()
 
 
 def source() -> str:
@@ -25,6 +33,21 @@ def source() -> str:
     return str(url)
 
 
+def repository() -> tuple[str, str] | None:
+    """Returns the URL and the commit, if p2pdiloco was installed from the root of a git URL."""
+    match _origin():
+        case {"url": url, "vcs_info": {"vcs": "git", "commit_id": commit}, **rest}:
+            return None if rest.get("subdirectory") else (url, commit)
+    return None
+
+
+def clone() -> Path | None:
+    """Returns the git clone on this machine from which p2pdiloco was installed, if there is one."""
+    url = urlsplit(_origin().get("url", ""))
+    folder = Path(unquote(url.path))
+    return folder if url.scheme == "file" and os.path.exists(folder / ".git") else None
+
+
 def is_editable() -> bool:
     """Returns whether p2pdiloco runs from a checkout."""
     return bool(_origin().get("dir_info", {}).get("editable"))
@@ -33,7 +56,7 @@ def is_editable() -> bool:
 def upgrade_command(package: str) -> str:
     """Returns the command that upgrades a package, even beyond the versions that we require."""
     newer = f"{package}>{version(package)}"
-    if Path(sys.prefix, "pipx_metadata.json").exists():
+    if is_pipx():
         # `pipx inject` refuses a version that our requirements exclude.
         return shlex.join(["pipx", "runpip", Path(sys.prefix).name, "install", newer])
     if not is_uv_tool():
@@ -41,6 +64,40 @@ def upgrade_command(package: str) -> str:
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     install = ["uv", "tool", "install", "--python", python, "--overrides", "-", source()]
     return f"echo {shlex.quote(newer)} | {shlex.join(install)}"
+
+
+def advice_to_update() -> str:
+    """Returns how to get the newest p2pdiloco from the source of this installation.
+
+    It never names a source that a peer or an invite has supplied, since that would run their code.
+    """
+    folder = clone()
+    remote = repository()
+    if folder:
+        pull = shlex.join(["git", "-C", str(folder), "pull"])
+        editable = ["--editable"] if is_editable() else []
+        command = f"{pull} && {_reinstall_command(*editable, str(folder))}"
+    elif remote:
+        url, _ = remote
+        command = _reinstall_command(f"git+{url}")
+    else:
+        command = _reinstall_command("WHEEL")
+        return f"to update p2pdiloco, ask the run's owner for a newer wheel, and run: {command}"
+    return f"to update p2pdiloco, run: {command}"
+
+
+def _reinstall_command(*target: str) -> str:
+    """Returns the command that replaces p2pdiloco by `target`, with this installation's tool."""
+    only_ours = ["--reinstall-package", "p2pdiloco"]
+    if is_uv_tool():
+        install = ["uv", "tool", "install", *only_ours]
+    elif is_pipx():
+        install = ["pipx", "install", "--force"]
+    elif PathFinder.find_spec("pip") is None:
+        install = ["uv", "pip", "install", "--python", sys.executable, *only_ours]
+    else:
+        install = [sys.executable, "-m", "pip", "install", "--upgrade"]
+    return shlex.join([*install, *target])
 
 
 def _origin() -> dict[str, Any]:

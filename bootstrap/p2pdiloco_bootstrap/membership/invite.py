@@ -20,7 +20,7 @@ from typing import Any
 
 import msgpack
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import OutdatedError, UserError
 from p2pdiloco.protocol.names import valid_name
 from p2pdiloco_bootstrap.membership import tokens
 from p2pdiloco_bootstrap.membership.certificate import (
@@ -238,8 +238,8 @@ def _damaged() -> UserError:
     )
 
 
-def _from_another_version(problem: str) -> UserError:
-    return UserError(
+def _from_another_version(problem: str) -> OutdatedError:
+    return OutdatedError(
         f"this invite was made by another version of p2pdiloco: it {problem}; "
         "update p2pdiloco here, or ask the run's owner to update and invite again"
     )

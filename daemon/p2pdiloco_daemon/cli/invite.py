@@ -12,6 +12,7 @@ from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, SHARED_INVITE
+from p2pdiloco_daemon.owner.install_line import find_own_source
 
 NAME_CHARS_MAX = 64
 """The longest name of an invite."""
@@ -63,6 +64,9 @@ def run(arguments: argparse.Namespace) -> int:
     what = f"invite {entry.label}" if entry else "invite"
     print(f"{what} to the run {owned.spec.name}, good until {until}:", file=sys.stderr, flush=True)
     print(text, flush=True)
+    source = find_own_source()
+    notes = source.notes(is_script=bool(owned.spec.model.module))
+    print(*source.join_lines(text, owned.spec), *notes, sep="\n", file=sys.stderr)
     print("send it privately: whoever has it can join, and read the run's data", file=sys.stderr)
     if owned.spec.security.by_invite:
         print(SHARED_INVITE, file=sys.stderr)

@@ -17,7 +17,8 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.errors import OutdatedError, P2PDilocoError, UserError
+from p2pdiloco.installation import advice_to_update
 from p2pdiloco_daemon.cli.catalog import COMMANDS
 from p2pdiloco_daemon.cli.help_pages import PROGRAM_USAGE, all_commands, short_help, usage_of
 from p2pdiloco_daemon.system.import_failures import import_failure
@@ -53,9 +54,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         return _run(argv)
     except P2PDilocoError as error:
-        send_event("error", str(error))
-        write_to_log_file(f"ERROR {error}")
-        print(f"p2pdiloco: {error}", file=sys.stderr)
+        message = _message_of(error)
+        send_event("error", message)
+        write_to_log_file(f"ERROR {message}")
+        print(f"p2pdiloco: {message}", file=sys.stderr)
         return 2 if isinstance(error, UserError) else 1
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 130
@@ -162,6 +164,12 @@ def _first(group: ExceptionGroup[Exception]) -> Exception:
     """Returns the first exception in a group, which may be nested."""
     error = group.exceptions[0]
     return _first(error) if isinstance(error, ExceptionGroup) else error
+
+
+def _message_of(error: P2PDilocoError) -> str:
+    if isinstance(error, OutdatedError):
+        return f"{error}; {advice_to_update()}"
+    return str(error)
 
 
 def _output_lost(error: OSError) -> int:

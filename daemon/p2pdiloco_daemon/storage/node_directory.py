@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pdiloco.errors import PeerError, StoreError, UnsupportedRunError, UserError
+from p2pdiloco.errors import OutdatedError, PeerError, StoreError, UnsupportedRunError, UserError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
@@ -64,13 +64,13 @@ class NodeDirectory:
     def checked(self, packed: bytes) -> SignedSpec:
         """Verifies and returns a packed spec.
 
-        Raises PeerError if it is not this run's spec, and UserError if this installation cannot run
-        it.
+        Raises PeerError if it is not this run's spec, and OutdatedError if this installation cannot
+        run it.
         """
         try:
             signed = SignedSpec.unpack(packed, verify_with_key, self.run_id)
         except UnsupportedRunError as error:
-            raise UserError(
+            raise OutdatedError(
                 f"this installation cannot take part; the run may need a newer p2pdiloco, "
                 f"or an extension that its owner has: {error}"
             ) from error

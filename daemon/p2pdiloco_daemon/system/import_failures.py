@@ -85,7 +85,7 @@ def command_for_tested_versions() -> str:
     requirement = f"p2pdiloco[tested] @ {source}"
     if installation.is_uv_tool():
         return f"uv tool install --reinstall --python {TESTED_PYTHON} {shlex.quote(requirement)}"
-    if Path(sys.prefix, "pipx_metadata.json").exists():
+    if installation.is_pipx():
         return f"pipx install --force {shlex.quote(requirement)}"
     if installation.is_editable():
         requirement = f"--editable={source}[tested]"

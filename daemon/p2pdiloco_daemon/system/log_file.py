@@ -21,7 +21,7 @@ at most two are kept."""
 DRAIN_S = 1.0
 """How long an exit or an exec waits for the last lines to be written."""
 
-_INVITE = re.compile(r"p2pdiloco:[\w-]{40,}")
+_INVITE = re.compile(r"p2pdiloco:[\w-]{40,}", re.IGNORECASE)
 
 logger = logging.getLogger(__name__)
 

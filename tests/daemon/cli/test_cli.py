@@ -14,8 +14,13 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.installation import advice_to_update
 from p2pdiloco.simulation.goodput_mixed import Mixed
+from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_bootstrap.membership.certificate import NEVER
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import demo, goodput_plot, simulate
 from p2pdiloco_daemon.cli import main as main_module
 from p2pdiloco_daemon.cli.main import main
@@ -30,6 +35,7 @@ from p2pdiloco_daemon.status.view import (
     TokenLedger,
 )
 from p2pdiloco_daemon.storage import directories
+from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.training import rollout_backends as backends
 from p2pdiloco_daemon.workflows.demo.display import Display
@@ -118,6 +124,18 @@ def test_a_wrong_argument_is_named(
 
 def test_join_needs_an_invite_the_first_time(capsys: pytest.CaptureFixture[str]) -> None:
     assert "no run was joined on this machine yet" in complaint(capsys, "join")
+
+
+def test_a_node_that_is_too_old_for_its_run_is_told_how_to_update(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    owner, spec = Identity.generate(), b'{"protocol_version":999}'
+    signed = SignedSpec(spec, owner.public_key, owner.sign(bytes_to_sign(spec)))
+    address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
+    invite = make_invite(owner, signed.run_id, [address], NEVER)
+    open_directory(tmp_path, invite).keep_spec(signed)
+    said = complaint(capsys, "join", "--dir", str(tmp_path), "--port=0", "--listen=127.0.0.1:0")
+    assert "the run needs version 999" in said and said.rstrip().endswith(advice_to_update())
 
 
 def test_join_refuses_a_garbled_invite(capsys: pytest.CaptureFixture[str], home: Path) -> None:

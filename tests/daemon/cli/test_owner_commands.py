@@ -21,7 +21,7 @@ from p2pdiloco.spec import (
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import parse_invite, read_invite
+from p2pdiloco_bootstrap.membership.invite import find_invite, parse_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
 from p2pdiloco_daemon.cli.invite import lifetime_s
 from p2pdiloco_daemon.cli.main import main
@@ -34,6 +34,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
+from p2pdiloco_daemon.owner.install_line import OwnSource
 from p2pdiloco_daemon.storage.files import lock_directory
 
 BOOTSTRAP_PEER = Identity.generate().peer_id
@@ -101,6 +102,17 @@ def test_an_invite_is_alone_on_stdout_and_does_not_tell_its_name(run: Run) -> No
     assert invite.grant and invite.bootstraps == (ADDRESS,)
     assert invite.expires_at == pytest.approx(time.time() + 7200, abs=600)
     assert "[bold]" not in repr(invite) and "[bold]Zoë" in run.say("members")
+
+
+def test_the_line_that_installs_and_joins_goes_to_stderr(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = OwnSource("git+https://example.org/a@1f")
+    monkeypatch.setattr("p2pdiloco_daemon.cli.invite.find_own_source", lambda: source)
+    assert main(["invite", "--dir", str(run.files.directory)]) == 0
+    out, err = run.capsys.readouterr()
+    [line] = [each for each in err.splitlines() if each.startswith("uv tool install git+https")]
+    assert out == f"{find_invite(line)}\n" and "p2pdiloco:" not in err
 
 
 def test_what_a_node_calls_itself_stands_apart_and_names_nobody_to_revoke(run: Run) -> None:

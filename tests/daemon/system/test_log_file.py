@@ -44,9 +44,10 @@ def test_it_has_the_lines_from_before_it_was_opened_and_those_of_earlier_starts(
     ]
 
 
-def test_an_invite_never_reaches_it(tmp_path: Path) -> None:
+@pytest.mark.parametrize("prefix", ["p2pdiloco:", "P2PDiLoCo:"])
+def test_an_invite_never_reaches_it(prefix: str, tmp_path: Path) -> None:
     open_log_file(tmp_path)
-    write_to_log_file(f"join p2pdiloco:{'aB3-_' * 60} failed; p2pdiloco: try again")
+    write_to_log_file(f"join {prefix}{'aB3-_' * 60} failed; p2pdiloco: try again")
     close_log_file()
     assert lines_of(tmp_path / LOG_FILE) == ["join (an invite) failed; p2pdiloco: try again"]
 

@@ -14,6 +14,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
+from p2pdiloco_daemon.owner.install_line import OwnSource, find_own_source
 from p2pdiloco_daemon.training.assembly import PeerContext
 from p2pdiloco_daemon.training.shell.finish import export_command
 
@@ -61,6 +62,8 @@ class BootstrapPeerOptions:
     """The directory of the owner's own node. While that node runs, its learner evaluates."""
     invitees: tuple[str, ...] = (DEFAULT_INVITE,)
     """The names of the invites that the peer prints."""
+    source: OwnSource = field(default_factory=find_own_source)
+    """Where the people who get those invites can install p2pdiloco from."""
     time_limit: TimeLimit | None = None
     """The deadline of `train --until`, for which the peer moves the run's end."""
 

@@ -116,7 +116,7 @@ class InviteAddresses:
             return
         self._has_renewed = True
         with suppress(OSError):  # The terminal is gone.
-            options.say(messages.renewed_invites(renewed))
+            options.say(messages.renewed_invites(options, renewed))
 
     def _to_renew(self, printed: Mapping[str, str]) -> list[str]:
         """Returns the names of the unused invites that were only ever printed without contacts."""

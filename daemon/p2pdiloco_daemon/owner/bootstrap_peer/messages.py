@@ -79,15 +79,15 @@ def new_invite(
 ) -> str:
     """Returns the message with the new invites, after this peer's addresses have changed."""
     listed = _listed(
-        invites, ":", before="this peer's addresses have changed; newcomers need this "
+        options, invites, ":", before="this peer's addresses have changed; newcomers need this "
     )
     return "\n".join([*listed, *_who_can_use(options, audience)])
 
 
-def renewed_invites(invites: Mapping[str, str]) -> str:
+def renewed_invites(options: BootstrapPeerOptions, invites: Mapping[str, str]) -> str:
     """Returns the message with new copies of unused invites, which now name members."""
     after = ", who has not joined yet; unlike the first, it also works while this machine is off:"
-    return "\n".join(_listed(invites, after, before="new "))
+    return "\n".join(_listed(options, invites, after, before="new "))
 
 
 def _inviting(
@@ -100,17 +100,22 @@ def _inviting(
     """Returns a welcome's lines about the invites. `may` says what their holders can do."""
     if not invites:
         return [_NO_INVITES]
-    listed = _listed(invites, f", good for {INVITE_DAYS} days; whoever has it can {may}:")
+    listed = _listed(options, invites, f", good for {INVITE_DAYS} days; whoever has it can {may}:")
     if options.only_shows_result:
         return [*listed, _INVITES_NEED_STAY]
     return [*listed, *_who_can_use(options, audience), *notes, f"next: {_how_to_join(options)}"]
 
 
-def _listed(invites: Mapping[str, str], after: str, before: str = "") -> Iterator[str]:
-    """Yields a heading for each invite, and the invite on a line of its own for easy copying."""
+def _listed(
+    options: BootstrapPeerOptions, invites: Mapping[str, str], after: str, before: str = ""
+) -> Iterator[str]:
+    """Yields each invite on a line of its own for easy copying, and how its holder installs."""
+    spec = options.signed.spec
     for name, invite in invites.items():
         whose = "" if name == DEFAULT_INVITE else f" for {name}"
         yield from (f"{before}invite{whose}{after}", f"\n{invite}\n")
+        yield from options.source.join_lines(invite, spec)
+    yield from options.source.notes(is_script=bool(spec.model.module))
 
 
 def leaving_dependents(count: int) -> str:

@@ -29,6 +29,7 @@ from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_daemon.owner.install_line import find_own_source
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, open_directory
 from p2pdiloco_daemon.workflows.attach.daemons import OwnDaemon
 from p2pdiloco_daemon.workflows.attach.group import Group
@@ -214,6 +215,8 @@ class Membership:
                 self._bootstrap_peer.invite, lambda: "starting the bootstrap peer"
             )
             request.say(f"the invite to the run in {request.start}:\n\n{self.invite}\n")
+            for note in find_own_source().notes(is_script=True):
+                request.say(note)
         link = NodeLink(self.invite, request.directory, request.join_options)
         self.link = link
         self._attachment = self._wait(link.poll, lambda: link.reason)

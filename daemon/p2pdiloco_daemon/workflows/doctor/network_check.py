@@ -6,6 +6,7 @@ The facts come from a visit to a peer, or from the status of a running node.
 import re
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+from p2pdiloco.installation import advice_to_update
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco_bootstrap.libp2p.nat.reach import Reach
 from p2pdiloco_bootstrap.membership.certificate import Refusal
@@ -108,7 +109,7 @@ def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None
         advice = "it may still be starting: try again, and then tell the owner"
         return Level.PROBLEM, f"is there, but gives no spec: {report.failure}", advice
     if report.incompatibility:
-        return Level.PROBLEM, f"answers, but {report.incompatibility}", "update p2pdiloco"
+        return Level.PROBLEM, f"answers, but {report.incompatibility}", advice_to_update()
     if report.refusal == Refusal.MISSING.value and target.is_running:
         text = "answers; admission is not tested beside a running node, unless an INVITE is given"
     elif report.refusal:
