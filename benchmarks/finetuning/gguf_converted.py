@@ -2,11 +2,11 @@
 
     python -m benchmarks.finetuning.gguf_converted [MODEL_TYPE ...]
 
-It needs that converter, and what `benchmarks.finetuning.exports` does. A tiny random model of each
-family learns sums with LoRA, and is exported in f16. Each program is compared with the model as it
-was trained. A request limits only the answer's length, and the export must carry the base's greedy
-decoding. The converter takes only published BPE tokenizers, so the models have SmolLM2's, and Gemma
-has a small one of SentencePiece.
+It needs that converter, and what `benchmarks.finetuning.gguf_families` does. A tiny random model of
+each family learns sums with LoRA, and is exported in f16. Each program is compared with the model
+as it was trained. A request limits only the answer's length, and the export must carry the base's
+greedy decoding. The converter takes only published BPE tokenizers, so the models have SmolLM2's,
+and Gemma has a small one of SentencePiece.
 """
 
 import json

@@ -2,9 +2,12 @@
 
     python -m benchmarks.finetuning.gguf_families
 
-It needs what `benchmarks.finetuning.exports` does. The models are small and random, with tokenizers
-of each kind. Each program is sent a chat of four messages. The figure is by how much the log
-probability of its first token differs from the largest in transformers.
+It needs `llama-server` and `ollama` on the PATH; conda-forge has both. Install them in two
+environments, since Ollama crashes beside llama.cpp's libraries.
+
+The models are small and random, with tokenizers of each kind. Each program is sent a chat of four
+messages. The figure is by how much the log probability of its first token differs from the largest
+in transformers.
 """
 
 import json

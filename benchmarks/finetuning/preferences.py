@@ -31,7 +31,6 @@ from torch.nn.functional import logsigmoid
 from transformers import PreTrainedModel
 
 from benchmarks.convergence.worth_runs import with_settings
-from benchmarks.finetuning.intents import ATTENTION, SYSTEM
 from benchmarks.finetuning.update_cost import charging, measured_cost, whole_updates
 from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, AdapterCell
 from benchmarks.harness.convergence.adapter_swarm import play
@@ -55,6 +54,9 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 TRAIN_STRIDE, TEST_STRIDE = 26, 5
+SYSTEM = "Classify"
+ATTENTION = "eager"
+"""On a CPU, the fused backward pass is slow in bf16."""
 
 Arm = tuple[str, PreTrainedModel, dict[str, Any]]
 FIT = Fit("bf16", BATCH_SIZE)

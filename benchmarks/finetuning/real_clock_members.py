@@ -1,5 +1,6 @@
 """The arms of `benchmarks.finetuning.real_clock` in which `train` and `join` do the job."""
 
+import re
 import subprocess
 import time
 from collections.abc import Sequence
@@ -10,7 +11,6 @@ from typing import Any
 
 from benchmarks.finetuning import banking
 from benchmarks.finetuning.real_clock_job import TIMEOUT_S, Workload, phases, pinned_to
-from benchmarks.finetuning.scores import Owner
 from benchmarks.harness.daemons import PagedDaemon
 from benchmarks.harness.finetuning.forecast import printed_forecast
 from benchmarks.harness.launchers import Executed
@@ -23,6 +23,14 @@ UPLINK_MBIT = 20
 HELD_OUT_STRIDE = 4
 POLL_S = 3.0
 """A status takes CPU time from the member that gives it, so it is not asked for more often."""
+
+
+class Owner(PagedDaemon):
+    """`train`, whose page is taken to be that of its node."""
+
+    def _find_page(self) -> str | None:
+        told = re.search(r"node: the status page is at (\S+)/\n", self.words())
+        return told[1] if told else None
 
 
 @dataclass(slots=True)

@@ -4,8 +4,8 @@
     python -m benchmarks.network.tunnels faults      one of them
 
 Every home has 20 Mbit/s up and 100 down, and the round trip between any two hosts is 40 ms. Daemons
-are real, have the default settings, and train the Llama of `benchmarks.network.homes`. A relay in
-the lab stands in for the public ones; see `benchmarks.harness.network.stand_in_relay`.
+are real, have the default settings, and train a Llama of 0.12 M parameters at a slowed pace. A
+relay in the lab stands in for the public ones; see `benchmarks.harness.network.stand_in_relay`.
 
 five-homes  an owner and four members, one behind a symmetric NAT, finish a run; the owner's machine
             is off for a while. Before that, a member tries to join such a run without the tunnel.

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
-from benchmarks.placement import pretrained
 from benchmarks.rl import agent_environment, review_code, tool_code
 from benchmarks.rollouts import agent_policy
 from benchmarks.rollouts.review import LIMITS, MODEL, MODULES, REQUESTS, functions_of, source_text
@@ -111,19 +110,18 @@ class CodingAgent(Workload):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ToolResults(Workload):
-    """Short calls and long results, with the sizes of `benchmarks.placement.pretrained`.
+    """Short calls and long results, so that a trajectory ends at about 2,000 tokens.
 
-    A run has one limit for all answers, so a call has that benchmark's mean length. The tool
-    answers at once, since a worker generates nothing while its environment acts.
+    The tool answers at once, since a worker generates nothing while its environment acts.
     """
 
     num_groups: int = 3
-    num_turns: int = pretrained.NUM_TURNS
-    answer_tokens_max: int = sum(pretrained.ANSWER_TOKENS) // 2
-    sequence_length: int = pretrained.LENGTH_MAX
-    num_cached: int = pretrained.CACHED_TRAJECTORIES
-    prompt_tokens: tuple[int, int] = pretrained.PROMPT_TOKENS
-    result_tokens: tuple[int, int] = pretrained.RESULT_TOKENS
+    num_turns: int = 6
+    answer_tokens_max: int = 12
+    sequence_length: int = 2432
+    num_cached: int = 3
+    prompt_tokens: tuple[int, int] = (950, 1100)
+    result_tokens: tuple[int, int] = (200, 240)
     """The ranges of the lengths, without the tokens of the chat template."""
 
     def prepare(self, root: Path) -> RunSpec:

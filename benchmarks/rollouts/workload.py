@@ -121,14 +121,6 @@ def dialogues(rng: random.Random, num_bytes: int) -> str:
     return text
 
 
-def observations(rng: random.Random, num_bytes: int) -> str:
-    """At least so many bytes of what the tool says."""
-    text = ""
-    while len(text) < num_bytes:
-        text += _result(rng.choice(_WORDS), rng.randint(10, 99))
-    return text
-
-
 def dialogue(rng: random.Random) -> str:
     """As a perfect policy would play it."""
     text = _task(rng)

@@ -1,13 +1,10 @@
-"""The learners and drafts of the slow-link benchmarks."""
+"""The learners of the slow-link benchmarks."""
 
 import numpy as np
 import pytest
 
 from benchmarks.harness.paced_learner import DRIFT, PacedTrainer
-from benchmarks.harness.pinned import pinned
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import RunSpec
 
 
 def test_a_paced_trainer_keeps_its_share_of_the_steps_that_were_never_read() -> None:
@@ -18,8 +15,3 @@ def test_a_paced_trainer_keeps_its_share_of_the_steps_that_were_never_read() -> 
     trainer.rebase_fragment(0, values, 0.5, steps=8, tokens=8)
     trainer.read_fragment(0, values)
     assert values.std() == pytest.approx(2 * DRIFT, rel=0.1)
-
-
-def test_a_pinned_draft_does_not_get_the_defaults_of_new_runs() -> None:
-    draft = RunSpec(name="old")
-    assert with_defaults(pinned(draft)).model_dump() == draft.model_dump()

@@ -11,7 +11,6 @@ from benchmarks.pacing.arms import ARMS, Block, InterleavedPacer, blocks_of
 from benchmarks.pacing.comparison import share_of_oracle
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from benchmarks.pacing.replay import POLICIES, Outcome, Replay, Trace
-from benchmarks.pacing.served_age import Answer, Look, age_s
 from benchmarks.pacing.serving import ROUNDS, report, summary
 from benchmarks.pacing.simulated import TARGET_S, modelled_trace
 from p2pdiloco.pacing.pacer import Served
@@ -146,8 +145,3 @@ def test_a_baseline_is_excused_for_more_merges_and_not_charged_for_fewer(
 def test_the_stored_report_follows_from_the_stored_blocks() -> None:
     path = RESULTS / "pacing" / "serving"
     assert path.with_suffix(".md").read_text() == report(read_json(path)) + "\n"
-
-
-def test_an_answer_is_as_old_as_the_oldest_merge_that_it_lacks() -> None:
-    looks = [Look(at, merges, 4.0) for at, merges in enumerate([0, 1, 1, 2, 3, 3, 3])]
-    assert [age_s(Answer(5.5, version, 0.1), looks) for version in range(4)] == [5.5, 3.5, 2.5, 0]

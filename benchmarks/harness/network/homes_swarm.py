@@ -7,13 +7,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from benchmarks.harness.daemons import NodeProcess, RelayProcess, wait_until
+from benchmarks.harness.daemons import NodeProcess, RelayProcess
 from benchmarks.harness.launchers import Forked
 from benchmarks.harness.network.lab import Host, Lab, Rate, open_lab
 from benchmarks.harness.small_run import require_algorithm
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.spec import DEFAULTS
-from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.view import JsonObject
 
 SPEC = f"""
@@ -63,9 +62,6 @@ class Homes:
     @property
     def nodes(self) -> list[NodeProcess]:
         return list(self.swarm.nodes.values())
-
-    def owners_view(self) -> MembersFile:
-        return wait_until("the members file", partial(read_members, self.swarm.first.directory))
 
     def tokens(self, kind: str) -> list[int]:
         """Returns each member's tokens of a kind, such as "merged"."""

@@ -1,14 +1,12 @@
-"""One step of rollouts in virtual time: the real dispatcher, and replicas of either kind.
+"""One step of rollouts in virtual time, with the real dispatcher.
 
-Agentic trajectories, links and tools are given beforehand, so each policy has the same work. What a
-replica is, and how long it takes, is `Replica`: `engine.py` simulates one,
-`benchmarks.placement.replica` has a real engine.
+Trajectories, links and tools are given beforehand, so each policy has the same work. `engine.py`
+simulates a `Replica`.
 """
 
 import heapq
 import itertools
 import math
-import random
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -30,21 +28,14 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TurnReady,
 )
 
-GROUP_SIZE = 8
 NEVER = 1e9
 """Seconds: nothing is withdrawn here, so that every policy does the same work."""
-REPORT_S = 1.0
-"""Between reports of load: `SPEEDS_PERIOD_S` of the rollout process."""
 
 BASELINE = "least request, sticky"
 _PATIENT = Rules(act_s_max=NEVER, turn_s_min=NEVER, step_s_max=NEVER)
 POLICIES: dict[str, Rules] = {
     BASELINE: replace(_PATIENT, form="war", threshold=NEVER),
-    "WAR's score": replace(_PATIENT, form="war", threshold=0.0),
-    "WAR, both": replace(_PATIENT, form="war"),
     "swarm": _PATIENT,
-    "swarm, short first": replace(_PATIENT, order="short first"),
-    "swarm, long first": replace(_PATIENT, order="long first"),
 }
 
 
@@ -74,27 +65,6 @@ class Workload:
         before = self.turns[trajectory][:turn]
         history = sum(t.new_tokens + t.observed_tokens for t in before)
         return self.step.prompt_tokens[self.group(trajectory)] + history
-
-
-def agentic(num_groups: int, group_size: int, seed: int) -> Workload:
-    """Tool-using trajectories: long prompts, short answers, turns with a long tail."""
-    rng = random.Random(seed)
-    prompts = [rng.randint(1000, 3000) for _ in range(num_groups)]
-    turns = []
-    for _ in range(num_groups):
-        mean_turns = rng.uniform(4, 14)
-        for _ in range(group_size):
-            num = min(40, max(1, round(mean_turns * rng.lognormvariate(0, 0.4))))
-            turns.append([_turn(rng) for _ in range(num)])
-    return Workload(Step(number=0, prompt_tokens=tuple(prompts), group_size=group_size), turns)
-
-
-def _turn(rng: random.Random) -> Turn:
-    return Turn(
-        max(4, round(80 * rng.lognormvariate(0, 0.6))),
-        max(8, round(200 * rng.lognormvariate(0, 0.7))),
-        1.5 * rng.lognormvariate(0, 0.8),
-    )
 
 
 @dataclass(frozen=True, slots=True)
