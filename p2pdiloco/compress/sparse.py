@@ -27,7 +27,11 @@ from p2pdiloco.compress.quantize import Bytes, Vector, check_finite
 from p2pdiloco.errors import PayloadError
 
 CHUNK_VALUES = 4096
-"""The top-k selection and the two magnitudes apply to chunks of this many values."""
+"""The top-k selection and the two magnitudes apply to chunks of this many values.
+
+Chunks ignore the boundaries of tensors. The weights of a norm layer are therefore sent only once
+their accumulated change is as large as that of the matrix beside them.
+"""
 DENSITY_MIN = 1 / 256
 DENSITY_DEFAULT = 1 / 32
 DENSITY_MAX = 1 / 2

@@ -44,7 +44,11 @@ def best_optimizer(width: int, step_tokens: int) -> str:
 
 
 def optimizer_settings(optimizer: str, width: int) -> dict[str, Any]:
-    """Returns the settings with which this optimizer trains a new language model."""
+    """Returns the settings with which this optimizer trains a new language model.
+
+    AdamW's rate is inversely proportional to the width. That rule is extrapolated from short runs
+    of the presets `tiny` and `small`.
+    """
     rate = min(_ADAM_RATE_MAX, max(_ADAM_RATE_MIN, _ADAM_RATE_TIMES_WIDTH / width))
     is_muon = optimizer == "muon"
     return {
