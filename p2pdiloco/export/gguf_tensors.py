@@ -81,7 +81,10 @@ def write_file(
 
 
 def _type(name: str, shape: Sequence[int], kind: str) -> GGMLQuantizationType:
-    """Returns the type in which a tensor is stored, which is `kind` if that suits the tensor."""
+    """Returns the type in which a tensor is stored, which is `kind` if that suits the tensor.
+
+    A quantized type needs rows that divide into its blocks of 32 values. Other matrices get f16.
+    """
     if len(shape) == 1 or name.endswith(_KEPT_IN_FLOAT32):
         return GGMLQuantizationType.F32
     wanted = GGMLQuantizationType[kind.upper()]

@@ -2,6 +2,9 @@
 
 Every rank draws the whole batch and computes its own share of it. The ranks are those of
 torch.distributed's default group, which must also accept CPU tensors.
+
+The statistics of batch normalization are those of rank 0. In a sharded model, an unused parameter
+gets a gradient of zero.
 """
 
 import math

@@ -2,6 +2,9 @@
 
 A module whose class is named `...Experts` holds the experts of one layer. Each of its weights
 stacks their matrices in one tensor of shape [experts, rows, columns].
+
+In a merge by the mean, an expert moves in proportion to the members that use it, as in data
+parallelism.
 """
 
 import torch

@@ -338,8 +338,8 @@ class Status:
     findings: Sequence[Finding] = ()
     """The parts of `sentence`, each with its cause and advice. The most important comes first."""
     remaining: Remaining | None = None
-    """What this peer still does after the training: "check", "evaluation", "resume", "results" or
-    "export". Nothing is left to do once this is None and `state` is "finished"."""
+    """What this peer still does after the training. Nothing is left to do once this is None and
+    `state` is "finished"."""
     control: Control | None = None
     """The pause and the limits. The bootstrap peer has none."""
     own_control: Control | None = None

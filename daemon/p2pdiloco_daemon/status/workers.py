@@ -246,7 +246,7 @@ class Rollouts:
         Metric("merges_paused_seconds_total", "Time that merges have waited for answers."),
         Figure("Merges paused", "duration", "rollouts", "in all, for answers", optional=True),
     ] = None
-    """The time that merges have waited for answers. It is unset if a core is free, and in RL."""
+    """It is unset if a core is free, and in RL."""
     restarts: Annotated[int, Metric("rollout_restarts_total", "Restarts of a dead worker.")] = 0
     last_error: str | None = None
 

@@ -6,6 +6,8 @@ would do: a member can claim any machine, and a forwarded port makes it look loc
 
 If the two share their limits, each further line lends the unused part of the upload cap, in
 seconds. Neither ever waits for the other, and each has the whole cap while it is alone.
+
+Any other node on this machine counts as remote, so `--upload` can emulate a slow link to it.
 """
 
 import asyncio

@@ -2,6 +2,8 @@
 
 The format is detected from the content. An opaque 8-bit image gets the same pixels as in
 transformers' `pipeline`.
+
+A colour profile is not applied.
 """
 
 import io

@@ -1,4 +1,7 @@
-"""Converts the values of Arrow's typed columns to those that the table's author sees."""
+"""Converts the values of Arrow's typed columns to those that the table's author sees.
+
+The names of classes come from the Parquet or Arrow file, and not from a dataset's card.
+"""
 
 import json
 import math

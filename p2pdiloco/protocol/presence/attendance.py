@@ -8,6 +8,9 @@ that ends at a number of tokens, or has no end, waits for nobody. Other runs hav
 Each node keeps the time itself, so a wait begins and ends without the owner's machine. Heartbeats
 carry the time that is left, and the shortest wins. A faulty member can thus end a wait early, but
 cannot prolong it.
+
+Without `security.by_invite`, as in gossip, nobody is expected before joining, and all members share
+one wait.
 """
 
 import math

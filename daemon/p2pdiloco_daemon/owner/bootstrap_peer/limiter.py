@@ -3,6 +3,9 @@
 The limits and the node's traffic are read from files once a second, and this peer's traffic is
 written beside them. They therefore hold whether the owner's node runs, is paused or was killed.
 While the traffic limit is used up, the peer is offline.
+
+While the disk is full, the files cannot be written. Each peer may then use all the traffic that is
+left, and a new limit reaches only the node.
 """
 
 import asyncio

@@ -99,7 +99,8 @@ class Start:
     write_limit: int = 0
     """The node's budget for disk writes in bytes per day, or 0 for the default."""
     avoids_fp16: bool = False
-    """Whether the model has overflowed fp16 in an earlier learner."""
+    """Whether the model has overflowed fp16 in an earlier learner. That is not stored, so each
+    `join` loads such a model twice."""
     system_kills: tuple[int, ...] = ()
     """Those of `num_oom_kills`, counted from 0, that the system has killed for lack of RAM."""
 

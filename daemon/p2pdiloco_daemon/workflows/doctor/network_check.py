@@ -1,6 +1,9 @@
 """Judges the bootstrap peer, the clock, this machine's reachability and its upload speed.
 
 The facts come from a visit to a peer, or from the status of a running node.
+
+A node asks the router for a TCP port by UPnP, and this check does not. It may therefore find a
+machine reachable only by relay although members could dial its node directly.
 """
 
 import re
