@@ -18,7 +18,7 @@ from enum import Enum
 from itertools import pairwise
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import tomlkit
 from prometheus_client.parser import text_string_to_metric_families
@@ -210,51 +210,81 @@ def _allowed(key: Mapping[str, Any]) -> str:
 
 
 def status_fields() -> Iterator[str]:
-    """Yields the fields of the JSON and the metrics, from statuses in which all have a value."""
+    """Yields the fields of the JSON and the metrics, from statuses in which all have a value.
+
+    A metric that exports a field is named beside it, and only the others get a table.
+    """
     bootstrap_peer = dataclasses.replace(_sample(Status), counters={})
     member = dataclasses.replace(bootstrap_peer, overview=None)
     document = member.to_json() | {"overview": bootstrap_peer.to_json()["overview"]}
-    yield "## JSON"
-    yield from _sections("", bootstrap_peer, document)
     metrics = {
-        sample.name.removeprefix("p2pdiloco_"): [", ".join(sample.labels), family.documentation]
+        sample.name.removeprefix("p2pdiloco_"): _Series(tuple(sample.labels), family.documentation)
         for status in (member, bootstrap_peer)
         for family in text_string_to_metric_families(metrics_text(status))
         for sample in family.samples
     }
+    page = _StatusPage(metrics)
+    yield "## JSON"
+    yield from page.sections("", bootstrap_peer, document)
     yield "## Metrics"
-    yield _table(["Name", "Labels", "Meaning"], [[f"`{n}`", *metrics[n]] for n in sorted(metrics)])
+    yield "Most metrics are named above, beside the field that they export. These are the others:"
+    others = sorted(metrics.keys() - page.named_metrics)
+    yield "\n".join(f"- {page.metric(name)}: {metrics[name].meaning}" for name in others)
 
 
-def _sections(path: str, section: Any, document: Mapping[str, Any]) -> Iterator[str]:
-    """Yields a list of the section's fields, and then those of the sections within it."""
-    described = _docstrings(type(section))
-    hints = get_type_hints(type(section), include_extras=True)
-    rows, plain = [], []
-    children: list[str] = []
-    first_keys: dict[type, str] = {}
-    for name, entry in document.items():
-        value: Any = getattr(section, name, None)
-        key = name
-        if isinstance(entry, list) and entry:
-            value, entry, key = value[0], entry[0], f"{name}[]"
-        meaning = [a.help for a in get_args(hints.get(name)) if isinstance(a, Metric)][-1:]
-        meaning += [described[name]] if name in described else []
-        if dataclasses.is_dataclass(value):
-            if (first := first_keys.setdefault(type(value), key)) == key:
-                children += _sections(f"{path}.{key}".lstrip("."), value, entry)
+class _Series(NamedTuple):
+    """A metric as `GET /metrics` gives it."""
+
+    labels: tuple[str, ...]
+    meaning: str
+
+
+@dataclasses.dataclass
+class _StatusPage:
+    """Describes the sections of the status, and each type of section only once."""
+
+    metrics: Mapping[str, _Series]
+    named_metrics: set[str] = dataclasses.field(default_factory=set)
+    first_paths: dict[type, str] = dataclasses.field(default_factory=dict)
+
+    def sections(self, path: str, section: Any, document: Mapping[str, Any]) -> Iterator[str]:
+        """Yields a list of the section's fields, and then those of the sections within it."""
+        described = _docstrings(type(section))
+        hints = get_type_hints(type(section), include_extras=True)
+        rows, plain = [], []
+        children: list[str] = []
+        for name, entry in document.items():
+            value: Any = getattr(section, name, None)
+            key = name
+            if isinstance(entry, list) and entry:
+                value, entry, key = value[0], entry[0], f"{name}[]"
+            label, meaning = f"`{key}`", []
+            if metrics := [a for a in get_args(hints.get(name)) if isinstance(a, Metric)]:
+                self.named_metrics.add(metrics[-1].name)
+                label += f" ({self.metric(metrics[-1].name)})"
+                meaning.append(metrics[-1].help)
+            meaning += [described[name]] if name in described else []
+            if dataclasses.is_dataclass(value):
+                child = f"{path}.{key}".lstrip(".")
+                if (first := self.first_paths.setdefault(type(value), child)) == child:
+                    children += self.sections(child, value, entry)
+                else:
+                    meaning.append(f"It has the fields of `{first}`.")
+            if isinstance(value, Enum) and name != "cause":
+                meaning.append(f"One of {', '.join(f'`{each.value}`' for each in type(value))}.")
+            if meaning:
+                rows.append(f"- {label}: {' '.join(meaning)}")
             else:
-                meaning.append(f"It has the fields of `{first}`.")
-        if isinstance(value, Enum) and name != "cause":
-            meaning.append(f"One of {', '.join(f'`{each.value}`' for each in type(value))}.")
-        if meaning:
-            rows.append(f"- `{key}`: {' '.join(meaning)}")
-        else:
-            plain.append(f"`{key}`")
-    yield f"### {path}" if path else ""
-    yield described.get("", "")
-    yield "\n".join([f"- {', '.join(plain)}", *rows] if plain else rows)
-    yield from children
+                plain.append(label)
+        yield f"### {path}" if path else ""
+        yield described.get("", "")
+        yield "\n".join([f"- {', '.join(plain)}", *rows] if plain else rows)
+        yield from children
+
+    def metric(self, name: str) -> str:
+        """Returns a metric's name with its labels, as a query spells them."""
+        labels = ",".join(self.metrics[name].labels)
+        return f"`{name}{{{labels}}}`" if labels else f"`{name}`"
 
 
 def _docstrings(kind: type) -> dict[str, str]:

@@ -125,9 +125,12 @@ def test_a_generated_page_is_current_on_any_terminal_and_account(
 def test_every_declared_metric_is_in_the_reference() -> None:
     source = "".join(path.read_text("utf-8") for path in (ROOT / "daemon").rglob("*.py"))
     declared = set(re.findall(r'\bMetric\(\s*"(\w+)"', source))
-    metrics = (generate.DOCS / "reference/status.md").read_text("utf-8").partition("## Metrics")[2]
+    page = (generate.DOCS / "reference/status.md").read_text("utf-8")
+    fields, _, others = page.partition("## Metrics")
+    beside_fields = re.findall(r"^- `\w+` \(`(\w+)", fields, re.MULTILINE)
+    listed = re.findall(r"^- `(\w+)", others, re.MULTILINE)
     assert declared
-    assert declared - set(re.findall(r"^\| `(\w+)`", metrics, re.MULTILINE)) == set()
+    assert declared - {*beside_fields, *listed} == set()
 
 
 def test_troubleshooting_quotes_only_what_the_program_says() -> None:
