@@ -89,12 +89,14 @@ def protocol_versions() -> Iterator[str]:
 def commands() -> Iterator[str]:
     """Yields a section for each command. argparse's own formatting would vary with the terminal.
 
-    An option that several commands have is described under the first, and linked from the others.
+    The options that some `-h` shows are described, and the others only named. An option that
+    several commands have is listed under the first, and linked from the others.
     """
     for role in Role:
         listed = [[_link(name), c.summary] for name, c in COMMANDS.items() if c.role is role]
         yield _table([role.value.capitalize(), "Purpose"], listed)
     found = list(_subcommands(build_parser()))
+    usual = {_identity(a) for name, _, actions in found for a in actions if _is_usual(name, a)}
     homes: dict[tuple[str, ...], str] = {}
     # `train` and `doctor` borrow their options from other commands, so they come last.
     for name, _, actions in sorted(found, key=lambda command: command[0] in ("train", "doctor")):
@@ -102,14 +104,26 @@ def commands() -> Iterator[str]:
             homes.setdefault(_identity(action), name)
     for name, description, actions in found:
         rows: list[list[str]] = []
+        further: list[str] = []
         shared: dict[str, list[str]] = {}
         for action in actions:
-            if (home := homes[_identity(action)]) == name or not action.option_strings:
+            home = homes[_identity(action)]
+            if home != name and action.option_strings:
+                shared.setdefault(home, []).append(f"`{action.option_strings[0]}`")
+            elif _identity(action) in usual:
                 rows.append(_argument(action))
             else:
-                shared.setdefault(home, []).append(f"`{action.option_strings[0]}`")
-        rows += [[", ".join(flags), f"as for {_link(home)}"] for home, flags in shared.items()]
+                further.append(_argument(action)[0])
+        others = [f"Further options: {', '.join(further)}."] if further else []
+        others += [f"As for {_link(home)}: {', '.join(flags)}." for home, flags in shared.items()]
         yield from (f"## {name}", description, _table(["Argument", "Meaning"], rows))
+        yield "\n".join(others)
+
+
+def _is_usual(command: str, action: Action) -> bool:
+    """Returns whether the argument is positional, or is shown by the command's `-h`."""
+    shown = {usage.split()[0] for usage in COMMANDS[command.split()[0]].usual}
+    return not action.option_strings or not shown.isdisjoint(action.option_strings)
 
 
 def _subcommands(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str, list[Action]]]:
