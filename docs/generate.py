@@ -52,6 +52,9 @@ INPUT_KEYS = ("name", "defaults", "task", "data.source", "data.paths", "rl.code"
 """Prefixes of the keys that only repeat those options."""
 SIGNED_KEYS = ("genesis", "protocol_version")
 """`bootstrap` adds them."""
+ALGORITHM_SECTIONS = ("plan", "pacing", "rounds", "fragments", "disagreement", "dispatching")
+"""The sections of the status that serve to study the algorithms. The page links to the docstrings
+of their fields, and does not repeat them."""
 
 
 def page_text(name: str) -> str:
@@ -264,6 +267,9 @@ class _StatusPage:
     def sections(self, path: str, section: Any, document: Mapping[str, Any]) -> Iterator[str]:
         """Yields a list of the section's fields, and then those of the sections within it."""
         described = _docstrings(type(section))
+        if path.startswith(ALGORITHM_SECTIONS):
+            source = Path(inspect.getfile(type(section))).relative_to(DOCS.parent).as_posix()
+            described = {"": f"{described['']} See [`{type(section).__name__}`](../../{source})."}
         hints = get_type_hints(type(section), include_extras=True)
         rows, plain = [], []
         children: list[str] = []
