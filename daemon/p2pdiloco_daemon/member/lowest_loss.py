@@ -5,6 +5,7 @@ do, since it leans towards this member's data. The lowest is stored beside the s
 survives a restart and is removed if the data changes.
 """
 
+import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
@@ -15,7 +16,7 @@ from pydantic import BaseModel
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.learn.early_stopping import is_clearly_better
 from p2pdiloco.learn.member_result import Rise
-from p2pdiloco_daemon.member.score_files import read_scores, store_scores
+from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
@@ -62,7 +63,7 @@ class Lowest(BaseModel, frozen=True):
 
 
 async def read_lowest(folder: Path) -> Lowest | None:
-    return await read_scores(folder / LOWEST_FILE, Lowest)
+    return await asyncio.to_thread(read_json, folder / LOWEST_FILE, Lowest)
 
 
 async def keep_lowest(
@@ -95,4 +96,5 @@ async def keep_lowest(
         if math.isfinite(score.loss):
             newest = Lowest(score=score, tokens=progress.tokens_merged, epoch=progress.epoch)
             lowest = lowest.followed_by(newest) if lowest else newest
-            await store_scores(folder / LOWEST_FILE, lowest)
+            with logging_store_errors():
+                await asyncio.to_thread(write_json, folder / LOWEST_FILE, lowest)

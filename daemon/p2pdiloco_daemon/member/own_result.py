@@ -23,12 +23,11 @@ from p2pdiloco.planning.evaluation import Costs, own_result_share
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.lowest_loss import keep_lowest, read_lowest
-from p2pdiloco_daemon.member.score_files import read_scores, store_scores
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import GeneralResult, ResultRow
-from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json
 from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
 from p2pdiloco_daemon.system.progress import EXAMPLE, Count, CountFollower, Meter
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
@@ -90,7 +89,7 @@ class OwnResult:
                 "the owner will see the final scores on your data, unless you add --hide-result",
                 extra=ESSENTIAL,
             )
-        stored = await read_scores(self._folder / RESULT_FILE, MemberResult)
+        stored = await asyncio.to_thread(read_json, self._folder / RESULT_FILE, MemberResult)
         if stored:
             self._outcome = stored
             self._evaluated_model = stored.model
@@ -103,7 +102,8 @@ class OwnResult:
             model = model_tag(self._shell.node.read.heads())
             try:
                 self._outcome = await self._result(model, first)
-                await store_scores(self._folder / RESULT_FILE, self._outcome)
+                with logging_store_errors():
+                    await asyncio.to_thread(write_json, self._folder / RESULT_FILE, self._outcome)
             except P2PDilocoError as error:
                 self._outcome = f"no result: {error}"
             self._evaluated_model = model
@@ -256,7 +256,7 @@ class OwnResult:
 
     async def _first_baseline(self) -> _Baseline | None:
         """Returns the stored baseline, or else evaluates the first model, and stores its scores."""
-        stored = await read_scores(self._folder / BASELINE_FILE, _Baseline)
+        stored = await asyncio.to_thread(read_json, self._folder / BASELINE_FILE, _Baseline)
         if stored:
             return stored
         try:
@@ -273,7 +273,8 @@ class OwnResult:
             baseline = baseline.model_copy(
                 update={"responses": await self._base_responses(anchors)}
             )
-        await store_scores(self._folder / BASELINE_FILE, baseline)
+        with logging_store_errors():
+            await asyncio.to_thread(write_json, self._folder / BASELINE_FILE, baseline)
         return baseline
 
     async def _until_ready(self) -> list[Vector]:
@@ -318,4 +319,5 @@ class OwnResult:
 
 async def stored_result(directory: Path) -> MemberResult | None:
     """Returns the last result of the node in this directory, if it has one."""
-    return await read_scores(RunFiles.in_directory(directory).data / RESULT_FILE, MemberResult)
+    path = RunFiles.in_directory(directory).data / RESULT_FILE
+    return await asyncio.to_thread(read_json, path, MemberResult)

@@ -1,4 +1,4 @@
-"""Atomic writes, checksummed files and locks for a node's directory.
+"""Atomic writes, JSON and checksummed files, and locks for a node's directory.
 
 A file is written under a temporary name, synced, and then renamed. The head of a checksummed file
 precedes its body, and consists of a header, a checksum and a record. The checksum covers the header
@@ -24,10 +24,11 @@ from dataclasses import dataclass
 from errno import EDQUOT, EINVAL, ENOLCK, ENOSPC, ENOSYS, ENOTSUP
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 from weakref import WeakValueDictionary
 
 import numpy as np
+from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import DirectoryInUseError, StoreError, UserError
 from p2pdiloco.optim.paging import Buffer, pieces
@@ -47,6 +48,8 @@ body, and digest of the body. For a snapshot, that digest is the state's. A blak
 header and record follows, then the record, and then the body."""
 _CHECKSUM_BYTES = 32
 _UNFINISHED = "unfinished-export-"
+
+_ModelT = TypeVar("_ModelT", bound=BaseModel)
 
 _write_locks: WeakValueDictionary[Path, threading.Lock] = WeakValueDictionary()
 """The lock of each file that is being written. An entry disappears with its last writer."""
@@ -297,6 +300,23 @@ def read_small(path: Path) -> bytes | None:
     with logging_store_errors(), disk_access(path):
         return path.read_bytes()
     return None
+
+
+def read_json(path: Path, kind: type[_ModelT]) -> _ModelT | None:
+    """Reads a small JSON file. Returns None if it is missing, or with a warning if damaged."""
+    content = read_small(path) if path.exists() else None
+    try:
+        return None if content is None else kind.model_validate_json(content)
+    except ValidationError:
+        warn_skipped(path, "is damaged")
+        return None
+
+
+def write_json(path: Path, value: BaseModel) -> None:
+    """Writes a small JSON file atomically, and creates its folder. Raises StoreError."""
+    with disk_access(path):
+        path.parent.mkdir(exist_ok=True)
+    write_whole(path, value.model_dump_json().encode(), ())
 
 
 def warn_skipped(path: Path, what: str) -> None:

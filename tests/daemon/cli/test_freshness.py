@@ -9,10 +9,10 @@ from saved_runs import SavedRun
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel, best_path
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
-from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.files import lock_directory, write_json
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.workflows.export import checkpoint
@@ -180,7 +180,7 @@ def test_export_takes_the_best_model_only_for_a_final_one_that_it_has_beaten(
         return checkpoint.Exported((4,), is_state_dict=True)
 
     best_path(bootstrap_peer := SavedRun.named("a").bootstrap_peer(merges)).touch()
-    write_model(bootstrap_peer / SCORES_FILE, Scores(beaten=(0, beaten)))
+    write_json(bootstrap_peer / SCORES_FILE, Scores(beaten=(0, beaten)))
     monkeypatch.setattr(checkpoint, "export_checkpoint", export)
     assert main(["export", str(tmp_path / "out"), *flags]) == 0
     assert ("an earlier model" in capsys.readouterr().out) == is_best

@@ -31,10 +31,10 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     best_path,
     write_best,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import write_model
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
+from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
@@ -208,7 +208,7 @@ def test_the_bootstrap_peer_s_last_score_is_taken_only_for_the_same_state(
     digests = tuple(state.digest for state in node.states)
     scored = ScoredModel(versions=(), digests=digests, tokens=1, loss=123.4567, precision="4bit")
     scores = Scores(newest=scored.model_copy(update=other))
-    write_model(best_path(first).with_name("scores.json"), scores)
+    write_json(best_path(first).with_name("scores.json"), scores)
     exported = export_checkpoint(first, tmp_path / "model", evaluates=False)
     taken = "123.4567 nats per token, on a fixed sample, in 4bit"
     assert exported.held_out == ("not measured" if other else taken)

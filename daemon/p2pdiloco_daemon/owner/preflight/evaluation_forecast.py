@@ -5,11 +5,14 @@ The bootstrap peer reads this forecast, so that it can warn before the run start
 
 from pathlib import Path
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.storage.files import read_small, warn_skipped, write_whole
+from p2pdiloco_daemon.storage.files import (
+    read_json,
+    write_json,
+)
 
 _FILE = "genesis/evaluation-forecast.json"
 
@@ -38,7 +41,7 @@ def keep_forecast(
         full_sample_s=FORWARD_SHARE * sample_tokens * token_s,
         held_out=held_out,
     )
-    write_whole(directory / _FILE, forecast.model_dump_json().encode(), ())
+    write_json(directory / _FILE, forecast)
 
 
 def read_forecast(directory: Path) -> EvaluationForecast | None:
@@ -46,12 +49,4 @@ def read_forecast(directory: Path) -> EvaluationForecast | None:
 
     It is missing if the run has no end, took no test step, or was built by an earlier release.
     """
-    path = directory / _FILE
-    content = read_small(path) if path.exists() else None
-    if content is None:
-        return None
-    try:
-        return EvaluationForecast.model_validate_json(content)
-    except ValidationError:
-        warn_skipped(path, "is damaged")
-        return None
+    return read_json(directory / _FILE, EvaluationForecast)

@@ -2,10 +2,13 @@
 
 from pathlib import Path
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from p2pdiloco.planning.duration import Work
-from p2pdiloco_daemon.storage.files import read_small, warn_skipped, write_whole
+from p2pdiloco_daemon.storage.files import (
+    read_json,
+    write_json,
+)
 
 _FILE = "genesis/work-forecast.json"
 
@@ -26,7 +29,7 @@ class WorkForecast(BaseModel, frozen=True):
 
 
 def keep_work_forecast(directory: Path, forecast: WorkForecast) -> None:
-    write_whole(directory / _FILE, forecast.model_dump_json().encode(), ())
+    write_json(directory / _FILE, forecast)
 
 
 def read_work_forecast(directory: Path) -> WorkForecast:
@@ -34,11 +37,4 @@ def read_work_forecast(directory: Path) -> WorkForecast:
 
     There is none if this machine could not hold the model, or an earlier release built the run.
     """
-    path = directory / _FILE
-    content = read_small(path) if path.exists() else None
-    if content is not None:
-        try:
-            return WorkForecast.model_validate_json(content)
-        except ValidationError:
-            warn_skipped(path, "is damaged")
-    return WorkForecast.of_loading(0.0)
+    return read_json(directory / _FILE, WorkForecast) or WorkForecast.of_loading(0.0)

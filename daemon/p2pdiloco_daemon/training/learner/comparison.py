@@ -3,13 +3,17 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from p2pdiloco.learn.forgetting import Forgetting, forgetting_of
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
-from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
+from p2pdiloco_daemon.storage.files import (
+    disk_access,
+    read_json,
+    write_json,
+)
 from p2pdiloco_daemon.training.learner.messages import Responses
 
 GENERAL_FILE = "general.json"
@@ -49,13 +53,7 @@ def compare(before: Responses, after: Responses) -> Comparison:
 
 def read_general(directory: Path) -> StoredGeneral | None:
     """Returns what the peer in this directory has stored, if anything. This blocks."""
-    path = _path(directory)
-    content = read_small(path) if path.exists() else None
-    try:
-        return None if content is None else StoredGeneral.model_validate_json(content)
-    except ValidationError:
-        warn_skipped(path, "is damaged")
-        return None
+    return read_json(_path(directory), StoredGeneral)
 
 
 def write_general(directory: Path, stored: StoredGeneral) -> None:
@@ -63,7 +61,7 @@ def write_general(directory: Path, stored: StoredGeneral) -> None:
     path = _path(directory)
     with disk_access(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(path, stored.model_dump_json().encode(), ())
+    write_json(path, stored)
 
 
 def _path(directory: Path) -> Path:

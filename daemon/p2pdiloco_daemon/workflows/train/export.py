@@ -26,12 +26,7 @@ from p2pdiloco.export.architectures import why_no_gguf
 from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
-    EXPORT_COUNT_FILE,
-    EXPORTED_FILE,
-    read_model,
-    write_model,
-)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORT_COUNT_FILE, EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     ID_CHARS,
@@ -41,8 +36,10 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.files import (
     logging_store_errors,
+    read_json,
     remove_killed_exports,
     require_free_directory,
+    write_json,
 )
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, run_of
 from p2pdiloco_daemon.storage.run_names import name_from
@@ -130,7 +127,7 @@ class FinalExport:
         If `out` holds an earlier run's model, it is changed to a numbered folder beside that one.
         If this run was exported to such a folder before, `out` is changed to that folder.
         """
-        note = read_model(self._note_path, _Note)
+        note = read_json(self._note_path, _Note)
         if note:  # What a killed export has left there must not be taken for the model.
             remove_killed_exports(Path(note.path))
         if self.out and note and _is_numbered(Path(note.path), self.out.absolute()):
@@ -234,7 +231,7 @@ class FinalExport:
         run = run_of(self.directory)
         source = newest_peer(run)
         model = saved_progress(source, run)
-        note = read_model(self._note_path, _Note)
+        note = read_json(self._note_path, _Note)
         if note and self._is_exported(model, note):
             closing = (
                 f"this run had ended before, and its model is in {note.path}\n"
@@ -245,7 +242,7 @@ class FinalExport:
         merges = (model.epoch, model.num_merges)  # This epoch counts rollbacks, not data passes.
         with logging_store_errors():
             new_note = _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
-            write_model(self._note_path, new_note)
+            write_json(self._note_path, new_note)
         signed = read_signed_spec(self.directory)
         closing = self._further_exports(run.id, out, signed.spec if signed else None)
         return _Model(source.directory, out, model.num_merges), closing

@@ -23,13 +23,9 @@ from p2pdiloco.export import ollama_rules
 from p2pdiloco.export.ollama_fit import OllamaNeeds, best_fit, needs_of
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
-    OLLAMA_FILE,
-    read_model,
-    write_model,
-)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.owner.preflight.launch import require_gguf
-from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
+from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors, read_json, write_json
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
@@ -65,7 +61,7 @@ class OllamaDelivery:
         """Returns the request of `--ollama` and `--gguf`, or else the one that is still open."""
         if "ollama" in forget or "all" in forget:
             _remove_note(directory)
-        noted = read_model(directory / OLLAMA_FILE, _Request)
+        noted = read_json(directory / OLLAMA_FILE, _Request)
         if noted is None or name not in (None, noted.name):
             request = _Request(name=name, gguf=gguf) if name else None
             return cls(directory, request, is_noted=False) if request else None
@@ -100,7 +96,7 @@ class OllamaDelivery:
             with self._checking(), interruptible():
                 asyncio.run(self._keep_earlier_model())
         with logging_store_errors():
-            write_model(self.directory / OLLAMA_FILE, self.request)
+            write_json(self.directory / OLLAMA_FILE, self.request)
         return needs.kind
 
     async def deliver(self, folder: Path) -> str:

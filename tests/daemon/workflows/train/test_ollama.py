@@ -12,7 +12,8 @@ from p2pdiloco.export.ollama_fit import OllamaNeeds
 from p2pdiloco.spec import AdapterSpec, GenesisSpec, RunSpec
 from p2pdiloco.spec.genesis import Footprint, Manifest
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE, write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
+from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery, _Request, describe_choice
 from p2pdiloco_daemon.workflows.train.ollama_space import require_space
@@ -28,7 +29,7 @@ def bare_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def noted(tmp_path: Path) -> Path:
     """The directory of a run that was started with `--ollama tuned --gguf q8_0`."""
-    write_model(tmp_path / OLLAMA_FILE, _Request(name="tuned", gguf="q8_0"))
+    write_json(tmp_path / OLLAMA_FILE, _Request(name="tuned", gguf="q8_0"))
     return tmp_path
 
 

@@ -43,7 +43,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel, on_sample
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import (
     EarlierAnswers,
     Result,
@@ -53,6 +53,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import KEPT_SHARE, CheckpointRetention
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, LossJump
+from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
@@ -186,7 +187,7 @@ class Evaluator:
         """
         while self._earlier_model():
             try:
-                await self._storage.disk.run(write_model, self._path, self._scores)
+                await self._storage.disk.run(write_json, self._path, self._scores)
                 return
             except StoreError as error:
                 logger.warning("the export waits for the evaluation: %s", error)
@@ -225,7 +226,7 @@ class Evaluator:
         num_candidates = len(self._scores.curve) - 1
         if not self._scale.is_reward and is_clearly_better(best, last, num_candidates):
             self._scores = self._scores.model_copy(update={"beaten": self._position_of(states)})
-            self._storage.disk.save("scores", write_model, self._path, self._scores)
+            self._storage.disk.save("scores", write_json, self._path, self._scores)
 
     def _jump(self) -> LossJump | None:
         """Describes the rise of the loss above the best kept state's, if it counts as a jump."""
@@ -315,13 +316,13 @@ class Evaluator:
             self._report_comparison_failure(reason_of(error))
         self._compared_digests = compared_digests
         self._scores = self._scores.model_copy(update={**of_final, "earlier": earlier})
-        self._storage.disk.save("scores", write_model, self._path, self._scores)
+        self._storage.disk.save("scores", write_json, self._path, self._scores)
 
     def _withdraw_answers(self) -> None:
         """Makes the result count as missing, so that it is begun again if it is interrupted."""
         self._compared_digests = ()
         self._scores = self._scores.model_copy(update={"samples": None, "general": None})
-        self._storage.disk.save("scores", write_model, self._path, self._scores)
+        self._storage.disk.save("scores", write_json, self._path, self._scores)
 
     @property
     def has_contender(self) -> bool:
@@ -335,7 +336,7 @@ class Evaluator:
         if timing != self.result_timing:
             self.result_timing = timing
             self._scores = self._scores.model_copy(update=self._timing)
-            self._storage.disk.save("scores", write_model, self._path, self._scores)
+            self._storage.disk.save("scores", write_json, self._path, self._scores)
 
     def cut_short(self) -> None:
         """Leaves the final model with the results that it has, until the peer's next start."""
@@ -421,7 +422,7 @@ class Evaluator:
         scores = scores.model_copy(update=self._timing)
         self._scores = scores.with_precision(score, self._scores)
         disk = self._storage.disk
-        disk.save("scores", write_model, self._path, self._scores)
+        disk.save("scores", write_json, self._path, self._scores)
         disk.save("curves", self._curves.add, tokens, self._scores.scalars(score, self._scale))
 
     async def _evaluate(self, evaluate: EvaluationFunction, wanted: EvaluationOptions) -> None:
@@ -535,7 +536,7 @@ class Evaluator:
             update={"result": result, "beaten": None, "earlier": None, **answers}
         )
         self._compared_digests = final.digests
-        self._storage.disk.save("scores", write_model, self._path, self._scores)
+        self._storage.disk.save("scores", write_json, self._path, self._scores)
         self._compare_with_best(states, best, score)
 
     async def _reevaluate_best(

@@ -14,12 +14,9 @@ from p2pdiloco.planning.duration import Work
 from p2pdiloco.protocol.deadline import owners_end, planned_end
 from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
-    DEADLINE_FILE,
-    read_model,
-    write_model,
-)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import DEADLINE_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.storage.files import read_json, write_json
 
 
 class Deadline(BaseModel, frozen=True):
@@ -47,18 +44,18 @@ class DeadlineFile(BaseModel, frozen=True):
 
 
 def read_deadline_file(directory: Path) -> DeadlineFile:
-    return read_model(directory / DEADLINE_FILE, DeadlineFile) or DeadlineFile()
+    return read_json(directory / DEADLINE_FILE, DeadlineFile) or DeadlineFile()
 
 
 def is_deadline_damaged(directory: Path) -> bool:
     path = directory / DEADLINE_FILE
-    return path.exists() and read_model(path, DeadlineFile) is None
+    return path.exists() and read_json(path, DeadlineFile) is None
 
 
 def keep_deadline(directory: Path, deadline: Deadline | None) -> None:
     """Replaces the stored deadline. Raises StoreError."""
     moves = read_deadline_file(directory).moves
-    write_model(directory / DEADLINE_FILE, DeadlineFile(deadline=deadline, moves=moves))
+    write_json(directory / DEADLINE_FILE, DeadlineFile(deadline=deadline, moves=moves))
 
 
 def move_end(files: OwnerFiles, owner: Identity, tokens: int | None) -> Order | None:
@@ -78,5 +75,5 @@ def move_end(files: OwnerFiles, owner: Identity, tokens: int | None) -> Order | 
             return None
         # The file is written first, so that no crash makes this end pass for the owner's.
         moves = {**stored.moves, log.next_number: end}
-        write_model(files.directory / DEADLINE_FILE, stored.model_copy(update={"moves": moves}))
+        write_json(files.directory / DEADLINE_FILE, stored.model_copy(update={"moves": moves}))
         return files.issue(log, owner, amendment)

@@ -19,12 +19,8 @@ DIR/first-peer/tensorboard/   event files
 
 import logging
 from pathlib import Path
-from typing import TypeVar
-
-from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco_daemon.storage.files import disk_access, read_small, warn_skipped, write_whole
 
 FOLDER = "first-peer"
 SCORES_FILE = f"{FOLDER}/scores.json"
@@ -33,8 +29,6 @@ EXPORT_COUNT_FILE = f"{FOLDER}/exporting.json"
 SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"
 DEADLINE_FILE = f"{FOLDER}/deadline.json"
-
-ModelT = TypeVar("ModelT", bound=BaseModel)
 
 logger = logging.getLogger(__name__)
 
@@ -62,20 +56,3 @@ class Outage:
 
 def kept_folder(directory: Path) -> Path:
     return directory / FOLDER / "kept"
-
-
-def read_model(path: Path, kind: type[ModelT]) -> ModelT | None:
-    """Reads a JSON file. Returns None if it is missing, or with a warning if it is damaged."""
-    content = read_small(path) if path.exists() else None
-    try:
-        return None if content is None else kind.model_validate_json(content)
-    except ValidationError:
-        warn_skipped(path, "is damaged")
-        return None
-
-
-def write_model(path: Path, value: BaseModel) -> None:
-    """Writes a pydantic model as JSON, atomically. Raises StoreError if the disk fails."""
-    with disk_access(path):
-        path.parent.mkdir(exist_ok=True)
-    write_whole(path, value.model_dump_json().encode(), ())

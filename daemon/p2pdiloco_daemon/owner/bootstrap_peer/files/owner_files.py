@@ -32,18 +32,19 @@ from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import is_url
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
-    FOLDER,
-    SKIP_FILE,
-    read_model,
-    write_model,
-)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER, SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
     MembersFile,
     read_members,
 )
-from p2pdiloco_daemon.storage.files import disk_access, lock_directory, logging_store_errors
+from p2pdiloco_daemon.storage.files import (
+    disk_access,
+    lock_directory,
+    logging_store_errors,
+    read_json,
+    write_json,
+)
 from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
 from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
@@ -106,7 +107,7 @@ class OwnerFiles:
     signed: SignedSpec
 
     def read(self) -> OwnerFile:
-        return read_model(self.directory / OWNER_FILE, OwnerFile) or OwnerFile()
+        return read_json(self.directory / OWNER_FILE, OwnerFile) or OwnerFile()
 
     def issued(self) -> list[Order]:
         """Returns the orders that the commands have written, without verifying them."""
@@ -267,7 +268,7 @@ class OwnerFiles:
         return entry
 
     def _write(self, **fields: object) -> None:
-        write_model(self.directory / OWNER_FILE, self.read().model_copy(update=fields))
+        write_json(self.directory / OWNER_FILE, self.read().model_copy(update=fields))
 
     def _path(self, name: str) -> Path:
         return self.directory / FOLDER / name

@@ -8,9 +8,10 @@ from pydantic import BaseModel
 
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE, read_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, Sample
+from p2pdiloco_daemon.storage.files import read_json
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 
 _Curve = tuple[tuple[int, float], ...]
@@ -193,7 +194,7 @@ def with_changes(evaluation: Evaluation) -> Evaluation:
 
 
 def read_scores(directory: Path) -> Scores:
-    return read_model(directory / SCORES_FILE, Scores) or Scores()
+    return read_json(directory / SCORES_FILE, Scores) or Scores()
 
 
 def _num_examples(score: ScoredModel | HeldOutScore | None) -> int | None:

@@ -16,7 +16,8 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Chain, Record
 from p2pdiloco.protocol.signed.orders import Target
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER, read_model, write_model
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
+from p2pdiloco_daemon.storage.files import read_json, write_json
 
 UNSETTLED_MAX = RECORDS_KEPT * 3 // 4
 """The most merges of a fragment that stay unsettled.
@@ -63,7 +64,7 @@ class Tally:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FOLDER / "tally.json"
-        self._settled = read_model(self._path, _Settled) or _Settled()
+        self._settled = read_json(self._path, _Settled) or _Settled()
         self._recent: dict[int, dict[int, _Merge]] = {}
         """The unsettled merges, by fragment and version."""
         self._is_saved = True
@@ -90,7 +91,7 @@ class Tally:
             settled = self._settled
             settled.tokens = _largest(settled.tokens)
             settled.refusals = _largest(settled.refusals)
-            write_model(self._path, settled)
+            write_json(self._path, settled)
             self._is_saved = True
 
     def _follow(
