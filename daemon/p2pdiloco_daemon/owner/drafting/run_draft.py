@@ -11,6 +11,7 @@ Throughout, `base` is the folder of the spec file, to which the draft's paths ar
 """
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -76,7 +77,8 @@ def draft_run(
     # Fitting may set the epochs. Those are used only below, for a default end.
     end = draft.end
     if not os.path.lexists(file):
-        draft, column_notes = _with_columns(draft, file.parent, options, cache, must_settle_columns)
+        columns, column_notes = _columns(draft, file.parent, options, cache, must_settle_columns)
+        draft = with_settings(draft, columns)
         implied = _implied_by_node(draft, options)
         draft = with_settings(draft, implied)
         fixed = [*options.settings, *implied]
@@ -165,46 +167,57 @@ def _own_data_note(epochs: float, expects_friends: bool) -> str:
     return f"the run lasts {epochs:g} {unit} of the data of all who have joined{advice}"
 
 
-def _with_columns(
+def _columns(
     draft: RunSpec, base: Path, options: DraftOptions, cache: SampleCache, must_settle: bool
-) -> tuple[RunSpec, list[str]]:
-    """Returns the draft with the data's columns chosen, and notes on that choice."""
+) -> tuple[dict[str, object], list[str]]:
+    """Returns the settings that choose the data's columns, and notes on that choice.
+
+    This may read the data, ask the owner, and create the folder `base`.
+    """
     if draft.traits.takes_pictures:
-        settings, picture_notes = picture_columns(options, cache)
-        return with_settings(draft, settings), picture_notes
-    keys: Keys = {key.removeprefix("data."): value for key, value in options.columns.items()}
-    notes: list[str] = []
-    checkpoint = draft.model.checkpoint
-    has_rows = bool(draft.data.paths)
-    if draft.data.dataset:  # `new` does not wait for a hub that it cannot reach.
-        has_rows = must_settle or bool(checkpoint and has_config(checkpoint, base))
-    has_table = draft.traits.has_sequences and has_rows
+        return picture_columns(options, cache)
+    named: Keys = {key.removeprefix("data."): value for key, value in options.columns.items()}
     # Columns matter if the owner names some, if the task is still open, or if it learns answers.
-    if has_table and (keys or not draft.task or draft.traits.marks_answers):
-        with suppress(OSError):  # `write_draft` reports a folder that cannot be made.
-            base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to it.
-        wants_pairs = draft.task_definition.rows == "pairs"
-        data = with_defaults(draft).data
-        if not wants_pairs:
-            data, notes = with_other_tables(data, base, keys, cache)
-        if data.other_tables:
-            draft = with_settings(draft, {"data.other_tables": list(map(list, data.other_tables))})
-        keys, main_notes = settled_columns(
-            data,
-            base,
-            keys,
-            wants_pairs=wants_pairs,
-            must_settle=must_settle,
-            cache=cache,
-        )
-        notes = main_notes + notes
-    chosen: dict[str, object] = {f"data.{key}": value for key, value in keys.items()}
+    needs_columns = named or not draft.task or draft.traits.marks_answers
+    if not (_has_rows(draft, base, must_settle) and needs_columns):
+        return _column_settings(draft, options, named), []
+    with suppress(OSError):  # `write_draft` reports a folder that cannot be made.
+        base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to it.
+    wants_pairs = draft.task_definition.rows == "pairs"
+    data = with_defaults(draft).data
+    table_notes: list[str] = []
+    if not wants_pairs:
+        data, table_notes = with_other_tables(data, base, named, cache)
+    keys, notes = settled_columns(
+        data, base, named, wants_pairs=wants_pairs, must_settle=must_settle, cache=cache
+    )
+    return _column_settings(draft, options, keys, data.other_tables), notes + table_notes
+
+
+def _has_rows(draft: RunSpec, base: Path, must_settle: bool) -> bool:
+    """Returns whether the data has rows of text that can be inspected now."""
+    if not draft.traits.has_sequences:
+        return False
+    if not draft.data.dataset:
+        return bool(draft.data.paths)
+    # `new` does not wait for a hub that it cannot reach.
+    checkpoint = draft.model.checkpoint
+    return must_settle or bool(checkpoint and has_config(checkpoint, base))
+
+
+def _column_settings(
+    draft: RunSpec, options: DraftOptions, keys: Keys, other_tables: Sequence[Sequence[str]] = ()
+) -> dict[str, object]:
+    """Returns the settings for the chosen columns, with the labelling and task that they imply."""
+    settings: dict[str, object] = {f"data.{key}": value for key, value in keys.items()}
+    if other_tables:
+        settings["data.other_tables"] = [list(columns) for columns in other_tables]
     if "prompt_column" in keys:
-        chosen["data.labelled"] = options.settings.get("data.labelled", True)
-    # A new model without a chat template learns such rows as plain text.
-    if "prompt_column" in keys and not (checkpoint or draft.data.chat_template):
-        chosen["task"] = draft.task or "text"
-    return with_settings(draft, chosen), notes
+        settings["data.labelled"] = options.settings.get("data.labelled", True)
+        # A new model without a chat template learns such rows as plain text.
+        if not (draft.model.checkpoint or draft.data.chat_template):
+            settings["task"] = draft.task or "text"
+    return settings
 
 
 def _data_draft(options: DraftOptions, file: Path) -> RunSpec:
