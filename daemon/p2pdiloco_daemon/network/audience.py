@@ -130,29 +130,35 @@ async def wait_for_audience(
     accepted the host's tunnel, or the router has mapped its port. `say` tells the user of the wait.
     """
     tunnel = host.tunnel if host.tunnel and host.tunnel.urls and not direct_only else None
+    if relays or tunnel:
+        awaited, patience_s = "the relay", RELAY_S
+    else:
+        awaited, patience_s = "the router to open a port", MAPPING_S
+    quiet_s = QUIET_S if tunnel else 0.0
     now = asyncio.get_running_loop().time
     started = now()
-
-    def is_settled(audience: Audience) -> bool:
-        if tunnel and not (tunnel.home_relay or tunnel.problem):
-            return False
-        if relays:
-            return set(relays) <= set(multiaddrs.relays_in(audience.addresses))
-        may_get_port = host.may_use_upnp and now() < started + MAPPING_S
-        return audience.is_open or audience.is_local or not may_get_port
-
-    patience_s = RELAY_S if relays or tunnel else MAPPING_S
-    deadline = started + patience_s
-    tell_at: float | None = now() + (QUIET_S if tunnel else 0.0)
-    audience = await present_audience(host, direct_only)
-    while not is_settled(audience) and now() < deadline:
-        if tell_at is not None and now() >= tell_at:
-            awaited = "the relay" if relays or tunnel else "the router to open a port"
-            say(f"waiting up to {patience_s:.0f} s for {awaited} ...")
-            tell_at = None
-        await asyncio.sleep(POLL_S)
+    has_told = False
+    while True:
         audience = await present_audience(host, direct_only)
-    return audience
+        waited_s = now() - started
+        may_get_port = host.may_use_upnp and waited_s < MAPPING_S
+        if _is_settled(audience, tunnel, relays, may_get_port) or waited_s >= patience_s:
+            return audience
+        if waited_s >= quiet_s and not has_told:
+            say(f"waiting up to {patience_s:.0f} s for {awaited} ...")
+            has_told = True
+        await asyncio.sleep(POLL_S)
+
+
+def _is_settled(
+    audience: Audience, tunnel: Tunnel | None, relays: Sequence[str], may_get_port: bool
+) -> bool:
+    """Returns whether neither a relay nor the router can still widen the audience."""
+    if tunnel and not (tunnel.home_relay or tunnel.problem):
+        return False
+    if relays:
+        return set(relays) <= set(multiaddrs.relays_in(audience.addresses))
+    return audience.is_open or audience.is_local or not may_get_port
 
 
 def _neighbours(direct: Sequence[str], interface_names: dict[str, str]) -> str:

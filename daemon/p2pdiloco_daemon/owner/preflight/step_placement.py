@@ -6,7 +6,6 @@ from importlib.util import find_spec
 
 from rich.filesize import decimal
 
-from p2pdiloco.models.hardware.devices import HALVES
 from p2pdiloco.models.hardware.fused_attention import prepare_attention
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import (
@@ -46,7 +45,9 @@ def place_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -
             f"a step needs about {decimal(needed_bytes)} of memory on {gpu} "
             f"({decimal(device.free_bytes)} are free)"
         )
-    return ModelPlacement(gpu, _held(fit.precision) if spec.adapter else "float32", fit)
+    # Only the frozen base under an adapter is held in fewer bits.
+    precision = _fp16_as_bf16(fit.precision) if spec.adapter else "float32"
+    return ModelPlacement(gpu, precision, fit)
 
 
 def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> ModelPlacement:
@@ -61,7 +62,7 @@ def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> ModelPlacement:
     if not find_spec("bitsandbytes"):
         precisions.remove("4bit")
     if wanted or spec.rolls_out_exactly:
-        precisions = [_held(wanted or stored)]
+        precisions = [_fp16_as_bf16(wanted or stored)]
 
     def needed_bytes(placement: ModelPlacement) -> int:
         smallest_fit = Fit(wanted or placement.precision, 1, gradient_checkpointing=True)
@@ -87,6 +88,6 @@ def fit_on_cpu(spec: RunSpec, placement: ModelPlacement, precision: Precision | 
     return plan_fit(spec, measure_device(spec, "cpu", threads=1), wanted)
 
 
-def _held(precision: Precision) -> Precision:
+def _fp16_as_bf16(precision: Precision) -> Precision:
     """Returns the precision as a `ModelPlacement` names it, which calls any 16-bit type bf16."""
-    return "bf16" if precision in HALVES else precision
+    return "bf16" if precision == "fp16" else precision
