@@ -30,6 +30,7 @@ from p2pdiloco_daemon.owner.preflight import model_placement
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.owner.preflight.report import Report
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.fitting import choose_fit
 from p2pdiloco_daemon.training.learner.messages import Fitted, Start, StepsDone
 from p2pdiloco_daemon.training.learner.supervision.learner import Died, LearnerOptions
@@ -164,8 +165,8 @@ def test_a_real_learner_restarts_once_and_trains_in_4_bits(
     run: SampleRun, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def on_the_card(**options: object) -> LearnerOptions:
-        wanted = Preferences(precision="4bit")
-        return LearnerOptions(**options | {"device": DEVICE, "preferences": wanted})
+        compute = ComputeOptions(device=DEVICE, preferences=Preferences(precision="4bit"))
+        return LearnerOptions(**options | {"compute": compute})
 
     async def main() -> None:
         async with learner_stage.open_stage(run.directory, run.spec, is_forked=False) as stage:

@@ -13,6 +13,7 @@ from benchmarks.harness.launchers import shared_forkserver
 from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.messages import Installed, Ready, StepsDone
 from p2pdiloco_daemon.training.learner.supervision.learner import (
     Died,
@@ -105,7 +106,7 @@ async def open_stage(
             forkserver=shared_forkserver() if is_forked else None,
             worker=worker,
             eval_every_steps=1_000_000,
-            preferences=Preferences(compiles=compiles),
+            compute=ComputeOptions(preferences=Preferences(compiles=compiles)),
         )
     )
     with ThreadPoolExecutor(1) as executor:

@@ -2,7 +2,6 @@
 
 from bisect import bisect_left
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from benchmarks.harness.null_gpu.cards import CARDS, Card
 from p2pdiloco.models.hardware.devices import AMPERE
@@ -12,8 +11,8 @@ from p2pdiloco.models.memory.fit import Device, Fit, Preferences, learner_bytes,
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight.machines import CARD_TAKEN_BYTES
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory.resources import capacity_of
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 FREE_RAM_SHARE = 0.75
 
@@ -38,7 +37,7 @@ class Machine:
             host_bytes=int(FREE_RAM_SHARE * (self.ram_gib << 30)),
             gpu_bytes={"cuda": card(self.card_gib).free_bytes},
         )
-        return capacity_of(NodeOptions(directory=Path(), listen=("", 0), device="cuda"), free)
+        return capacity_of(ComputeOptions(device="cuda"), free)
 
     def node_bytes(self, spec: RunSpec) -> int:
         """Returns the RAM that a node takes apart from what it offloads."""

@@ -20,7 +20,6 @@ from p2pdiloco_daemon.cli.options.network import add_tunnel_option
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.runs.node_client import read_status
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.member.option_checks import fit_preferences
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.place import place_for_member
 from p2pdiloco_daemon.network.ports import host_and_port, require_free
@@ -35,8 +34,7 @@ from p2pdiloco_daemon.storage.local_runs import (
 )
 from p2pdiloco_daemon.storage.lock_probe import page_port
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.training.rollout_backends import TORCH
-from p2pdiloco_daemon.workflows.doctor.checks import JoinChoices, examine
+from p2pdiloco_daemon.workflows.doctor.checks import examine
 from p2pdiloco_daemon.workflows.doctor.connection_report import connection_report
 from p2pdiloco_daemon.workflows.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.workflows.doctor.device_check import NO_GPU, examine_device
@@ -111,7 +109,7 @@ def run(arguments: argparse.Namespace) -> int:
     with interruptible():
         try:
             arguments.dir = arguments.dir or _default_directory(invite, arguments.wanted_run)
-            target, choices = within(DISK_S, lambda: _read(arguments, invite))
+            target, options = within(DISK_S, lambda: _read(arguments, invite))
         except TimeoutError:
             raise UserError(
                 f"the drive with the node's directory has not responded for {DISK_S:.0f} s; check "
@@ -125,10 +123,10 @@ def run(arguments: argparse.Namespace) -> int:
                 )
             # Appending nothing finds an unwritable file now, and keeps an earlier report intact.
             _write(arguments.report, "", "a")
-            examine_device(choices.torch, tell)
+            examine_device(TorchRequest(device=options.device, devices=options.devices), tell)
             _write(arguments.report, report_text(findings))
         else:
-            for finding in examine(target, choices):
+            for finding in examine(target, options):
                 tell(finding)
     print(json.dumps(document(findings)) if arguments.json else f"\n{conclusion(findings)}")
     if arguments.report and not arguments.json:
@@ -167,7 +165,7 @@ def _write(report: Path, text: str, mode: str = "w") -> None:
         ) from error
 
 
-def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinChoices]:
+def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinOptions]:
     """Returns the node to check, and the options with which `join` would start it.
 
     These are the options of its last start, except where `doctor` was given others. Raises
@@ -185,17 +183,7 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
     options = JoinOptions.parsed(vars(arguments)).merged(earlier)
     if target.run and not target.is_running:
         require_free(*options.listen, "--listen")
-    asks_for_worker = options.rollouts or options.rollout_backend != TORCH
-    return target, JoinChoices(
-        torch=TorchRequest(device=options.device, devices=options.devices),
-        listen=options.listen,
-        preferences=fit_preferences(options),
-        is_sharded=options.shard,
-        attaches=options.attach,
-        worker=options.rollout_backend if asks_for_worker else "",
-        tunnel=options.tunnel,
-        upnp=not options.no_upnp,
-    )
+    return target, options
 
 
 def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None:

@@ -31,6 +31,8 @@ from p2pdiloco_daemon.member.context import NodeContext, bootstrap_peers, find_s
 from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.option_checks import require_suitable
+from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.member.provision.donors import Donors
 from p2pdiloco_daemon.member.provision.joining import find_members, prepare_while_serving
@@ -49,7 +51,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
 from p2pdiloco_daemon.system.signals import stop_signals
-from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.terminal import ESSENTIAL, say
 from p2pdiloco_daemon.system.waiting import in_background
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
@@ -73,7 +75,6 @@ from p2pdiloco_daemon.training.memory.resources import (
     require_resources_to_join,
     write_cache_to_join,
 )
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.preview import what_is_trained
 from p2pdiloco_daemon.training.shell.finish import leave_when_finished
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity, report_uplink_usage
@@ -106,7 +107,7 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
     Returns whether the node has stopped only to pause or to restart. Raises UserError for a problem
     that the user can fix.
     """
-    with stop_signals(options.supervisor_fd) as signalled:
+    with stop_signals(options.flags.supervisor_fd) as signalled:
         async with (
             control.watching(),
             node_context(options, inherited, control, signalled) as context,
@@ -117,8 +118,8 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                 # The gate checks peers' certificates. A node without a certificate has no gate.
                 if signed.spec.security.members_only and context.gate is None:
                     raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
-                options.require_suitable(signed.spec)
-                require_attachable(signed.spec, options)
+                require_suitable(options, signed.spec)
+                require_attachable(signed.spec, options.compute, has_data=bool(options.flags.data))
                 trained = what_is_trained(signed.spec)
                 logger.info("the run %s trains %s", signed.spec.name, trained, extra=ESSENTIAL)
                 await _admit_and_train(context, signed)
@@ -152,7 +153,7 @@ def _choose_workload(context: NodeContext, signed: SignedSpec) -> Workload:
     )
     if signed.spec.traits.rolls_out:
         return RlWorkload(parts, context.completions)
-    if context.options.rollouts:
+    if context.options.compute.rollouts:
         return ServingWorkload(parts, context.completions)
     return Workload()
 
@@ -187,10 +188,13 @@ async def _provision(
 
 async def _admit_and_train(context: NodeContext, signed: SignedSpec) -> None:
     """Trains if the run fits. If only the user's limit is too low, the node pauses instead."""
-    needs = memory_to_admit(signed.spec, context.options)
+    options = context.options
+    needs = memory_to_admit(signed.spec, options.compute)
     if not await context.control.allows_memory(needs.host_bytes_min):
         return
-    offloaded_bytes = await require_resources_to_join(signed.spec, context.options)
+    offloaded_bytes = await require_resources_to_join(
+        signed.spec, options.compute, options.directory, options.forkserver
+    )
     host_bytes = needs.host_bytes + offloaded_bytes
     if offloaded_bytes and not await context.control.allows_memory(host_bytes):
         return
@@ -200,14 +204,14 @@ async def _admit_and_train(context: NodeContext, signed: SignedSpec) -> None:
 async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int) -> None:
     """Builds the storage, the core and the learner, and trains until the node is stopped."""
     workload = _choose_workload(context, signed)
-    context.control.num_workers = 1 + len(context.options.more_devices) + workload.num_processes
     control = context.control
     options = context.options
+    control.num_workers = 1 + len(options.compute.more_devices) + workload.num_processes
     context.status.idle_gpus = options.idle_gpus
     # A node that has broken its memory limit before gets no memory for a write cache.
     limit = 0 if control.state.use_min_memory else control.limits.memory_bytes
     cache = await asyncio.to_thread(
-        write_cache_to_join, signed.spec, options, limit, control.threads, offloaded_bytes
+        write_cache_to_join, signed.spec, options.compute, limit, control.threads, offloaded_bytes
     )
     async with AsyncExitStack() as stack:
         awake = keeping_awake("Training a model", context.status.has_work, told=control.state)
@@ -228,7 +232,7 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
         if provisioner is None:
             return
         seal = await watch.seal()
-        opening = open_node(context, signed, storage, context.options.wants_credit)
+        opening = open_node(context, signed, storage, context.options.flags.credit)
         node = await stack.enter_async_context(opening)
         shell = node.shell
         if seal:
@@ -290,7 +294,7 @@ def _background_tasks(
         "fetches": show_fetches(run.storage.replica, context.exchange, context.status.provision),
     }
     # A supervised node, such as that of `train`, sends its losses to its supervisor instead.
-    tell_progress = show_progress if context.options.supervisor_fd is None else send_losses
+    tell_progress = show_progress if context.options.flags.supervisor_fd is None else send_losses
     background["progress"] = tell_progress(context.status.build)
     if context.scripts is None:  # An attached script cannot be paused.
         background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
@@ -309,7 +313,7 @@ def _background_tasks(
             context.traffic,
             run.report,
             run.workload.serving_load(),
-            context.options.pacing_target_s,
+            context.options.flags.pacing_target,
         )
     return background
 
@@ -325,7 +329,7 @@ def _own_result(context: NodeContext, run: RunContext, learner: Learner) -> OwnR
         run.node,
         learner,
         is_held_out=scored_on == "held-out",
-        is_hidden=context.options.hides_result,
+        is_hidden=context.options.flags.hide_result,
     )
     status.results = result.rows
     status.general = result.general
@@ -346,21 +350,21 @@ async def _until_finished(context: NodeContext, run: RunContext, result: OwnResu
         context.stop.set()
 
     # An attached script still has to receive the final model.
-    stays = context.options.stays or context.options.attaches
+    stays = context.options.flags.stay or context.options.flags.attach
     leave = None if stays else lambda: run.shell.start(stop_when_free(), "last evaluations")
-    say = partial(_say_with_loss, context)
+    tell = partial(_say_with_loss, context)
     until_evaluated = result.until_evaluated if result else None
-    await leave_when_finished(run.shell, say, leave, run.signed.spec.traits.unit, until_evaluated)
+    await leave_when_finished(run.shell, tell, leave, run.signed.spec.traits.unit, until_evaluated)
     context.control.note_finished()
 
 
 async def _leave_if_too_late(context: NodeContext, is_stranded: Callable[[], bool]) -> None:
     """Stops a node that cannot get the model of a finished run, unless it is meant to stay."""
-    if context.options.stays or context.options.attaches:
+    if context.options.flags.stay or context.options.flags.attach:
         return
     await until_too_late(is_stranded)
     with suppress(OSError):  # The terminal may be gone.
-        context.options.say(TOO_LATE)
+        say(TOO_LATE)
     context.control.note_finished()
     context.stop.set()
 
@@ -371,7 +375,7 @@ def _say_with_loss(context: NodeContext, words: str) -> None:
     general = context.status.general()
     samples = sample_lines((), general, "", shutil.get_terminal_size().columns)
     results = [*samples, *general_lines(general), *result_lines(context.status.results())]
-    context.options.say("\n".join([*losses, words, *results]))
+    say("\n".join([*losses, words, *results]))
 
 
 async def _leave(
@@ -406,14 +410,11 @@ def _learner_options(context: NodeContext, run: RunContext) -> LearnerOptions:
         fragments=run.storage.replica.fragments,
         directory=context.node_dir.directory,
         node_key=context.identity.peer_id,
-        preferences=context.options.preferences,
-        device=context.options.device,
-        more_devices=context.options.more_devices,
-        is_sharded=context.options.is_sharded,
+        compute=context.options.compute,
         threads=context.control.threads,
         budget_bytes=_budget(context, run),
         write_limit=run.storage.disk.write_limit,
-        worker=context.options.worker(run.signed.spec),
+        worker=context.options.compute.worker(run.signed.spec),
         forkserver=context.options.forkserver,
     )
 
@@ -426,7 +427,9 @@ def _budget(context: NodeContext, run: RunContext) -> int:
     limit = context.control.limits.memory_bytes
     if limit is None:
         return UNLIMITED
-    taken = memory_to_join(run.signed.spec, context.options).other_bytes + run.cache.num_bytes
+    taken = (
+        memory_to_join(run.signed.spec, context.options.compute).other_bytes + run.cache.num_bytes
+    )
     left = max(0, limit - taken)
     return 0 if context.control.state.use_min_memory else left
 

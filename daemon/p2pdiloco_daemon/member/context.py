@@ -22,6 +22,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
+from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.unsaved_merges import act_and_warn
 from p2pdiloco_daemon.network.client import Exchange, ExchangeError
 from p2pdiloco_daemon.network.network import running_network
@@ -37,7 +38,6 @@ from p2pdiloco_daemon.training.learner.supervision.listener import (
     ScriptListener,
     listening_for_scripts,
 )
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.shell.interface import Expected
@@ -87,9 +87,9 @@ async def node_context(
         node_dir = open_directory(options.directory, None)
         # This comes early, so that an evaluation by the bootstrap peer frees its memory before this
         # node measures how much is free.
-        opening = nullcontext() if options.attaches else lending(node_dir.directory)
+        opening = nullcontext() if options.compute.attach else lending(node_dir.directory)
         lender = await stack.enter_async_context(opening)
-        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
+        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.flags.via))
         identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
         gate = open_gate(node_dir, identity, None, orders)
@@ -104,7 +104,7 @@ async def node_context(
         await stack.enter_async_context(sibling.listening())
         settle = SettleRequest()
         served = ServedLog()
-        completions = Completions(expects_worker=options.rollouts)
+        completions = Completions(expects_worker=options.compute.rollouts)
         page = build_app(
             lambda: control.shown(status.build()),
             settle=settle,
@@ -114,7 +114,9 @@ async def node_context(
             goes_on=lambda: control.comes_back and not signalled.is_set(),
         )
         status.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
-        scripts = ScriptListener(status.summary, status.page_url) if options.attaches else None
+        scripts = (
+            ScriptListener(status.summary, status.page_url) if options.compute.attach else None
+        )
         if scripts:
             await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
         network = await stack.enter_async_context(
@@ -216,7 +218,7 @@ def _host_options(
 
     If the user chose no port, the last one is reused, because peers look for this node there.
     """
-    host, port = options.listen
+    host, port = options.flags.listen
     if port == 0:
         port = node_dir.listen_port(host)
     return HostOptions(
@@ -225,9 +227,9 @@ def _host_options(
         bootstraps=node_dir.bootstraps,
         contacts=node_dir.contacts,
         announced=options.announced,
-        upnp=options.upnp,
+        upnp=not options.flags.no_upnp,
         tunnel_relays=node_dir.relays,
-        tunnel=options.tunnel,
+        tunnel=options.flags.tunnel,
         gate=gate,
         round_trips=traffic.round_trips,
     )

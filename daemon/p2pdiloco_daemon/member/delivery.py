@@ -12,6 +12,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.context import NodeContext, find_spec, node_context
 from p2pdiloco_daemon.member.delivery_lease import deadline_words, lease_ended
 from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import stored_result
 from p2pdiloco_daemon.member.stage_reports import reporting_result
 from p2pdiloco_daemon.storage.content_source import NodeContent
@@ -20,7 +21,6 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.shell.finish import deliver
 from p2pdiloco_daemon.training.shell.periodic import discover
 
@@ -40,7 +40,7 @@ async def run_delivery(
     `until` is the lease's deadline in Unix seconds; see `delivery_lease.py`. Returns whether the
     node should restart, because it is pausing or because the run has resumed.
     """
-    with stop_signals(options.supervisor_fd) as signalled:
+    with stop_signals(options.flags.supervisor_fd) as signalled:
         async with (
             control.watching(),
             node_context(options, inherited, control, signalled) as context,
@@ -61,12 +61,12 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
         directory = context.node_dir.directory
         writes = context.control.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
-        opening = open_node(context, signed, storage, context.options.wants_credit)
+        opening = open_node(context, signed, storage, context.options.flags.credit)
         node = await stack.enter_async_context(opening)
         work = partial(_on_the_network, context, signed, node)
         await stack.enter_async_context(context.network.working(work))
         result = await stored_result(directory)
-        if result and not context.options.hides_result:
+        if result and not context.options.flags.hide_result:
             await stack.enter_async_context(reporting_result(context, result))
         node.start()
         for name, background in node.background_tasks().items():

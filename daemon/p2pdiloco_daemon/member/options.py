@@ -15,6 +15,8 @@ from p2pdiloco_daemon.network.ports import announcement, host_and_port, port_num
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.peer_options import NOT_IN_ARGV, PeerOptions, Remembered, one_of
 from p2pdiloco_daemon.system.number_arguments import count_of
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
 
 PrecisionChoice = Literal["auto", "float32", "bf16", "fp16", "4bit"]
@@ -40,7 +42,7 @@ def _absolute(folder: str) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class JoinOptions(PeerOptions):
-    """What `join` is asked to do. `NodeOptions` is derived from it once the devices are known."""
+    """What `join` is asked to do. It becomes part of `NodeOptions` once the devices are known."""
 
     IS_NODE: ClassVar[bool] = True
 
@@ -98,3 +100,23 @@ class JoinOptions(PeerOptions):
     def for_successor(self) -> Self:
         """Returns the options for the next process in a handover, less those that are applied."""
         return replace(self, name=None, limits={}, forget=(), new_key=False, handover_fd=None)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeOptions:
+    """The flags of a running node, and what is derived from them."""
+
+    flags: JoinOptions
+    compute: ComputeOptions = field(default_factory=ComputeOptions)
+    announced: tuple[str, ...] = ()
+    """The multiaddrs of `--announce`."""
+    base: Path | None = None
+    """The folder of `--base`, which is known to exist."""
+    idle_gpus: tuple[str, ...] = ()
+    """Why the node has taken the CPU although the machine has a GPU."""
+    forkserver: Forkserver | None = None
+    """The forkserver that starts learners and rollout workers quickly, if there is one."""
+
+    @property
+    def directory(self) -> Path:
+        return self.flags.directory

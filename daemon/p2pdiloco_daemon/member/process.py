@@ -50,7 +50,7 @@ from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
-from p2pdiloco_daemon.training.node_options import RefusedOptionError
+from p2pdiloco_daemon.training.compute_options import RefusedOptionError
 
 logger = logging.getLogger(__name__)
 

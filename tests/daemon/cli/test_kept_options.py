@@ -15,12 +15,12 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.member import process as node_process
-from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.option_checks import require_suitable
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.member.process import _train
 from p2pdiloco_daemon.member.standby import StandbyOutcome
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, page_port
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 Join = Callable[[str], set[str]]
 
@@ -111,7 +111,7 @@ def test_a_running_node_that_fails_keeps_its_options_unless_one_is_at_fault(
 ) -> None:
     async def run_node(options: NodeOptions, *_: object) -> None:
         async with asyncio.TaskGroup():
-            options.require_suitable(RunSpec(name="a"))
+            require_suitable(options, RunSpec(name="a"))
             raise UserError("the disk is full")
 
     monkeypatch.setattr(node_process, "_train", _train)

@@ -250,7 +250,7 @@ def test_the_check_is_asked_for_the_hardware_of_the_node(
     train.run(build_parser(["train"]).parse_args(f"train {JOB} {options}".split()))
     [hardware] = asked
     assert (hardware.device, hardware.precision) == (expected.device, expected.precision)
-    assert hardware.node.preferences.precision == expected.precision
+    assert hardware.node.compute.preferences.precision == expected.precision
 
 
 @pytest.mark.parametrize(

@@ -35,13 +35,15 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import TensorLayout
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.member.option_checks import require_suitable
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.member.provision.child_calls import FirstStatesRequest
 from p2pdiloco_daemon.member.provision.first_states_process import write_first_states
 from p2pdiloco_daemon.owner.preflight import draft_check
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.model_placement import load_to_evaluate, place_for_evaluation
 from p2pdiloco_daemon.storage.genesis_states import built_path, genesis_anchors
-from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 BASE, FIRST, LORA = Path("base"), Path("first"), AdapterSpec(alpha=256.0)
@@ -229,9 +231,9 @@ def test_a_base_in_4_bits_is_the_same_model_in_every_precision(kind: str) -> Non
     task.export(anchors, Path("merged"))
     assert "quantization_config" not in Path("merged/config.json").read_text()
     torch.testing.assert_close(probe_logits(load_checkpoint("merged")), trained)
-    sharded = NodeOptions(directory=FIRST, listen=("127.0.0.1", 0), device="cpu", is_sharded=True)
+    sharded = NodeOptions(flags=JoinOptions(), compute=ComputeOptions(shard=True))
     with pytest.raises(UserError, match="--shard cannot split; add --precision bf16"):
-        sharded.require_suitable(task.spec)
+        require_suitable(sharded, task.spec)
 
 
 @pytest.mark.parametrize("stored", [torch.bfloat16, torch.float16, torch.float32])

@@ -16,8 +16,9 @@ from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
 from p2pdiloco_daemon.system.processes import watchdog
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess
 from p2pdiloco_daemon.system.processes.watchdog import Usage, Watchdog
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.messages import Alive, Ready
-from p2pdiloco_daemon.training.learner.supervision.learner import Died, Learner, LearnerOptions
+from p2pdiloco_daemon.training.learner.supervision.learner import Died, Learner
 
 pytestmark = pytest.mark.loopback
 
@@ -69,8 +70,8 @@ def test_a_hung_learner_is_restarted(
 
     (tmp_path / "hang").write_text(order)
     real_charge, more_devices = Watchdog._charge, ("cpu",) * order.endswith("rank")
-    options = partial(LearnerOptions, more_devices=more_devices)
-    monkeypatch.setattr(learner_stage, "LearnerOptions", options)
+    options = partial(ComputeOptions, more_devices=more_devices)
+    monkeypatch.setattr(learner_stage, "ComputeOptions", options)
     monkeypatch.setattr(Watchdog, "_charge", charge)
     monkeypatch.setattr(watchdog, "POLL_S", 0.1)
     monkeypatch.setattr(Learner, "module", "hanging_learner")
@@ -92,8 +93,8 @@ def test_a_slow_learner_sends_heartbeats_within_its_steps(
             await stage.steps(3)
             assert stage.events.count(Alive(activity)) > 1
 
-    options = partial(LearnerOptions, more_devices=more_devices)
-    monkeypatch.setattr(learner_stage, "LearnerOptions", options)
+    options = partial(ComputeOptions, more_devices=more_devices)
+    monkeypatch.setattr(learner_stage, "ComputeOptions", options)
     monkeypatch.setattr(Learner, "module", "beating_learner")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
     asyncio.run(main())

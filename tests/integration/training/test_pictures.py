@@ -43,7 +43,7 @@ from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
-from p2pdiloco_daemon.training.node_options import require_servable
+from p2pdiloco_daemon.training.compute_options import require_servable
 
 BASE, FIRST = Path("base"), Path("first")
 PICTURE = {"type": "image"}

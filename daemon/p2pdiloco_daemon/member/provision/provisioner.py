@@ -9,6 +9,7 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
 from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE
+from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.provision.base_model import BaseFetcher, bulk_files
 from p2pdiloco_daemon.member.provision.donors import Donors
 from p2pdiloco_daemon.member.provision.first_states import FirstStates
@@ -19,7 +20,6 @@ from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 RETRY_S = (2.0, 30.0)
@@ -53,7 +53,7 @@ class Provisioner:
         self._report = report
         self._prepare_workload = prepare_workload
         self._files = RunFiles.in_directory(options.directory)
-        self._reads_data = not options.attaches
+        self._reads_data = not options.compute.attach
         self._is_own = self._reads_data and spec.data.source == "own"
         self.store = FileStore(self._files.root, report)
         self._peers = PeerFetcher(exchange, donors, self.store, report, bulk_files(spec))
@@ -94,7 +94,7 @@ class Provisioner:
                     spec,
                     self._files,
                     paths,
-                    options.data_settings,
+                    options.flags.set,
                     self._report,
                     options.forkserver,
                 )
@@ -130,7 +130,7 @@ class Provisioner:
     async def _choose_data(self) -> list[str]:
         """Reports where the data comes from, and returns the member's own paths, if any."""
         if self._is_own:
-            paths = await asyncio.to_thread(own_paths, self._files, self._options.data)
+            paths = await asyncio.to_thread(own_paths, self._files, self._options.flags.data)
             self._report.set_data_source(f"{', '.join(paths)}, which never leaves this machine")
             return paths
         if not self._reads_data:

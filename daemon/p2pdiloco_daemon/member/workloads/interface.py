@@ -9,13 +9,13 @@ from aiohttp import ClientSession, web
 
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.provision.provisioner import Fetch
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
 from p2pdiloco_daemon.training.learner.supervision.lending import Evaluator
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell

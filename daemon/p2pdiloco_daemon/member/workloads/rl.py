@@ -57,7 +57,7 @@ class RlWorkload(ServingWorkload):
         await fetch(CODE_FILE)
         with self._parts.provision.in_stage(Cause.NEEDS_CONSENT, NEEDS_CONSENT):
             await require_consent(
-                options.directory, files.code, spec.code_digest, options.allowed_code
+                options.directory, files.code, spec.code_digest, options.flags.allow_code
             )
         await asyncio.to_thread(require_loadable, code_of(spec, files))
         await fetch("task/")

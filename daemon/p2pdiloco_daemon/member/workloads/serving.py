@@ -36,9 +36,9 @@ class ServingWorkload(Workload):
     def __init__(self, parts: MemberParts, completions: Completions) -> None:
         self.worker_report: RolloutReport | None = None
         """None until the worker has been started."""
-        options = parts.options
+        compute = parts.options.compute
         spec = parts.signed.spec
-        is_thread = not options.attaches and shares_base(spec, options.device, options.is_sharded)
+        is_thread = not compute.attach and shares_base(spec, compute.device, compute.shard)
         self.num_processes = 0 if is_thread else 1
         self._parts = parts
         self._completions = completions
@@ -46,7 +46,7 @@ class ServingWorkload(Workload):
         self._yielding: Yielding | None = None
 
     def add_routes(self, server: web.Application) -> None:
-        if self._parts.options.rollouts:
+        if self._parts.options.compute.rollouts:
             add_api(server.router, self._completions.handle)
 
     @asynccontextmanager
@@ -95,11 +95,11 @@ class ServingWorkload(Workload):
     async def _should_merges_yield(self, threads: int) -> bool:
         if self._parts.signed.spec.traits.rolls_out:  # The whole swarm waits for each merge.
             return False
-        options = self._parts.options
-        num_learners = 1 + len(options.more_devices)
+        compute = self._parts.options.compute
+        num_learners = 1 + len(compute.more_devices)
         num_processes = num_learners + self.num_processes
         num_cores = await asyncio.to_thread(usable_cores)
-        return are_cores_scarce(options.device, threads, num_processes, num_cores)
+        return are_cores_scarce(compute.device, threads, num_processes, num_cores)
 
     def _on_worker(self, report: RolloutReport, event: RolloutEvent) -> None:
         report.take(event, asyncio.get_running_loop().time())
@@ -114,10 +114,10 @@ class ServingWorkload(Workload):
             run_id=signed.run_id,
             fragments=storage.replica.fragments,
             newest=partial(_newest_policy, storage),
-            device=options.device,
+            device=options.compute.device,
             threads=resources.threads,
-            backend=options.rollout_backend,
-            preferences=options.preferences,
+            backend=options.compute.rollout_backend,
+            preferences=options.compute.preferences,
             budget_bytes=resources.budget_bytes,
             directory=str(self._parts.directory),
             host=None if self.num_processes else learner.thread_host,

@@ -49,7 +49,7 @@ from p2pdiloco_daemon.owner.preflight.run_writing import (
     write_states,
 )
 from p2pdiloco_daemon.owner.preflight.vision_build import build_vision_run
-from p2pdiloco_daemon.training.node_options import require_base_precision
+from p2pdiloco_daemon.training.compute_options import require_base_precision
 
 _MOSTLY_IMAGES = (
     'the data is mostly images; to classify them, set task = "vision" (`new --task vision`)'

@@ -15,7 +15,7 @@ from pydantic import BaseModel, Field, field_validator
 from rich.console import Console
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.memory.fit import Precision, Preferences
+from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
@@ -30,7 +30,7 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.training.rollout_backends import TORCH
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 
 OUT_OF_MEMORY = (
     "there is not enough memory for this model; describe a smaller one, close other programs, or "
@@ -41,12 +41,9 @@ OUT_OF_MEMORY = (
 class OwnNode(BaseModel, frozen=True):
     """The options of the node that `train` will start, as far as they decide memory and speed."""
 
-    preferences: Preferences = Preferences()
+    compute: ComputeOptions = ComputeOptions()
     devices: str | None = None
-    """The value of `--devices`."""
-    is_sharded: bool = False
-    rollouts: bool = False
-    rollout_backend: str = TORCH
+    """The value of `--devices`, from which the check chooses those of `compute`."""
     limit_bytes: int | None = None
     """The value of `--memory`."""
     num_threads: int | None = None

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 from importlib.util import find_spec
-from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.capacity import Capacity, has_adjustable_length, longest_sequence
@@ -12,11 +11,11 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode
 from p2pdiloco_daemon.owner.preflight.model_placement import devices_to_try, free_bytes_on
 from p2pdiloco_daemon.owner.preflight.report import LengthFacts
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.device import choose_devices, count_gpus
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.device_probe import learner_traits
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES, daemon_bytes
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 EXTRAPOLATION_MAX = 8
 """The report names no length beyond this many times the longest example. Memory was measured at
@@ -36,7 +35,7 @@ class OwnMachine:
 
     def __init__(self, hardware: Hardware) -> None:
         self._node = hardware.node
-        self.options = _node_options(hardware)
+        self.options = _compute_options(hardware)
         gpu_bytes = {gpu: free_bytes_on(gpu) for gpu in resources.gpus_of(self.options)}
         limit_bytes = self._node.limit_bytes if self._node else None
         self._free = resources.free_memory(gpu_bytes, limit_bytes)
@@ -125,22 +124,11 @@ class OwnMachine:
         )
 
 
-def _node_options(hardware: Hardware) -> NodeOptions:
+def _compute_options(hardware: Hardware) -> ComputeOptions:
     """Returns the options that decide the memory of the owner's node, or else of a default node."""
     may_quantize = find_spec("bitsandbytes") is not None
     defaults = Preferences(precision=hardware.precision, may_quantize=may_quantize)
-    node = hardware.node or OwnNode(preferences=defaults)
+    node = hardware.node or OwnNode(compute=ComputeOptions(preferences=defaults))
     if node.devices:
-        devices = choose_devices(node.devices, count_gpus())
-    else:
-        devices = devices_to_try(hardware.device)[:1]
-    return NodeOptions(
-        directory=Path(),
-        listen=("", 0),
-        device=devices[0],
-        more_devices=devices[1:],
-        is_sharded=node.is_sharded,
-        rollouts=node.rollouts,
-        rollout_backend=node.rollout_backend,
-        preferences=node.preferences,
-    )
+        return node.compute.on(choose_devices(node.devices, count_gpus()))
+    return node.compute.on(devices_to_try(hardware.device)[:1])

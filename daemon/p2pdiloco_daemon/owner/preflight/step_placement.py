@@ -39,7 +39,7 @@ def place_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -
     fit = plan_fit(spec, device, options.preferences.model_copy(update={"precision": wanted}))
     needed_bytes = learner_bytes(spec, fit, device.traits)
     # The step needs less than a node does, except that it is never sharded.
-    is_admitted = machine.capacity(spec).admits(spec) and not options.is_sharded
+    is_admitted = machine.capacity(spec).admits(spec) and not options.shard
     if not is_admitted and needed_bytes > device.free_bytes:
         raise NoRoom(
             f"a step needs about {decimal(needed_bytes)} of memory on {gpu} "

@@ -48,7 +48,9 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
     serve,
 )
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.shortage import Obstacle, ShortageError
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory.estimates import (
     DAEMON_FIXED_BYTES,
     MOMENTS_BYTES_PER_PARAMETER,
@@ -63,7 +65,6 @@ from p2pdiloco_daemon.training.memory.estimates import (
     scratch_bytes,
 )
 from p2pdiloco_daemon.training.memory.worker_needs import beside_worker, former_worker_bytes
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 
 FREE_GPU_BYTES = ChildFunction("p2pdiloco_daemon.training.memory.resources", str, NoneType, int)
@@ -92,15 +93,15 @@ DEVICE_PROBE = ChildFunction(
 
 
 def memory_to_join(
-    spec: RunSpec, options: NodeOptions, traits: DeviceTraits | None = None
+    spec: RunSpec, options: ComputeOptions, traits: DeviceTraits | None = None
 ) -> MemoryEstimate:
     """Estimates the memory of a node with these options, including its rollout worker."""
-    ranks = _devices(options), options.preferences, options.is_sharded
+    ranks = _devices(options), options.preferences, options.shard
     return estimate_memory(spec, *ranks, options.worker(spec), traits)
 
 
 def memory_to_admit(
-    spec: RunSpec, options: NodeOptions, traits: DeviceTraits | None = None
+    spec: RunSpec, options: ComputeOptions, traits: DeviceTraits | None = None
 ) -> MemoryEstimate:
     """Estimates the memory that a node must have to be allowed to start.
 
@@ -110,13 +111,13 @@ def memory_to_admit(
     if spec.features.counts_worker_memory:
         return memory_to_join(spec, options, traits)
     needs = estimate_memory(
-        spec, _devices(options), options.preferences, options.is_sharded, None, traits
+        spec, _devices(options), options.preferences, options.shard, None, traits
     )
     worker = former_worker_bytes(spec) if workload_needs(spec).has_worker else 0
     return replace(needs, other_bytes=needs.other_bytes + worker)
 
 
-def capacity_of(options: NodeOptions, free: FreeMemory) -> Capacity:
+def capacity_of(options: ComputeOptions, free: FreeMemory) -> Capacity:
     """Returns what a node with these options can train, if its device is the best of its kind."""
     best = hopeful_traits(options.device)
     return Capacity(
@@ -127,7 +128,7 @@ def capacity_of(options: NodeOptions, free: FreeMemory) -> Capacity:
     )
 
 
-def gpus_of(options: NodeOptions) -> list[str]:
+def gpus_of(options: ComputeOptions) -> list[str]:
     """Returns those of the learner's devices that have memory of their own."""
     return [each for each in _devices(options) if not best_traits(each).shares_host_memory]
 
@@ -143,14 +144,16 @@ def free_memory(gpu_bytes: Mapping[str, int], limit_bytes: int | None = None) ->
     )
 
 
-async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> int:
+async def require_resources_to_join(
+    spec: RunSpec, options: ComputeOptions, directory: Path, forkserver: Forkserver | None = None
+) -> int:
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures.
 
     Returns the least RAM that the learner needs for what does not fit its GPU.
     """
     gpu_bytes = {gpu: await free_gpu_bytes(gpu) for gpu in gpus_of(options)}
     free = await asyncio.to_thread(free_memory, gpu_bytes)
-    capacity = await _probed(capacity_of(options, free), spec, options)
+    capacity = await _probed(capacity_of(options, free), spec, options, forkserver)
     shortage = capacity.shortage(spec)
     if shortage:
         ways = ", ".join(ways_to_fit(spec, options, capacity.traits, shortage))
@@ -164,19 +167,21 @@ async def require_resources_to_join(spec: RunSpec, options: NodeOptions) -> int:
         logger.warning("%s: %s", MAY_RUN_OUT, problem)
     else:
         _log_memory(capacity, spec, options)
-    figures = await asyncio.to_thread(_require_disk, spec, options.directory.absolute())
+    figures = await asyncio.to_thread(_require_disk, spec, directory)
     if figures:
         logger.info("%s", figures)
     return 0 if shortage else capacity.needs(spec).offloaded_bytes
 
 
-async def _probed(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> Capacity:
+async def _probed(
+    capacity: Capacity, spec: RunSpec, options: ComputeOptions, forkserver: Forkserver | None
+) -> Capacity:
     """Returns the capacity with the traits that the learner will find.
 
     The probe takes seconds, so it is skipped if the run would fit a device without any fast kernel,
     and without offloading.
     """
-    if options.attaches or options.device == "cpu" or spec.footprint is None:
+    if options.attach or options.device == "cpu" or spec.footprint is None:
         return capacity
     slowest = replace(capacity.traits, precision="float32", fuses_attention=())
     cases = (capacity, replace(capacity, traits=slowest))
@@ -184,9 +189,7 @@ async def _probed(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> Ca
         return capacity
     request = ProbeRequest(_devices(options), config_sizes(spec).head_size)
     try:
-        traits = await call_in_child(
-            DEVICE_PROBE, request, GPU_TIMEOUTS, forkserver=options.forkserver
-        )
+        traits = await call_in_child(DEVICE_PROBE, request, GPU_TIMEOUTS, forkserver=forkserver)
     except ChildFailed as error:
         logger.warning(
             "the memory estimate may be low: probing %s failed (%s)", options.device, error
@@ -195,7 +198,7 @@ async def _probed(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> Ca
     return replace(capacity, traits=traits)
 
 
-def _log_memory(capacity: Capacity, spec: RunSpec, options: NodeOptions) -> None:
+def _log_memory(capacity: Capacity, spec: RunSpec, options: ComputeOptions) -> None:
     """Logs the needs of a node that has no shortage, and warns if memory may still get tight."""
     free = capacity.free
     needs = capacity.needs(spec)
@@ -227,7 +230,7 @@ def shortage_text(shortage: Shortage) -> str:
 
 
 def why_not_in_ram(
-    spec: RunSpec, options: NodeOptions, traits: DeviceTraits, shortage: Shortage
+    spec: RunSpec, options: ComputeOptions, traits: DeviceTraits, shortage: Shortage
 ) -> str:
     """Returns a sentence to append to a GPU's shortage, if RAM cannot make up for it."""
     if shortage.kind != "gpu":
@@ -242,7 +245,7 @@ def why_not_in_ram(
 
 def write_cache_to_join(
     spec: RunSpec,
-    options: NodeOptions,
+    options: ComputeOptions,
     limit_bytes: int | None,
     threads: int = 1,
     offloaded_bytes: int = 0,
@@ -328,6 +331,7 @@ def _warn_of_worker(what: str, needed: int, free: int) -> None:
 
 def _require_disk(spec: RunSpec, directory: Path) -> str | None:
     """Checks the disk space and returns the figures. A node that has stored a model is exempt."""
+    directory = directory.absolute()
     with disk_access(directory):
         if any(directory.glob("fragments/*/*.snapshot")):
             return None
@@ -338,21 +342,21 @@ def _require_disk(spec: RunSpec, directory: Path) -> str | None:
     return _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice, "disk")
 
 
-def _devices(options: NodeOptions) -> tuple[str, ...]:
+def _devices(options: ComputeOptions) -> tuple[str, ...]:
     """Returns the learner's devices. A node has none if a user's script is its learner."""
-    return () if options.attaches else (options.device, *options.more_devices)
+    return () if options.attach else (options.device, *options.more_devices)
 
 
 def ways_to_fit(
-    spec: RunSpec, options: NodeOptions, traits: DeviceTraits, shortage: Shortage
+    spec: RunSpec, options: ComputeOptions, traits: DeviceTraits, shortage: Shortage
 ) -> list[str]:
     """Returns the ways in which the user could make this run fit into memory."""
     wanted = options.preferences
     ways = ["raise --memory" if shortage.kind == "limit" else "close other programs"]
     if shortage.kind == "host" and wsl.is_wsl():
         ways.insert(0, wsl.MORE_MEMORY)
-    if not options.attaches:
-        if options.more_devices and not options.is_sharded and wanted.precision != "4bit":
+    if not options.attach:
+        if options.more_devices and not options.shard and wanted.precision != "4bit":
             ways.insert(0, "add --shard")
         unfixed = Preferences(may_quantize=wanted.may_quantize)
         least = learner_bytes(spec, smallest_fit(spec, unfixed, traits), traits)

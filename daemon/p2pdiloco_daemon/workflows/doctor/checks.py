@@ -3,23 +3,25 @@
 import asyncio
 import tempfile
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.models.memory.fit import Preferences
+from p2pdiloco.models.memory.capacity import MemoryEstimate
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import (
-    TunnelUse,
     allowed_relays,
     is_url,
     why_no_tunnel,
 )
+from p2pdiloco_daemon.member.option_checks import compute_options
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.memory import container_limit_bytes, free_host_bytes, total_host_bytes
 from p2pdiloco_daemon.training.memory.estimates import disk_bytes, estimate_memory, first_files
+from p2pdiloco_daemon.training.rollout_backends import TORCH
 from p2pdiloco_daemon.workflows.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.workflows.doctor.dialing import dial_all
 from p2pdiloco_daemon.workflows.doctor.disk_check import Disk, disk_finding, examine_disk
@@ -40,37 +42,23 @@ from p2pdiloco_daemon.workflows.doctor.tunnel_check import tunnel_findings
 from p2pdiloco_daemon.workflows.doctor.visit_report import Visitor, VisitReport
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JoinChoices:
-    """The options of `join` on which the findings depend."""
-
-    torch: TorchRequest
-    listen: tuple[str, int]
-    preferences: Preferences
-    is_sharded: bool
-    attaches: bool
-    worker: str = ""
-    """The backend of the rollout worker, or "" if no worker is asked for."""
-    tunnel: TunnelUse = "auto"
-    upnp: bool = True
-
-
-def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
+def examine(target: Target, options: JoinOptions) -> Iterator[Finding]:
     """Runs all checks, and yields each finding as soon as it is known. This blocks."""
     free_bytes = free_host_bytes()  # Read this before a visit loads torch into this process.
     yield run_finding(target, time.time())
     yield python_finding(Interpreter.this())
     from_learner = learner_finding(target.status)
-    torch = TorchReport() if from_learner else try_torch(choices.torch)
+    request = TorchRequest(device=options.device, devices=options.devices)
+    torch = TorchReport() if from_learner else try_torch(request)
     yield from_learner or torch_finding(torch)
     spec = target.spec
     if target.run is None:
         yield from skipped(CHECKS, "this needs an INVITE, or a run that you have joined")
     else:
-        why_untried = _why_tunnel_is_untried(target.run.relays, choices)
+        why_untried = _why_tunnel_is_untried(target.run.relays, options)
         urls = () if why_untried else tuple(filter(is_url, allowed_relays(target.run.relays)))
         has_torch = bool(from_learner or torch.version)
-        report = _visit(target, choices.listen, has_torch, urls)
+        report = _visit(target, options.listen, has_torch, urls)
         spec = spec or report.spec
         yield from network_findings(target, report)
         yield from tunnel_findings(target, report, why_untried)
@@ -83,19 +71,22 @@ def examine(target: Target, choices: JoinChoices) -> Iterator[Finding]:
         free_device_bytes=torch.free_device_bytes,
         is_held=target.is_running and not target.is_paused,
     )
-    devices = () if choices.attaches else (torch.devices or ("cpu",))
-    needs = None
-    if spec:
-        needs = estimate_memory(
-            spec, devices, choices.preferences, choices.is_sharded, choices.worker
-        )
+    needs = _memory_needs(spec, options, torch.devices or ("cpu",)) if spec else None
     yield memory_finding(memory, needs)
     yield _disk(target.directory, spec)
 
 
-def _why_tunnel_is_untried(relays: tuple[str, ...], choices: JoinChoices) -> str | None:
+def _memory_needs(spec: RunSpec, options: JoinOptions, devices: Sequence[str]) -> MemoryEstimate:
+    asks_for_worker = options.rollouts or options.rollout_backend != TORCH
+    worker = options.rollout_backend if asks_for_worker else ""
+    preferences = compute_options(options).preferences
+    learner_devices = () if options.attach else devices
+    return estimate_memory(spec, learner_devices, preferences, options.shard, worker)
+
+
+def _why_tunnel_is_untried(relays: tuple[str, ...], options: JoinOptions) -> str | None:
     """Returns why the visit cannot test the tunnel, or None if it can."""
-    reason = why_no_tunnel(relays, choices.tunnel, choices.listen[0], choices.upnp)
+    reason = why_no_tunnel(relays, options.tunnel, options.listen[0], not options.no_upnp)
     if reason:
         return reason
     if not any(map(is_url, allowed_relays(relays))):

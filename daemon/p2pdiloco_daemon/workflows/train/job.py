@@ -24,7 +24,7 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.member.option_checks import fit_preferences, require_precision
+from p2pdiloco_daemon.member.option_checks import compute_options, require_precision
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.place import reserve_for_owner
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
@@ -47,7 +47,7 @@ from p2pdiloco_daemon.system.processes.forkserver import (
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
-from p2pdiloco_daemon.training.node_options import require_servable
+from p2pdiloco_daemon.training.compute_options import require_servable
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.train.export import FinalExport
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
@@ -145,7 +145,7 @@ def _serve(
     num_own = 1 if node else 0
     num_friends = max(1, len(options.invitees), num_awaited - num_own)
     num_members = num_own + num_friends
-    precision = fit_preferences(options.node).precision
+    precision = compute_options(options.node).preferences.precision
     hardware = Hardware(device=_device_in(options.node), precision=precision, node=node)
     until = Until.wanted(export.directory, options.until, options.peer.forget, _num_exports(export))
     time_row = partial(until.time_row, trains_here=node is not None) if until.deadline else None
@@ -212,11 +212,8 @@ def _own_node(options: TrainOptions, *, chooses_length: bool) -> OwnNode | None:
     require_precision(options.node)
     limits = Limits().changed(options.node.limits, this_machine())
     return OwnNode(
-        preferences=fit_preferences(options.node),
+        compute=compute_options(options.node),
         devices=options.node.devices,
-        is_sharded=options.node.shard,
-        rollouts=options.node.rollouts,
-        rollout_backend=options.node.rollout_backend,
         limit_bytes=limits.memory_bytes,
         num_threads=limits.threads,
         is_required=options.must_train_here,

@@ -29,6 +29,8 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
     send_body,
     serving_on_tcp,
 )
+from p2pdiloco_daemon.member.option_checks import require_suitable
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.member.provision import (
     base_model,
     donors,
@@ -38,7 +40,7 @@ from p2pdiloco_daemon.member.provision import (
     shards,
 )
 from p2pdiloco_daemon.network.client import Exchange
-from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(180)]
@@ -90,7 +92,7 @@ class Swarm:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.spec = SPEC
-        self.options = NodeOptions(directory=root, listen=("", 0), device="cpu")
+        self.options = NodeOptions(flags=JoinOptions(dir=root))
         self.files = RunFiles.in_directory(root)
         self.report = ProvisionReport()
         self.offers: dict[str, dict[str, Path]] = {"first": {}}
@@ -364,7 +366,7 @@ def test_own_shards_are_not_served_even_if_the_manifest_lists_them(
 ) -> None:
     monkeypatch.setattr(provisioner, "tokenize", lambda *_: asyncio.sleep(0))
     swarm.spec = SPEC.model_copy(update={"data": specs.DataSpec(source="own")})
-    swarm.options = replace(swarm.options, data=("mine.txt",))
+    swarm.options = NodeOptions(flags=JoinOptions(dir=swarm.root, data=("mine.txt",)))
     swarm.offer("first")
     write(swarm.files.root / SHARDS[0], CONTENT[SHARDS[0]])
 
@@ -377,10 +379,11 @@ def test_own_shards_are_not_served_even_if_the_manifest_lists_them(
 
 
 def test_options_that_the_run_cannot_honour_are_refused(swarm: Swarm) -> None:
+    in_4bit = ComputeOptions(preferences=Preferences(precision="4bit"))
     for flag, options in {
-        "--data": replace(swarm.options, data=("mine.txt",)),
+        "--data": NodeOptions(flags=JoinOptions(dir=swarm.root, data=("mine.txt",))),
         "--base": replace(swarm.options, base=swarm.root),
-        "--precision 4bit": replace(swarm.options, preferences=Preferences(precision="4bit")),
+        "--precision 4bit": replace(swarm.options, compute=in_4bit),
     }.items():
         with pytest.raises(UserError, match=f"leave out {flag}"):
-            options.require_suitable(specs.RunSpec(name="plain"))
+            require_suitable(options, specs.RunSpec(name="plain"))

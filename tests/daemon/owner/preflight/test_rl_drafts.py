@@ -20,13 +20,15 @@ from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco.spec.versions import protocol_to_sign
 from p2pdiloco.tasks.rl.rules import limits_of
 from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.member.option_checks import require_suitable
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.preflight.base_precision import is_better, machines_in_4bit
 from p2pdiloco_daemon.owner.preflight.machines import Admission
-from p2pdiloco_daemon.training import node_options
+from p2pdiloco_daemon.training import compute_options
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory.resources import ways_to_fit
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.rollout_backends import why_not_vllm
 from tests.daemon.owner.preflight.test_machines import llama
 
@@ -53,7 +55,9 @@ def run_on_8_b(**rl_keys: object) -> RunSpec:
 
 def node(**preferences: object) -> NodeOptions:
     wanted = Preferences.model_validate(preferences)
-    return NodeOptions(directory=Path(), listen=("", 0), device="cuda", preferences=wanted)
+    return NodeOptions(
+        flags=JoinOptions(), compute=ComputeOptions(device="cuda", preferences=wanted)
+    )
 
 
 @pytest.mark.parametrize(("width", "rate"), [(None, 5e-4), (576, 5e-4), (4096, 7e-5)])
@@ -153,19 +157,19 @@ def test_a_node_that_cannot_follow_the_key_is_told_the_remedy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     run = run_on_8_b(load_in_4bit=True)
-    node().require_suitable(run)
-    node(precision="4bit").require_suitable(run)
+    require_suitable(node(), run)
+    require_suitable(node(precision="4bit"), run)
     with pytest.raises(UserError, match="take --precision auto"):
-        node(precision="bf16").require_suitable(run)
-    monkeypatch.setattr(node_options, "find_spec", lambda _: None)
+        require_suitable(node(precision="bf16"), run)
+    monkeypatch.setattr(compute_options, "find_spec", lambda _: None)
     with pytest.raises(UserError, match=r"needs bitsandbytes: .*install"):
-        node().require_suitable(run)
+        require_suitable(node(), run)
 
 
 @pytest.mark.parametrize("has_key", [False, True])
 def test_the_key_is_advised_where_a_large_run_lacks_it(has_key: bool) -> None:
     run = run_on_8_b(load_in_4bit=has_key)
-    ways = ways_to_fit(run, node(), AMPERE, Shortage("gpu", 2, 1, ""))
+    ways = ways_to_fit(run, node().compute, AMPERE, Shortage("gpu", 2, 1, ""))
     assert any("rl.load_in_4bit" in way for way in ways) != has_key
     assert bool(machines_in_4bit(run)) != has_key
 

@@ -41,12 +41,12 @@ from p2pdiloco_daemon.owner.preflight.machines import (
     who_can_join,
 )
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner import fitting
 from p2pdiloco_daemon.training.learner.fit_reason import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 QWEN = {"model_type": "qwen3", "num_hidden_layers": 36, "vocab_size": 151_936, "head_dim": 128}
 MODELS = {
@@ -92,10 +92,8 @@ def install(device: Device, monkeypatch: pytest.MonkeyPatch, ram_bytes: int = 12
 
 
 def join(spec: RunSpec, device: Device, **given: object) -> None:
-    options = NodeOptions(
-        directory=Path(), listen=("127.0.0.1", 0), device=device.traits.kind, **given
-    )
-    asyncio.run(resources.require_resources_to_join(spec, options))
+    options = ComputeOptions(device=device.traits.kind, **given)
+    asyncio.run(resources.require_resources_to_join(spec, options, Path()))
 
 
 def check(spec: RunSpec, **options: object) -> list[str]:
@@ -410,8 +408,12 @@ def test_the_owner_s_precision_decides_the_length(
     spec = with_length(runs("Llama-3.1-8B"), 8000)
     in_bf16 = Preferences(precision="bf16")
     install(card(18), monkeypatch)
-    assert chosen_length(spec, preferences=in_bf16) < chosen_length(spec) == 8000
+    assert (
+        chosen_length(spec, compute=ComputeOptions(preferences=in_bf16))
+        < chosen_length(spec)
+        == 8000
+    )
     install(card(12), monkeypatch)
     with pytest.raises(UserError, match=r"let the node choose --precision.*--no-train") as refusal:
-        chosen_length(spec, preferences=in_bf16)
+        chosen_length(spec, compute=ComputeOptions(preferences=in_bf16))
     assert "--max-length" not in str(refusal.value)

@@ -21,8 +21,8 @@ from p2pdiloco_daemon.owner.preflight.outlook import merge_costs
 from p2pdiloco_daemon.owner.preflight.report import writes_of
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
 from p2pdiloco_daemon.system.memory import count_oom_kills, free_host_bytes
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory import estimates, resources
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 NUM = 600_000_000
 TENSORS = tuple(TensorLayout(name=name, shape=(NUM // 6,)) for name in "abcdef")
@@ -47,8 +47,8 @@ CGROUP_V1_IN_A_CONTAINER = {
 
 
 def join(directory: Path, device: str, **more: Any) -> None:
-    options = NodeOptions(directory=directory, listen=("127.0.0.1", 0), device=device, **more)
-    asyncio.run(resources.require_resources_to_join(SPEC, options))
+    options = ComputeOptions(device=device, **more)
+    asyncio.run(resources.require_resources_to_join(SPEC, options, directory))
 
 
 @pytest.mark.parametrize("files", [CGROUP_V2, CGROUP_V1_IN_A_CONTAINER])
@@ -114,10 +114,10 @@ def test_the_node_of_a_script_needs_no_memory_for_a_learner(
 ) -> None:
     monkeypatch.setattr(resources, "_require_disk", lambda spec, directory: None)
     monkeypatch.setattr(resources, "free_host_bytes", lambda: estimates.daemon_bytes(SPEC))
-    join(tmp_path, "cuda", attaches=True)
+    join(tmp_path, "cuda", attach=True)
     monkeypatch.setattr(resources, "free_host_bytes", lambda: estimates.daemon_bytes(SPEC) - 1)
     with pytest.raises(UserError, match="close other programs, or join from a larger machine"):
-        join(tmp_path, "cuda", attaches=True)
+        join(tmp_path, "cuda", attach=True)
 
 
 def test_a_full_disk_stops_only_a_new_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +143,7 @@ def test_only_memory_that_is_free_and_within_the_limit_spares_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     spec = with_defaults(SPEC)
-    options = NodeOptions(directory=tmp_path, listen=("127.0.0.1", 0), device="cpu")
+    options = ComputeOptions()
     needed, found = resources.memory_to_join(spec, options).host_bytes, []
     for room in (needed + per_parameter * NUM for per_parameter in (0, 20, 50)):
         monkeypatch.setattr(resources, "free_host_bytes", lambda: 10**12)
@@ -177,7 +177,7 @@ def test_sharding_fits_a_model_that_no_single_gpu_holds(
     monkeypatch.setattr(resources, "free_gpu_bytes", free_gpu_bytes)
     with pytest.raises(UserError, match=r"9\.6 GB of memory on cuda:1.* add --shard"):
         join(tmp_path, "cuda:0", more_devices=("cuda:1",))
-    join(tmp_path, "cuda:0", more_devices=("cuda:1",), is_sharded=True)
+    join(tmp_path, "cuda:0", more_devices=("cuda:1",), shard=True)
 
 
 def test_check_says_what_a_crash_of_all_can_lose_and_a_limit_shortens_it() -> None:

@@ -31,6 +31,9 @@ from p2pdiloco.spec import (
     SyncSpec,
     TensorLayout,
 )
+from p2pdiloco_daemon.member.option_checks import require_suitable
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES, estimate_memory
 from p2pdiloco_daemon.training.memory.worker_needs import (
@@ -41,7 +44,6 @@ from p2pdiloco_daemon.training.memory.worker_needs import (
     plan_worker,
     rollout_device,
 )
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM
 
 GB = 10**9
@@ -199,14 +201,13 @@ def test_estimates_count_the_worker_where_it_runs() -> None:
     assert needs(None, "cuda")[1] < needs(None, "cuda", "")[1] + GB
 
 
-def test_a_member_may_not_quantize_a_base_whose_rollouts_are_verified(tmp_path: Path) -> None:
+def test_a_member_may_not_quantize_a_base_whose_rollouts_are_verified() -> None:
     wanted = Preferences(precision="4bit")
-    options = NodeOptions(
-        directory=tmp_path, listen=("127.0.0.1", 0), device="cpu", preferences=wanted, rollouts=True
-    )
-    options.require_suitable(run(None))
+    options = ComputeOptions(preferences=wanted, rollouts=True)
+    node = NodeOptions(flags=JoinOptions(), compute=options)
+    require_suitable(node, run(None))
     with pytest.raises(UserError, match="other members would refuse this node's rollouts"):
-        options.require_suitable(run("tolerant"))
+        require_suitable(node, run("tolerant"))
 
 
 @pytest.mark.parametrize("verification", ["exact", None])
@@ -217,14 +218,12 @@ def test_a_member_of_a_released_run_is_warned_of_its_worker_and_not_locked_out(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     wanted = Preferences(precision="float32")
-    options = NodeOptions(
-        directory=tmp_path, listen=("127.0.0.1", 0), device="cpu", preferences=wanted, rollouts=True
-    )
+    options = ComputeOptions(preferences=wanted, rollouts=True)
     old, new = (run(verification).model_copy(update={"protocol_version": n}) for n in (5, 6))
     free_bytes = resources.memory_to_join(old, options).host_bytes - DAEMON_FIXED_BYTES - 1
     monkeypatch.setattr(resources, "free_host_bytes", lambda: free_bytes)
     monkeypatch.setattr(resources, "_require_disk", lambda *_: None)
-    asyncio.run(resources.require_resources_to_join(old, options))
+    asyncio.run(resources.require_resources_to_join(old, options, tmp_path))
     assert "with its rollout worker, this node may need" in caplog.text
     with pytest.raises(UserError, match="this run needs about"):
-        asyncio.run(resources.require_resources_to_join(new, options))
+        asyncio.run(resources.require_resources_to_join(new, options, tmp_path))

@@ -1,23 +1,19 @@
-from pathlib import Path
-
 import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec, SyncSpec
-from p2pdiloco_daemon.training.node_options import NodeOptions
+from p2pdiloco_daemon.member.option_checks import require_suitable
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 
 CALIBRATED = SyncSpec(pacing="calibrated", slack_steps=4)
 
 
 def require(target_s: float, sync: SyncSpec = CALIBRATED, *, rollouts: bool = True) -> None:
     options = NodeOptions(
-        directory=Path(),
-        listen=("127.0.0.1", 0),
-        device="cpu",
-        rollouts=rollouts,
-        pacing_target_s=target_s,
+        flags=JoinOptions(pacing_target=target_s), compute=ComputeOptions(rollouts=rollouts)
     )
-    options.require_suitable(RunSpec(name="run", sync=sync))
+    require_suitable(options, RunSpec(name="run", sync=sync))
 
 
 @pytest.mark.parametrize("target_s", [0.0, -1.0, float("nan"), float("inf")])

@@ -1,7 +1,6 @@
 """The doctor's memory check uses the options of the last `join`."""
 
 import argparse
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,8 +10,8 @@ from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco_daemon.cli import doctor
 from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory.resources import memory_to_join
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.workflows.doctor import checks
 from p2pdiloco_daemon.workflows.doctor.target import Target
 from p2pdiloco_daemon.workflows.doctor.torch_check import TorchReport, TorchRequest, try_torch
@@ -35,10 +34,10 @@ def working_torch(request: TorchRequest) -> TorchReport:
         ([], None, {}),
         (["--devices=cpu,cpu"], None, {"more_devices": ("cpu",)}),
         (["--devices=cuda:0,cuda:1"], None, GPUS),
-        (["--devices=cuda:0,cuda:1", "--shard"], None, GPUS | {"is_sharded": True}),
+        (["--devices=cuda:0,cuda:1", "--shard"], None, GPUS | {"shard": True}),
         (["--devices=cuda:0,cuda:1", "--shard"], "cpu", {}),
         (["--precision=bf16"], None, {"preferences": Preferences(precision="bf16")}),
-        (["--attach"], None, {"attaches": True}),
+        (["--attach"], None, {"attach": True}),
     ],
 )
 def test_the_doctor_needs_what_join_needs(
@@ -57,8 +56,7 @@ def test_the_doctor_needs_what_join_needs(
     )
     (text,) = (each.text for each in checks.examine(*read) if each.check == "memory")
 
-    plain = NodeOptions(directory=tmp_path, listen=("127.0.0.1", 0), device="cpu")
-    needs = memory_to_join(SPEC, replace(plain, **options))
+    needs = memory_to_join(SPEC, ComputeOptions(**options))
     on_gpu = f", and {decimal(needs.gpu_bytes)} on the GPU" if needs.gpu_bytes else ""
     assert text.endswith(f"this run needs about {decimal(needs.host_bytes)}{on_gpu}")
 

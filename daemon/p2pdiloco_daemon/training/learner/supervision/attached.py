@@ -18,6 +18,7 @@ from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, 
 from p2pdiloco_daemon.system.processes.child import Connection
 from p2pdiloco_daemon.system.processes.shared_memory import Vector, memory_bytes
 from p2pdiloco_daemon.system.processes.supervisor import kept_alive
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.messages import (
     Advise,
     Command,
@@ -35,7 +36,6 @@ from p2pdiloco_daemon.training.learner.supervision.learner import (
     OnEvent,
 )
 from p2pdiloco_daemon.training.learner.supervision.listener import LearnerSlot, ScriptListener
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 UNREAD_BYTES_MAX = 1 << 20
 """The most bytes of commands that a script may leave unread. Beyond that it is disconnected, and
@@ -51,16 +51,16 @@ POLL_S = 0.2
 logger = logging.getLogger(__name__)
 
 
-def require_attachable(spec: RunSpec, options: NodeOptions) -> None:
+def require_attachable(spec: RunSpec, compute: ComputeOptions, *, has_data: bool) -> None:
     """Raises UserError unless the run suits the kind of learner that this node has."""
-    if not options.attaches:
+    if not compute.attach:
         if spec.model.module:
             raise UserError(
                 f"the members of the run {spec.name} bring its model in a training script; get "
                 "that from the owner, and give the invite to its call of p2pdiloco.attach"
             )
         return
-    if options.data:
+    if has_data:
         raise UserError("a script reads its own data; leave out --data")
     reason = why_not_attachable(spec)
     if reason:

@@ -22,7 +22,6 @@ from typing import get_args
 import numpy as np
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
@@ -37,6 +36,7 @@ from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
 from p2pdiloco_daemon.system.processes.watchdog import STARTING, Activity
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.messages import (
     UNLIMITED,
@@ -141,13 +141,10 @@ class LearnerOptions:
     fragments: tuple[Fragment, ...]
     directory: Path
     node_key: str
-    device: str = "cpu"
-    more_devices: tuple[str, ...] = ()
-    is_sharded: bool = False
+    compute: ComputeOptions = field(default_factory=ComputeOptions)
     threads: int = 1
     """The number of torch threads. On a busy machine, two are slower than one."""
     forkserver: Forkserver | None = None
-    preferences: Preferences = field(default_factory=Preferences)
     budget_bytes: int = UNLIMITED
     """See `messages.Start` for this field and the next two."""
     write_limit: int | None = None
@@ -446,7 +443,7 @@ class Learner(Supervisor[Command, Message]):
     async def _cause_of_death(self, child: Child[Command]) -> Death:
         """Explains the exit, and notes an fp16 overflow or a lack of memory for the restart."""
         if child.process.returncode == OVERFLOW_CODE:
-            if self._options.preferences.precision == "fp16":
+            if self._options.compute.preferences.precision == "fp16":
                 return Death(
                     "the model overflows fp16; use --precision auto, which then avoids fp16"
                 )
@@ -487,12 +484,12 @@ class Learner(Supervisor[Command, Message]):
             spec=options.spec.model_dump_json(),
             directory=str(options.directory),
             node_key=options.node_key,
-            device=options.device,
+            device=options.compute.device,
             threads=options.threads,
-            preferences=options.preferences.model_dump_json(),
+            preferences=options.compute.preferences.model_dump_json(),
             num_oom_kills=self._num_oom_kills,
-            more_devices=",".join(options.more_devices),
-            is_sharded=options.is_sharded,
+            more_devices=",".join(options.compute.more_devices),
+            is_sharded=options.compute.shard,
             budget_bytes=options.budget_bytes,
             worker=options.worker,
             write_limit=options.write_limit or 0,
@@ -561,7 +558,7 @@ class Learner(Supervisor[Command, Message]):
         match message:
             case messages.Alive():
                 activity = Activity.__members__.get(message.activity)
-                if activity is Activity.WARMING_UP and self._options.device != "cpu":
+                if activity is Activity.WARMING_UP and self._options.compute.device != "cpu":
                     activity = Activity.WARMING_UP_GPU
                 self._watchdog.progress(activity)
             # An evaluation at step 0 does not show that the learner can train.

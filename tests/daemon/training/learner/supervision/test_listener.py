@@ -10,8 +10,9 @@ from typing import get_args
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.spec.toml import parse_spec
+from p2pdiloco_daemon.member.option_checks import node_options, require_suitable
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 from p2pdiloco_daemon.training.learner.handshake import (
     Greeting,
@@ -26,7 +27,6 @@ from p2pdiloco_daemon.training.learner.supervision.listener import (
     ScriptListener,
     listening_for_scripts,
 )
-from p2pdiloco_daemon.training.node_options import NodeOptions
 
 
 async def greeting(script: socket.socket) -> tuple[Greeting, list[int]]:
@@ -91,22 +91,22 @@ def test_a_script_that_has_just_left_does_not_keep_the_next_out(
     ("spec", "options", "message"),
     [
         ('model.module = "m"', {}, "call of p2pdiloco.attach"),
-        ('model.module = "m"', {"attaches": True, "rollouts": True}, "leave out --rollouts"),
+        ('model.module = "m"', {"attach": True, "rollouts": True}, "leave out --rollouts"),
         (
             'task = "vision"\nmodel.preset = "tiny-vit"\ndata.paths = "p"',
             {"rollouts": True},
             "text",
         ),
-        ('data.source = "own"', {"attaches": True, "data": ("a",)}, "leave out --data"),
-        ("", {"attaches": True, "preferences": Preferences(compiles=True)}, "its own model"),
-        ("rl = {}\nsync.num_fragments = 1", {"preferences": Preferences(compiles=True)}, "compile"),
-        ("rl = {}\nsync.num_fragments = 1", {"attaches": True}, "rollouts"),
-        ('sync.strategy = "factored"', {"attaches": True}, "makes learners wait"),
+        ('data.source = "own"', {"attach": True, "data": ("a",)}, "leave out --data"),
+        ("", {"attach": True, "compile": True}, "its own model"),
+        ("rl = {}\nsync.num_fragments = 1", {"compile": True}, "compile"),
+        ("rl = {}\nsync.num_fragments = 1", {"attach": True}, "rollouts"),
+        ('sync.strategy = "factored"', {"attach": True}, "makes learners wait"),
     ],
 )
 def test_a_node_refuses_what_its_run_cannot_do(spec: str, options: dict, message: str) -> None:
     run = parse_spec(f'name = "run"\n{spec}', "run.toml")
-    node = NodeOptions(directory=Path(), device="cpu", listen=("127.0.0.1", 0), **options)
+    node = node_options(JoinOptions(device="cpu", **options), None, ["cpu"])
     with pytest.raises(UserError, match=message):
-        node.require_suitable(run)
-        require_attachable(run, node)
+        require_suitable(node, run)
+        require_attachable(run, node.compute, has_data=bool(node.flags.data))

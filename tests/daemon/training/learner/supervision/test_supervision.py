@@ -14,6 +14,7 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 from p2pdiloco_daemon.system.processes.watchdog import Activity
+from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.messages import Alive
 from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE
 from p2pdiloco_daemon.training.learner.supervision.learner import (
@@ -29,7 +30,9 @@ def learner_with(tmp_path: Path) -> Iterator[Callable[..., Learner]]:
     spec = made_up_spec(RunSpec(name="supervised"))
     run = {"spec": spec, "fragments": fragments_of(spec), "directory": tmp_path, "node_key": "a"}
     memory_fd = open_memory_file(64 << 20)
-    yield lambda **options: Learner(LearnerOptions(**run, **options), print, None, memory_fd)
+    yield lambda **options: Learner(
+        LearnerOptions(**run, compute=ComputeOptions(**options)), print, None, memory_fd
+    )
     os.close(memory_fd)
 
 
