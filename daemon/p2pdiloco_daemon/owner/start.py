@@ -165,7 +165,7 @@ def opened_run(
             signing_key_path = owner_key_path(file.path)
             OwnerFiles(directory, signed).remember_key(signing_key_path)
         remember_options(directory, [str(file.path.absolute()), *options.to_saved()])
-        yield _prepare_peer(options, file.owner, signed, directory)
+        yield _prepare_peer(options, file.owner, signed)
 
 
 def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None) -> None:
@@ -178,7 +178,7 @@ def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None)
     configure_logging()
     # A peer that another program has started, such as the demo, must not become the default run of
     # the owner's commands.
-    if options.supervisor_fd is None:
+    if options.flags.supervisor_fd is None:
         remember_bootstrap_peer(options.directory)
     # A line for each merge would scroll the invite away. The status page has them.
     logging.getLogger("p2pdiloco_daemon.training.shell.node_shell").setLevel(logging.WARNING)
@@ -291,9 +291,10 @@ def _show_code(spec: RunSpec, base: Path) -> None:
 
 
 def _prepare_peer(
-    options: BootstrapOptions, owner: Identity, signed: SignedSpec, directory: Path
+    options: BootstrapOptions, owner: Identity, signed: SignedSpec
 ) -> "BootstrapPeerOptions":
     """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
+    directory = options.directory
     files = served_files(signed.spec, directory)
     own_node = None
     with suppress(UserError):  # The error means that the user has no home directory.
@@ -302,21 +303,15 @@ def _prepare_peer(
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 
     return BootstrapPeerOptions(
-        directory=directory,
+        flags=options,
         signed=signed,
         owner=owner,
         say=say,
-        listen=(options.listen, options.port),
         files=files,
         announced=announced_addresses(options.announce),
-        upnp=not options.no_upnp,
         relays=_tickets(options.relay),
         meeting=_settle_relays(options, OwnerFiles(directory, signed)),
         status_ports=(PAGE_PORT, 0) if options.status_port is None else (options.status_port,),
-        follows=not options.no_follow,
-        evaluates=not options.no_evaluate,
-        patience=options.patience,
         node_directory=own_node,
-        supervisor_fd=options.supervisor_fd,
         outlasts=options.outlast and options.supervisor_fd is not None,
     )

@@ -25,7 +25,7 @@ INVITE = "p2pdiloco:secret"
 
 
 def by_train(directory: Path) -> None:
-    peer = Mock(options=Mock(listen=("127.0.0.1", 0)))
+    peer = Mock(options=Mock(flags=Mock(listen="127.0.0.1", port=0)))
     peer.options.owner_files.default_invite.return_value = INVITE
     asyncio.run(own_node.run_own_node(peer, JoinOptions(dir=directory), None))
 

@@ -61,17 +61,15 @@ def test_a_restart_has_the_options_of_the_last_start_unless_it_takes_them_back(
     port = probe_port(LOCAL, 0)
     first = start("a", f"--listen {LOCAL} --port {port} --announce a.example:1 --no-evaluate")
     again = start("a", "")
-    assert (again.listen, again.announced, again.evaluates) == (
-        first.listen,
-        first.announced,
-        False,
-    )
+    assert (again.flags.listen, again.flags.port) == (LOCAL, port)
+    assert again.announced == first.announced
+    assert again.flags.no_evaluate
     assert "as at the last start: --listen=127.0.0.1" in capsys.readouterr().err
     changed = start(
         "a", f"--forget no-evaluate --announce b.example:2 --port {BootstrapOptions.port}"
     )
-    assert changed.evaluates and changed.announced == ("/dns/b.example/tcp/2",)
-    assert changed.listen == (LOCAL, BootstrapOptions.port)
+    assert not changed.flags.no_evaluate and changed.announced == ("/dns/b.example/tcp/2",)
+    assert (changed.flags.listen, changed.flags.port) == (LOCAL, BootstrapOptions.port)
     assert start("a", f"--forget all --listen {LOCAL}").announced == ()
 
 
@@ -79,7 +77,7 @@ def test_a_new_run_takes_another_port_if_the_usual_one_is_taken_and_keeps_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with socket.create_server((LOCAL, BootstrapOptions.port)):
-        _, port = start("a").listen
+        port = start("a").flags.port
         for insisting in (f"--port {BootstrapOptions.port}", "--announce a.example:1"):
             with pytest.raises(UserError, match="cannot be used"):
                 start("b", f"--listen {LOCAL} {insisting}")
@@ -87,7 +85,8 @@ def test_a_new_run_takes_another_port_if_the_usual_one_is_taken_and_keeps_it(
         f"port {BootstrapOptions.port} is taken, so this run takes {port}"
         in capsys.readouterr().err
     )
-    assert start("a").listen == (LOCAL, port)
+    again = start("a").flags
+    assert (again.listen, again.port) == (LOCAL, port)
 
 
 def test_a_port_that_members_know_is_not_given_up() -> None:

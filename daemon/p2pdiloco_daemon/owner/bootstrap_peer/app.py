@@ -68,7 +68,7 @@ async def run_bootstrap_peer(
     """Runs the bootstrap peer until a stop signal. Raises NetworkError if p2pd keeps dying."""
     # The supervisor is the process that started this peer. Its end stops the peer, except with
     # `outlasts`, where `_lingering` watches it instead.
-    with stop_signals(None if options.outlasts else options.supervisor_fd) as stop:
+    with stop_signals(None if options.outlasts else options.flags.supervisor_fd) as stop:
         await run_until(stop, _serve(options, stop, companion))
 
 
@@ -121,9 +121,9 @@ async def _lingering(
     options: BootstrapPeerOptions, observer: Observer | None, stop: asyncio.Event
 ) -> AsyncIterator[None]:
     """Runs `linger` in the background, which stops the peer after the last member has left."""
-    assert options.supervisor_fd is not None
+    assert options.flags.supervisor_fd is not None
     node = observer.shell.node if observer else None
-    work = linger(options.supervisor_fd, node, options.say, stop.set)
+    work = linger(options.flags.supervisor_fd, node, options.say, stop.set)
     async with asyncio.TaskGroup() as tasks:
         staying = tasks.create_task(work, name="lingering")
         yield
@@ -177,7 +177,7 @@ def _why_not_following(options: BootstrapPeerOptions) -> str | None:
     """Returns why this peer cannot or should not follow the merges, or None if it does."""
     if not options.signed.spec.takes_orders:
         return "the run is open to members of earlier releases, which know no observer"
-    if not options.follows:
+    if options.flags.no_follow:
         return "it was started with --no-follow"
     try:
         require_resources_to_follow(options.signed.spec, options.directory)
@@ -193,19 +193,20 @@ async def _bootstrap_peer(
     """Starts the network, and yields the parts that every bootstrap peer has."""
     signed = options.signed
     directory = options.directory
-    host, port = options.listen
     node_dir = NodeDirectory(directory, signed.run_id, signed.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
     status = StatusBuilder(node_dir, identity.peer_id, is_observer=True, spec=signed.spec)
     registry = MemberRegistry(read_members(directory))
     orders = options.owner_files.orders()
     gate = bootstrap_peer_gate(options.owner_files, options.owner, orders)
+    host = options.flags.listen
+    port = options.flags.port or node_dir.listen_port(host)  # Invites name it, so it is kept.
     host_options = HostOptions(
         identity_path=directory / PEER_KEY,
-        listen=(host, port or node_dir.listen_port(host)),  # Invites name the port, so it is kept.
+        listen=(host, port),
         reachability="public",
         announced=options.announced,
-        upnp=options.upnp,
+        upnp=not options.flags.no_upnp,
         relays=tuple(address for ticket in options.relays for address in ticket.addresses),
         tunnel_relays=options.meeting.names,
         tunnel="on",  # `choose_relays` has already allowed for loopback and --no-upnp.

@@ -13,6 +13,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVI
 from p2pdiloco_daemon.owner.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
 from p2pdiloco_daemon.training.assembly import PeerContext
 from p2pdiloco_daemon.training.shell.finish import export_command
@@ -20,35 +21,24 @@ from p2pdiloco_daemon.training.shell.finish import export_command
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BootstrapPeerOptions:
-    """How the owner has started the bootstrap peer."""
+    """The flags of a running bootstrap peer, its run, and what is derived from them."""
 
-    directory: Path
-    """The peer's directory, which the caller has locked."""
+    flags: BootstrapOptions
     signed: SignedSpec
     owner: Identity
     say: Callable[[str], None]
     """Shows lines to the owner."""
-    listen: tuple[str, int]
     files: Mapping[str, Path] = field(default_factory=dict)
     """The run's files by SHA-256."""
     announced: tuple[str, ...] = ()
-    """See `HostOptions.announced`."""
-    upnp: bool = True
+    """The multiaddrs of `--announce`."""
     relays: tuple[RelayTicket, ...] = ()
     meeting: RelayChoice = field(default_factory=RelayChoice)
     """The relays at which the run's tunnels meet."""
     status_ports: tuple[int, ...] = (0,)
     """The ports to try for the status page, which takes the first free one."""
-    follows: bool = True
-    """Whether the peer follows the merges; `--no-follow` turns that off."""
-    evaluates: bool = True
-    """Whether the peer evaluates the model; `--no-evaluate` turns that off."""
     device: str = "auto"
     """The device for evaluations that the owner's learner does not carry out."""
-    patience: int | None = None
-    """The peer ends the run after this many evaluations without a new best model."""
-    supervisor_fd: int | None = None
-    """See `stop_signals`."""
     outlasts: bool = False
     """Whether the peer keeps running after its supervisor has ended, while the run has members."""
     exports: bool = False
@@ -63,6 +53,11 @@ class BootstrapPeerOptions:
     """The names of the invites that the peer prints."""
     time_limit: TimeLimit | None = None
     """The deadline of `train --until`, for which the peer moves the run's end."""
+
+    @property
+    def directory(self) -> Path:
+        """The peer's directory, which the caller has locked."""
+        return self.flags.directory
 
     @property
     def starts_node(self) -> bool:

@@ -193,7 +193,7 @@ class Observer:
         )
         self._evaluator.problem = self.why_not_evaluated
         # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
-        threads = usable_cores() if options.supervisor_fd is None else 1
+        threads = usable_cores() if options.flags.supervisor_fd is None else 1
         spec = options.signed.spec
         self.workload = _choose_workload(peer, shell, curves)
         self._learner = OwnLearner(
@@ -347,7 +347,7 @@ class Observer:
             "skip requests": self._take_skip_requests(),
         }
         # Only a peer that no other process supervises shows a progress line.
-        if self._peer.options.supervisor_fd is None:
+        if self._peer.options.flags.supervisor_fd is None:
             background["progress"] = show_progress(
                 self._peer.status.build, lambda: self.own.last_report.words
             )
@@ -368,7 +368,7 @@ class Observer:
             starts_node = self._peer.options.starts_node
             background["own learner"] = self._learner.watch(self.concluded, starts_node)
             background["evaluation"] = self._evaluations.run()
-            patience = self._peer.options.patience
+            patience = self._peer.options.flags.patience
             if patience:
                 background["early stopping"] = self._stop_early(patience)
         return background
@@ -543,7 +543,7 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
     signed = peer.options.signed
     directory = peer.options.directory
     obstacle: str | None = "this peer was started with --no-evaluate"
-    if peer.options.evaluates:
+    if not peer.options.flags.no_evaluate:
         obstacle = why_not_evaluated(signed.spec)
     no_room = None if obstacle else await why_no_room(signed.spec, directory, peer.options.device)
     cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not (obstacle or no_room))

@@ -36,7 +36,7 @@ def meet_at_value(text: str) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class BootstrapOptions(PeerOptions):
-    """What `bootstrap` is asked to do. With a signed run, it becomes `BootstrapPeerOptions`."""
+    """What `bootstrap` is asked to do. It becomes part of `BootstrapPeerOptions`."""
 
     IS_NODE: ClassVar[bool] = False
 

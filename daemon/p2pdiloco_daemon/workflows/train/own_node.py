@@ -74,7 +74,8 @@ def _invite(peer: BootstrapPeer) -> str:
     """
     options = peer.options
     addresses = peer.registry.run.addresses
-    host, port = options.listen
+    host = options.flags.listen
+    port = options.flags.port
     if options.announced and port:
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
         family = "ip6" if ":" in host else "ip4"

@@ -45,6 +45,7 @@ from p2pdiloco_daemon.network.ports import announced_address
 from p2pdiloco_daemon.owner.bootstrap_peer.app import run_bootstrap_peer
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
@@ -69,9 +70,12 @@ def options_of(
     )
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, OWNER.public_key, OWNER.sign(bytes_to_sign(spec)))
-    return BootstrapPeerOptions(
-        directory=directory, signed=signed, owner=OWNER, say=print, listen=("127.0.0.1", 0)
-    )
+    flags = BootstrapOptions(dir=directory, listen="127.0.0.1", port=0)
+    return BootstrapPeerOptions(flags=flags, signed=signed, owner=OWNER, say=print)
+
+
+def with_flags(options: BootstrapPeerOptions, **flags: object) -> BootstrapPeerOptions:
+    return replace(options, flags=replace(options.flags, **flags))
 
 
 @asynccontextmanager
@@ -265,10 +269,8 @@ def test_a_bootstrap_peer_that_does_not_follow_is_reached_by_name_and_passes_ord
 ) -> None:
     port = probe_port("127.0.0.1", 0)
     options = replace(
-        options_of(MEMBERS_ONLY, tmp_path),
-        listen=("127.0.0.1", port),
+        with_flags(options_of(MEMBERS_ONLY, tmp_path), port=port, no_follow=True),
         announced=(announced_address(f"localhost:{port}"),),
-        follows=False,
     )
     files, messages = options.owner_files, asyncio.Queue[bytes]()
 

@@ -19,6 +19,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
     EXPORTED_FILE,
     SKIP_FILE,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
 from p2pdiloco_daemon.workflows.train.until import Until
 
@@ -28,9 +29,8 @@ MERGED = 100
 def peer_of(run: SavedRun, directory: Path) -> BootstrapPeerOptions:
     (directory / "genesis").mkdir(exist_ok=True)
     keep_work_forecast(directory, WorkForecast.of_loading(100.0))
-    return BootstrapPeerOptions(
-        directory=directory, signed=run.signed, owner=run.owner, say=print, listen=("127.0.0.1", 0)
-    )
+    flags = BootstrapOptions(dir=directory)
+    return BootstrapPeerOptions(flags=flags, signed=run.signed, owner=run.owner, say=print)
 
 
 @pytest.fixture

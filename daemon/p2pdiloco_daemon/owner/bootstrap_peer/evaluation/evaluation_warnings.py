@@ -32,16 +32,16 @@ def evaluation_warnings(
 
 
 def _without_evaluation(options: BootstrapPeerOptions, reason: str) -> str | None:
-    if options.patience:
+    if options.flags.patience:
         return f"--patience has no effect, since this peer evaluates nothing: {reason}"
-    is_turned_off = not (options.evaluates and options.follows)
+    is_turned_off = options.flags.no_evaluate or options.flags.no_follow
     is_own_data = options.signed.spec.data.source == "own"  # The owner can do nothing about it.
     return None if is_turned_off or is_own_data else f"no best model is kept: {reason}"
 
 
 def _without_room(options: BootstrapPeerOptions, reason: str) -> str:
     lost = "no best model is kept"
-    if options.patience:
+    if options.flags.patience:
         lost = f"--patience has no effect, and {lost},"
     if options.signed.spec.traits.rolls_out:
         return f"{lost} until this machine has the memory to evaluate: {reason}"
@@ -50,14 +50,14 @@ def _without_room(options: BootstrapPeerOptions, reason: str) -> str:
 
 def _without_held_out_data(options: BootstrapPeerOptions) -> str | None:
     """Warns only about --patience, since the preflight report has covered the loss itself."""
-    if not options.patience:
+    if not options.flags.patience:
         return None
     return "--patience cannot notice overfitting, since nothing is held out; add --eval-data"
 
 
 def _without_time(options: BootstrapPeerOptions) -> str | None:
     """Returns a warning if the run is likely to have too few evaluations."""
-    patience = options.patience or 0
+    patience = options.flags.patience or 0
     if options.signed.spec.end_tokens and patience >= COUNTED_MAX:
         return (
             f"--patience {patience} cannot stop this run, since at most {COUNTED_MAX} evaluations "

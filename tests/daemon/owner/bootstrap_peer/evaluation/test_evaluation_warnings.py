@@ -9,12 +9,12 @@ from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_warnings as module
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_warnings import evaluation_warnings
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import keep_forecast
-from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
+from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of, with_flags
 
 
 def train_for(run_s: float, directory: Path, patience: int | None) -> BootstrapPeerOptions:
     """Returns the options of a `train` whose full sample takes about 13 s."""
-    options = replace(options_of(FOLLOWED, directory), exports=True, patience=patience)
+    options = with_flags(replace(options_of(FOLLOWED, directory), exports=True), patience=patience)
     token_s = run_s / 100
     keep_forecast(options.signed.spec, directory, token_s, round(2 * 13 / token_s))
     return options
@@ -54,8 +54,8 @@ def test_a_peer_that_cannot_evaluate_says_why_unless_the_owner_chose_that(tmp_pa
     assert evaluation_warnings(options, "own data", None) == [
         "warning: no best model is kept: own data"
     ]
-    assert evaluation_warnings(replace(options, evaluates=False), "--no-evaluate", None) == []
-    [warning] = evaluation_warnings(replace(options, patience=2), "own data", None)
+    assert evaluation_warnings(with_flags(options, no_evaluate=True), "--no-evaluate", None) == []
+    [warning] = evaluation_warnings(with_flags(options, patience=2), "own data", None)
     assert warning.startswith("warning: --patience has no effect") and "own data" in warning
 
 
