@@ -5,10 +5,10 @@ This module defines the flags, some of which `train` shares. Their defaults are 
 """
 
 import argparse
-from collections.abc import Sequence
+import re
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from p2pdiloco_daemon.cli.options.code_digest import digest_prefix
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_abbreviation, add_limit_flags
 from p2pdiloco_daemon.cli.options.network import (
@@ -16,17 +16,30 @@ from p2pdiloco_daemon.cli.options.network import (
     add_tunnel_option,
     add_upnp_option,
 )
-from p2pdiloco_daemon.cli.options.own_data_flags import add_own_data_options
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
 from p2pdiloco_daemon.member.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
+from p2pdiloco_daemon.member.own_settings import checked_setting
 from p2pdiloco_daemon.network.ports import listen_host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
-from p2pdiloco_daemon.system.number_arguments import count_of
+from p2pdiloco_daemon.storage.peer_options import flag_of
+from p2pdiloco_daemon.system.number_arguments import count_of, token_count
 from p2pdiloco_daemon.system.processes.command import take_invite
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option
 from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
+
+PREFIX_DIGITS_MIN = 12
+"""The fewest hex digits that identify the code, as in the short ids of git and Docker."""
+
+_COLUMNS = {
+    "prompt_column": "a table's input, in one or more columns",
+    "completion_column": "its answers or labels",
+    "chosen_column": "the better answers of preference pairs",
+    "rejected_column": "the worse ones",
+    "text_column": "a column of plain text",
+    "messages_column": "a column of conversations",
+}
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -122,7 +135,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
     add_serving_options(parser)
     add_device_options(parser)
     _add_file_options(parser)
-    add_own_data_options(parser)
+    _add_own_data_options(parser)
     add_fit_options(parser)
     _add_abbreviations(parser)
     add_supervisor_option(parser)
@@ -268,4 +281,70 @@ def add_fit_options(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="compile the model's layers with torch.compile: the first step takes up to minutes, "
         "and later ones may be faster; needs a C++ compiler",
+    )
+
+
+def digest_prefix(text: str) -> str:
+    """Parses the value of `--allow-code` into lower-case hex digits."""
+    digits = text.strip().lower().removeprefix("sha256:")
+    if not re.fullmatch(rf"[0-9a-f]{{{PREFIX_DIGITS_MIN},64}}", digits):
+        raise argparse.ArgumentTypeError(
+            f"expected the SHA-256 of the run's code, or at least its first {PREFIX_DIGITS_MIN} "
+            f"hex digits, got {text!r:.80}"
+        )
+    return digits
+
+
+def _add_own_data_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("your own data")
+    group.add_argument(
+        "--data",
+        action="append",
+        metavar="PATH",
+        help="in a run whose members bring their own data: a file, folder or quoted pattern to "
+        "train on; may be repeated, and is remembered. The files never leave this machine, but "
+        "what the model learns from them does",
+    )
+    group.add_argument(
+        "--hide-result",
+        action="store_true",
+        help="do not tell the run's owner the loss and accuracy on your data; is remembered",
+    )
+    group = parser.add_argument_group("how it is read (remembered until the next --data)")
+    for key, words in _COLUMNS.items():
+        _add_setting(group, key, "NAME", words)
+    group.add_argument(
+        "--no-header",
+        dest="set",
+        action="append_const",
+        const="data.header=false",
+        help="the table's first line is data, and its columns are named 1, 2 ...",
+    )
+    _add_setting(group, "system", "TEXT", "a system message for your chats, in place of the run's")
+    _add_setting(group, "max_tokens", "N", "take only the start of your data", token_count)
+    group.add_argument(
+        "--set",
+        action="append",
+        type=checked_setting,
+        metavar="KEY=VALUE",
+        help="set another key for reading your data, such as data.encoding=cp1252",
+    )
+
+
+def _add_setting(
+    group: argparse._ActionsContainer,
+    key: str,
+    metavar: str,
+    words: str,
+    parse: Callable[[str], object] = str,
+) -> None:
+    """Adds the flag that stands for `--set data.KEY=VALUE`."""
+    group.add_argument(
+        flag_of(key),
+        dest="set",
+        action="extend",
+        nargs="+" if key == "prompt_column" else 1,
+        type=lambda text: checked_setting(f"data.{key}={parse(text)}"),
+        metavar=metavar,
+        help=words,
     )

@@ -2,22 +2,28 @@
 
 import argparse
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import asdict
+from pathlib import Path
 
 from rich.filesize import decimal
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.limits.amounts import bytes_text
 from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES, NAMES
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
-from p2pdiloco_daemon.cli.runs.limit_target import find_limited
 from p2pdiloco_daemon.cli.runs.node_client import (
+    Target,
     add_target_options,
     exit_code,
+    find_target,
+    in_directory,
     send_request,
 )
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.directories import is_owners, limits_directory
-from p2pdiloco_daemon.storage.local_runs import LocalPeer
+from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, NoRunError, Purpose, choose_run
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.sensors import is_on_battery
 
@@ -36,7 +42,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def run(arguments: argparse.Namespace) -> int:
-    target = find_limited(arguments.port, arguments.dir, arguments.wanted_run)
+    target = _find_limited(arguments.port, arguments.dir, arguments.wanted_run)
     if isinstance(target, LocalPeer):
         # Imported late, because asking a running node needs neither pydantic nor the storage.
         from p2pdiloco_daemon.limits.bootstrap_limits import store_limits
@@ -72,3 +78,30 @@ def _rows(control: Control, names: Iterable[str]) -> Iterator[str]:
     for name in names:
         text = texts[name] or defaults.get(name, "none")
         yield f"  {name.replace('_', ' '):<12}{text}{notes.get(name, '')}"
+
+
+def _find_limited(
+    port: int | None, directory: Path | None, wanted_run: str | None
+) -> Target | LocalPeer:
+    """Returns the node that has the limits, or a bootstrap peer that shares them with no node."""
+    try:
+        return find_target(port, directory, wanted_run)
+    except UserError as error:
+        peer = None
+        if directory:
+            peer = LocalPeer.read(directory)
+        elif wanted_run or isinstance(error, NoRunError):
+            peer = _lone_bootstrap_peer(wanted_run)
+        if peer is None or peer.is_node or not peer.run_id:
+            raise
+    shared = limits_directory(peer.directory, peer.run_id)
+    return in_directory(shared) if (shared / JOIN_FILE).exists() else peer
+
+
+def _lone_bootstrap_peer(wanted_run: str | None) -> LocalPeer | None:
+    with suppress(NoRunError):
+        run = choose_run(wanted_run, Need.ANY, Purpose.CHANGE)
+        if run.peer(Need.NODE) is None:
+            run.announce()
+            return run.peer(Need.BOOTSTRAP_PEER)
+    return None

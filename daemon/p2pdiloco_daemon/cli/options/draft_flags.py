@@ -1,13 +1,15 @@
 """The flags of `new` and `train` that describe a run. `DraftOptions` holds their values."""
 
 import argparse
+import tomllib
+from contextlib import suppress
 from typing import Any, get_args
 
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
 from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco.spec import Preset
 from p2pdiloco.spec.task import checked_data_task, data_task_names
-from p2pdiloco_daemon.cli.options.setting_flags import add_column_options, add_setting_options
+from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, SETTING_FLAGS
 from p2pdiloco_daemon.system.number_arguments import positive_number_of, token_count
 
 
@@ -17,10 +19,10 @@ def add_draft_options(
     """Adds the options that describe a run."""
     _add_model_options(parser.add_argument_group("the model and the task"), default_adapter_help)
     _add_data_options(parser.add_argument_group("the data"))
-    add_column_options(parser.add_argument_group("the columns of a table"))
+    _add_column_options(parser.add_argument_group("the columns of a table"))
     _add_rl_options(parser.add_argument_group("reinforcement learning"))
     _add_end_options(parser.add_argument_group("the length of the run"))
-    add_setting_options(parser.add_argument_group("hyperparameters and other settings"))
+    _add_setting_options(parser.add_argument_group("hyperparameters and other settings"))
 
 
 def add_abbreviations(parser: argparse.ArgumentParser) -> None:
@@ -163,3 +165,67 @@ def _add_end_options(parser: argparse._ActionsContainer) -> None:
         type=positive_number_of("epochs"),
         help=argparse.SUPPRESS,
     )
+
+
+def _add_column_options(parser: argparse._ActionsContainer) -> None:
+    """Adds the flags that name the columns of a table, and `--no-header`."""
+    for key in COLUMN_KEYS:
+        _add_flags_of_key(parser, key)
+    parser.add_argument(
+        "--no-header",
+        dest="data.header",
+        action="store_const",
+        const=False,
+        help="the table's first line is data, and its columns are named 1, 2 ... (data.header)",
+    )
+
+
+def _add_setting_options(parser: argparse._ActionsContainer) -> None:
+    """Adds the flags of all keys but the columns, and `--set`."""
+    for key in SETTING_FLAGS:
+        if key not in COLUMN_KEYS:
+            _add_flags_of_key(parser, key)
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        type=_assignment,
+        metavar="KEY=VALUE",
+        help="set any other key of the run's file, such as inner.warmup_steps=10; may be repeated",
+    )
+
+
+def _add_flags_of_key(parser: argparse._ActionsContainer, key: str) -> None:
+    """Adds the flags of one spec key, of which the help shows the first two.
+
+    Each flag can also be spelt with underscores, as in TRL.
+    """
+    names, kind, metavar, text = SETTING_FLAGS[key]
+    shown = [f"--{name}" for name in names.split()[:2]]
+    spellings = [*names.split(), *names.replace("-", "_").split()]
+    every = {f"--{name}" for name in spellings}
+    how: dict[str, Any] = {"dest": key, "type": kind, "metavar": metavar}
+    if key == "data.prompt_column":
+        how |= {"nargs": "+", "action": "extend"}
+    parser.add_argument(*shown, help=f"{text} ({key})", **how)
+    for flag in sorted(every.difference(shown)):
+        parser.add_argument(flag, help=argparse.SUPPRESS, **how)
+
+
+def _assignment(word: str) -> tuple[str, object]:
+    """Parses the KEY=VALUE of `--set`."""
+    key, sign, text = map(str.strip, word.partition("="))
+    if not (key and sign and text):
+        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
+    value = text if key in ("name", "defaults") else _toml_value(text)
+    return key.replace("-", "_"), value
+
+
+def _toml_value(text: str) -> object:
+    """Parses a TOML value, also if the shell has removed the quotes around its strings."""
+    toml = text.lower() if text in ("True", "False") else text
+    with suppress(ValueError, RecursionError):
+        return tomllib.loads(f"v = {toml}")["v"]
+    if text.startswith("[") and text.endswith("]"):
+        return [item.strip() for item in text[1:-1].split(",")]
+    return text
