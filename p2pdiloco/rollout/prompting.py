@@ -4,13 +4,16 @@ The tokens that the model has generated are never encoded again. Only the text a
 rendered, so a chat template that rewrites earlier turns cannot change them.
 """
 
+import inspect
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property
 
+from jinja2.defaults import DEFAULT_NAMESPACE
 from pydantic import JsonValue
 from transformers import GenerationConfig, PreTrainedTokenizerBase
+from transformers.utils.chat_template_utils import render_jinja_template
 
 from p2pdiloco.data.chat.prompt_defaults import (
     THINKING_SWITCHES,
@@ -22,12 +25,23 @@ from p2pdiloco.data.chat.prompt_defaults import (
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import one_line
-from p2pdiloco.rollout.template_arguments import require_template_variables
 from p2pdiloco.rollout.tool_calls import ToolFormat, involves_tools
 
 TEMPLATE_DATE = datetime(2025, 1, 1)
 """Some templates print the date, and all nodes of an RL run must render the same prompt."""
 _DATE_CALL = re.compile(r"""strftime_now\(\s*(["'])(.*?)\1\s*\)""")
+
+_RESERVED_VARIABLES = frozenset(
+    [
+        *inspect.signature(PreTrainedTokenizerBase.apply_chat_template).parameters,
+        *inspect.signature(render_jinja_template).parameters,
+        *PreTrainedTokenizerBase.SPECIAL_TOKENS_ATTRIBUTES,
+        *DEFAULT_NAMESPACE,
+        *("messages", "raise_exception", "strftime_now"),
+    ]
+)
+"""transformers takes a template's variables beside its own arguments, and lets them replace the
+special tokens and the functions that it gives to every template."""
 
 
 def end_tokens_of(
@@ -192,6 +206,16 @@ class Prompter:
         if arguments and any(arguments.get(name) for name in THINKING_SWITCHES):
             return with_defaults(self.tokenizer, PromptDefaults(self._defaults.system))
         return self.tokenizer
+
+
+def require_template_variables(names: Iterable[str], tokenizer: PreTrainedTokenizerBase) -> None:
+    """Raises ValueError for a name that the renderer uses itself."""
+    for name in names:
+        if name in _RESERVED_VARIABLES or name in tokenizer.special_tokens_map:
+            raise ValueError(
+                f"chat_template_kwargs: {name} is set by the server; expected only the chat "
+                "template's own variables, such as enable_thinking"
+            )
 
 
 def _fixed_date(call: re.Match[str]) -> str:

@@ -5,7 +5,7 @@ These parts are the node's key, its status page and its network.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,11 +23,13 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
 from p2pdiloco_daemon.member.options import NodeOptions
-from p2pdiloco_daemon.member.unsaved_merges import act_and_warn
 from p2pdiloco_daemon.network.client import Exchange, ExchangeError
 from p2pdiloco_daemon.network.network import running_network
 from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
+from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
@@ -52,6 +54,12 @@ logger = logging.getLogger(__name__)
 _NO_SPEC = (
     "the run's settings cannot be fetched from any peer (%s); trying again. %s If the run is up, "
     "`p2pdiloco doctor` looks for the cause"
+)
+
+_DROPS_MERGES = (
+    "The disk is full, so the node drops any merges that it could not save, and an export from "
+    "here may give an older model. When the disk has room and the node starts again, it fetches "
+    "them from a peer that still has them."
 )
 
 
@@ -187,6 +195,28 @@ async def find_spec(context: NodeContext) -> SignedSpec:
 def bootstrap_peers(node_dir: NodeDirectory) -> list[str]:
     """Returns the ids of the run's bootstrap peers, without duplicates."""
     return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
+
+
+async def act_and_warn(
+    controller: Controller,
+    read_status: Callable[[], Status],
+    action: str,
+    fields: Mapping[str, object],
+) -> Control:
+    """Carries out a request like `Controller.act`.
+
+    If the node now stops while it holds a model on a full disk, the answer's `problem` says so.
+    The node logs that too, but `pause` and `leave` run in another terminal.
+    """
+    answer = await controller.act(action, fields)
+    if not controller.must_stop:
+        return answer
+    status = read_status()
+    is_disk_full = any(finding.cause is Cause.DISK_FULL for finding in status.findings)
+    if not (is_disk_full and status.fragments):
+        return answer
+    problem = f"{_DROPS_MERGES} {answer.problem}" if answer.problem else _DROPS_MERGES
+    return replace(answer, problem=problem)
 
 
 @asynccontextmanager

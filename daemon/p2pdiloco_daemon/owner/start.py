@@ -17,12 +17,18 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
-from p2pdiloco_daemon.network.ports import announced_addresses, require_free
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.network.ports import PORT_MAX, announced_addresses, require_free
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    OWNER_INVITE,
+    OwnerFiles,
+    lock_after_commands,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.options import PAGE_PORT, BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
     RelayChoice,
@@ -31,7 +37,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
 )
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
-from p2pdiloco_daemon.owner.peer_port import free_port
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware
 from p2pdiloco_daemon.owner.preflight.report import Report
@@ -66,6 +71,12 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.app import Companion
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 
+PORTS_TRIED = 20
+"""How many consecutive ports are tried, and so how many bootstrap peers can share a machine.
+
+Counted from the default port, they all stay below the ports of the status pages.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class SpecFile:
@@ -97,7 +108,7 @@ def settled(options: BootstrapOptions) -> BootstrapOptions:
     if "port" in options.given or options.announce:
         require_free(options.listen, options.port, "--port")
     else:
-        options = replace(options, port=free_port(options.listen, options.port, options.directory))
+        options = replace(options, port=_free_port(options.listen, options.port, options.directory))
     if options.status_port:
         require_free("127.0.0.1", options.status_port, "--status-port")
     _require_valid_addresses(options)
@@ -315,3 +326,29 @@ def _prepare_peer(
         node_directory=own_node,
         outlasts=options.outlast and options.supervisor_fd is not None,
     )
+
+
+def _free_port(host: str, port: int, directory: Path) -> int:
+    """Returns `port` if it is free, or else the next free one.
+
+    Once others have joined the run, a taken port raises UserError instead, because they know the
+    bootstrap peer by that port.
+    """
+    known = read_members(directory)
+    members = known.members if known else ()
+    have_others_joined = any(m.is_member and m.invite_name != OWNER_INVITE for m in members)
+    if not have_others_joined:
+        for other in range(port, min(port + PORTS_TRIED, PORT_MAX + 1)):
+            with suppress(OSError):
+                probe_port(host, other)
+                if other != port:
+                    earlier = "; earlier invites to it no longer work" if known else ""
+                    print(
+                        f"port {port} is taken, so this run takes {other}{earlier}", file=sys.stderr
+                    )
+                return other
+    try:
+        require_free(host, port, "--port")
+    except UserError as error:
+        raise UserError(f"{error} (members then need a new invite)" if known else error) from error
+    return port

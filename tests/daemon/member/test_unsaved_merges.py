@@ -11,7 +11,7 @@ from p2pdiloco.limits.settings import Machine
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import load_kept
-from p2pdiloco_daemon.member.unsaved_merges import act_and_warn
+from p2pdiloco_daemon.member.context import act_and_warn
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.system.disk_space import SaveFailure
 from tests.daemon.training.reporting.test_run_status import Reported

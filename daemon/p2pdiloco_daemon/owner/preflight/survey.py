@@ -1,4 +1,7 @@
-"""Reads a sample of a draft's data, and chooses the sequence length, targets and epochs."""
+"""Reads a sample of a draft's data, and chooses the sequence length, targets and epochs.
+
+An RL draft has no data, so its model decides its length, and whether its base is held in 4 bits.
+"""
 
 import math
 from contextlib import suppress
@@ -10,6 +13,7 @@ from transformers import GenerationConfig, PretrainedConfig, PreTrainedTokenizer
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
 from p2pdiloco.data.chat.row_defaults import defaults_of_rows, with_run_defaults
 from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
+from p2pdiloco.data.chat.thinking import thinks_by_default
 from p2pdiloco.data.checks.judgement import Judge
 from p2pdiloco.data.records import Conversation, DataReport, Example, Record
 from p2pdiloco.data.row_shapes.values import CLASS_NUMBERS
@@ -18,6 +22,7 @@ from p2pdiloco.data.tokenizing.examples import choose_encoder, nonempty, num_cha
 from p2pdiloco.data.tokenizing.record_sample import sampled_records
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
+from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.models.untrained_tokens import (
@@ -32,11 +37,15 @@ from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.traits import TRAITS
-from p2pdiloco_daemon.owner.preflight.footprint import sketch_run
+from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
+from p2pdiloco_daemon.owner.preflight.footprint import sketch_rl_run, sketch_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest, with_targets
-from p2pdiloco_daemon.owner.preflight.machines import CARDS_GIB, smallest_card_length
-from p2pdiloco_daemon.owner.preflight.rl_survey import survey_rl
+from p2pdiloco_daemon.owner.preflight.machines import (
+    CARDS_GIB,
+    gpus_that_join,
+    smallest_card_length,
+)
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.training.preview import Preview
@@ -49,6 +58,10 @@ example, so it goes further only as far as the smallest GPU can follow."""
 EXAMPLES_MADE = 200
 """The examples that the survey tokenizes, which takes about a second."""
 
+THINKING_LENGTH = 4096
+"""The length for a model that thinks, which often takes a thousand tokens for an easy question. A
+longer one would leave a gaming card hardly any rows."""
+
 
 def survey(request: SurveyRequest) -> Survey:
     """Returns the settings that a sample of the data calls for, with notes that explain them.
@@ -58,7 +71,7 @@ def survey(request: SurveyRequest) -> Survey:
     quiet_libraries()
     draft = request.draft
     if draft.traits.rolls_out:
-        return survey_rl(request)
+        return _survey_rl(request)
     inputs = Inputs(draft, request.base)
     tokenizer = inputs.tokenizer
     config = load_config(str(inputs.model.checkpoint))
@@ -261,6 +274,42 @@ def _untrained(
     model_stops = eos if isinstance(eos, list) else [eos]
     stops = [tokenizer.eos_token_id, *model_stops]
     return [token for token in end_of_turn_ids(tokenizer) if token in tokens and token not in stops]
+
+
+def _survey_rl(request: SurveyRequest) -> Survey:
+    """Returns the settings that an RL draft's model calls for, with notes that explain them.
+
+    The model's weights are not fetched. Raises UserError if its other files cannot be read.
+    """
+    draft = with_defaults(request.draft)
+    inputs = Inputs(draft, request.base)
+    config = load_config(str(inputs.model.checkpoint))
+    notes = []
+    length = draft.data.sequence_length
+    if "data.sequence_length" not in request.fixed and thinks_by_default(inputs.tokenizer):
+        positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+        length = min(THINKING_LENGTH, positions or THINKING_LENGTH)
+        notes.append(
+            f"the model thinks before it answers, so data.sequence_length is {length:,} tokens; "
+            "--max-length chooses another"
+        )
+    reason = None
+    # The request does not show whether the owner has set a key to its default, but `fixed` does.
+    is_exact = "rl.verification" in request.fixed and request.draft.rolls_out_exactly
+    if draft.adapter and not is_exact and "rl.load_in_4bit" not in request.fixed:
+        longer = Inputs(with_length(draft, length), request.base)
+        reason = "as it is stored" if is_4bit(config) else _reason_to_quantize(longer)
+    if reason:
+        notes.append(
+            f"every member holds the base in 4 bits, {reason}; --set rl.load_in_4bit=false trains "
+            "on it in 16 bits"
+        )
+    return Survey(task=draft.task, sequence_length=length, loads_in_4bit=bool(reason), notes=notes)
+
+
+def _reason_to_quantize(inputs: Inputs) -> str | None:
+    machines = machines_in_4bit(sketch_rl_run(inputs))
+    return f"so that {gpus_that_join(machines)}" if machines else None
 
 
 if __name__ == "__main__":

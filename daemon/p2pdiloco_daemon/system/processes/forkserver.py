@@ -32,7 +32,6 @@ from setproctitle import setproctitle
 from p2pdiloco_daemon.system.import_failures import run_child_module
 from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
-from p2pdiloco_daemon.system.processes.pidfd import has_pidfds, pidfd_open
 
 FORK_S = 120.0
 """The time limit of a fork. It allows for the imports before it, on a busy machine."""
@@ -59,6 +58,9 @@ _PR_SET_CHILD_SUBREAPER = 36
 _MODULE_BYTES_MAX = 256
 _PID_BYTES = 16
 _FDS_MAX = 8
+
+_SYS_PIDFD_OPEN = 434
+"""The number of pidfd_open(2), which is the same on all architectures that torch supports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,3 +341,28 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code)
+
+
+def pidfd_open(pid: int) -> int:
+    """Opens a descriptor that becomes readable when the process ends, on Linux only.
+
+    It makes the system call directly, because a Python that was built for old kernels, such as
+    conda's, lacks `os.pidfd_open`. Raises ProcessLookupError if there is no such process.
+    """
+    syscall = ctypes.CDLL(None, use_errno=True).syscall
+    fd: int = syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
+    if fd < 0:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error))
+    return fd
+
+
+def has_pidfds() -> bool:
+    """Returns whether pidfds work. They need Linux 5.3 or newer, and some sandboxes lack them."""
+    if sys.platform != "linux":
+        return False
+    try:
+        os.close(pidfd_open(os.getpid()))
+    except OSError:
+        return False
+    return True

@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,13 +13,13 @@ import aiohttp
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.control import ACTION_HEADER
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.signals import calling_on_signals
 from p2pdiloco_daemon.system.waiting import is_set_within
 from p2pdiloco_daemon.workflows.demo.display import Display
 from p2pdiloco_daemon.workflows.demo.evaluation import Request, evaluate
 from p2pdiloco_daemon.workflows.demo.outcome import NodeOutcome, result
-from p2pdiloco_daemon.workflows.demo.polling import StatusReader
 from p2pdiloco_daemon.workflows.demo.processes import (
     Home,
     NodeProcess,
@@ -32,6 +33,10 @@ SETTLE_TIMEOUT_S = 60.0
 
 _STAY = ("--stay",)
 """Keeps the nodes up if the run ends by itself, since the outcome needs their last status."""
+
+_READ_TIMEOUT = aiohttp.ClientTimeout(total=2)
+"""A page answers from memory, so this is ample. A slower node is shown with its last status."""
+_AT_REST = ("settled", "finished")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -139,6 +144,56 @@ def has_model(status: JsonObject) -> bool:
     return bool(status["fragments"]) and all(part["version"] >= 0 for part in status["fragments"])
 
 
+class StatusReader:
+    """Keeps the newest status of each node, by name. A node that has died keeps its last one."""
+
+    def __init__(self, session: aiohttp.ClientSession, nodes: Sequence[NodeProcess]) -> None:
+        self.latest: dict[str, JsonObject] = {}
+        self._session = session
+        self._nodes = nodes
+
+    async def refresh(self) -> None:
+        await self._for_each_living(self._read)
+
+    async def settle(self) -> None:
+        """Asks every living node to stop training and finish its merges."""
+        await self._for_each_living(self._settle)
+
+    def settled(self) -> bool:
+        """Whether all living nodes are at rest, and agree on the version of every fragment."""
+        living = self._living()
+        heads = [_heads(status) for status in living if status and status["state"] in _AT_REST]
+        return len(heads) == len(living) and all(head == heads[0] for head in heads)
+
+    def finished(self) -> bool:
+        """Whether the run has ended for all living nodes."""
+        return all(status and status["state"] == "finished" for status in self._living())
+
+    def _living(self) -> list[JsonObject | None]:
+        return [self.latest.get(node.name) for node in self._nodes if node.end is None]
+
+    async def _for_each_living(
+        self, request: Callable[[NodeProcess], Coroutine[None, None, None]]
+    ) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for node in self._nodes:
+                if node.end is None:
+                    tasks.create_task(request(node), name=f"request to {node.name}")
+
+    async def _read(self, node: NodeProcess) -> None:
+        with suppress(aiohttp.ClientError, TimeoutError, ValueError):  # starting, busy or dying
+            async with self._session.get(_url(node, "status"), timeout=_READ_TIMEOUT) as response:
+                if response.status == 200:
+                    self.latest[node.name] = await response.json()
+
+    async def _settle(self, node: NodeProcess) -> None:
+        url = _url(node, "settle")
+        headers = {ACTION_HEADER: "1"}
+        with suppress(aiohttp.ClientError, TimeoutError):  # the verdict reports it as unsettled
+            async with self._session.post(url, headers=headers, timeout=_READ_TIMEOUT):
+                pass
+
+
 @contextlib.asynccontextmanager
 async def _nodes(options: DemoOptions, invite: str) -> AsyncIterator[list[NodeProcess]]:
     """Starts the nodes, each with its own invite, and stops them all when the block ends."""
@@ -213,3 +268,14 @@ def _last_log_line(directory: Path) -> str:
     lines = log.read_text(errors="replace").split("\n") if log.exists() else []
     last = next((line.strip() for line in reversed(lines) if line.strip()), "its log is empty")
     return f"the last line of {log} is: {last}"
+
+
+def _heads(status: JsonObject) -> list[tuple[int, int, str | None]]:
+    return [
+        (fragment["version"], fragment["head_version"], fragment["record_digest"])
+        for fragment in status["fragments"]
+    ]
+
+
+def _url(node: NodeProcess, name: str) -> str:
+    return f"http://127.0.0.1:{node.port}/api/{name}"

@@ -23,6 +23,7 @@ import aiohttp
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX, PROBES_MAX, Probe
 from p2pdiloco.errors import PeerError, UserError, one_line
+from p2pdiloco_bootstrap.libp2p.nat import paths
 from p2pdiloco_bootstrap.libp2p.nat.reachability import (
     ASK_TIMEOUT_S,
     AUTONAT_PROTOCOL,
@@ -44,8 +45,12 @@ from p2pdiloco_bootstrap.membership.visits import REFUSED, VISIT_HEADER
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel, running_tunnel
 from p2pdiloco_daemon.network.client import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
 from p2pdiloco_daemon.workflows.doctor.dialing import Attempt, Stage
-from p2pdiloco_daemon.workflows.doctor.tunnel_visit import dial_by_tunnel, summarize_tunnel
-from p2pdiloco_daemon.workflows.doctor.visit_report import Upload, Visitor, VisitReport
+from p2pdiloco_daemon.workflows.doctor.visit_report import (
+    TunnelSummary,
+    Upload,
+    Visitor,
+    VisitReport,
+)
 
 CONNECT_TIMEOUT_S = 20.0
 """The time limit of a handshake, which p2pd usually ends sooner.
@@ -66,6 +71,11 @@ CAPPED_S = 1.0
 
 _DIAL_BACK_RESULTS = {0: True, 100: False}
 """Whether we can be dialed, by AutoNAT's status: 0 is OK, and 100 is a failed dial."""
+
+DIRECT_WITHIN_S = 10.0
+"""A pair that is still relayed after this time counts as relayed."""
+HANDSHAKE_TIMEOUT_S = 10.0
+TUNNEL_POLL_S = 0.2
 
 
 async def visit(visitor: Visitor, attempts: Sequence[Attempt], scratch: Path) -> VisitReport:
@@ -103,13 +113,13 @@ async def _visit_with_tunnel(
     dialable = {each.peer for each in answering if not multiaddrs.is_relayed(each.address)}
     identity = await asyncio.to_thread(Identity.load_or_create, visitor.key)
     async with running_tunnel(Tunnel(identity, visitor.relay_urls, ("0.0.0.0", 0), None)) as tunnel:
-        tunnelled = await dial_by_tunnel(tunnel, control, [p for p in peers if p not in dialable])
+        tunnelled = await _dial_by_tunnel(tunnel, control, [p for p in peers if p not in dialable])
         attempts = (*report.attempts, *tunnelled)
         if all(each.failure for each in attempts):
             contacts = [each.peer for each in visitor.run.contacts if each.peer not in peers]
-            attempts += await dial_by_tunnel(tunnel, control, contacts)
+            attempts += await _dial_by_tunnel(tunnel, control, contacts)
             peers += contacts
-        report = replace(report, attempts=attempts, tunnel=summarize_tunnel(tunnel, attempts))
+        report = replace(report, attempts=attempts, tunnel=_summarize_tunnel(tunnel, attempts))
         working = [each for each in attempts if not each.failure]
         if not working:
             return report
@@ -283,3 +293,54 @@ def _ahead_s(date: str) -> float | None:
         return time.time() - (parsedate_to_datetime(date).timestamp() + 0.5)
     except (ValueError, OverflowError):
         return None
+
+
+async def _dial_by_tunnel(
+    tunnel: Tunnel, control: P2pdClient, peers: Sequence[str]
+) -> tuple[Attempt, ...]:
+    """Connects p2pd to each peer, and gives the paths time to become direct."""
+    tunnel.set_members(peers)
+    async with asyncio.TaskGroup() as tasks:
+        dials = [tasks.create_task(_dial_peer_by_tunnel(tunnel, control, peer)) for peer in peers]
+    while not (tunnel.home_relay or tunnel.problem):  # noqa: ASYNC110 (one is set within seconds)
+        await asyncio.sleep(TUNNEL_POLL_S)
+    return tuple(dial.result() for dial in dials)
+
+
+def _summarize_tunnel(tunnel: Tunnel, attempts: Sequence[Attempt]) -> TunnelSummary:
+    """Summarizes the tunnel's state, and the best path that the `attempts` found to each peer."""
+    connections: dict[str, list[str]] = {}
+    failures: dict[str, str] = {}
+    for attempt in attempts:
+        path = tunnel.path_to(attempt.peer)
+        if attempt.failure:
+            failures[attempt.peer] = attempt.failure  # The tunnel's attempt comes last.
+        elif not attempt.is_tunnelled:
+            connections.setdefault(attempt.peer, []).append(attempt.transport)
+        elif path:
+            connections.setdefault(attempt.peer, []).append(multiaddrs.tunnelled(path.relay))
+    return TunnelSummary(
+        state=paths.describe_tunnel(tunnel),
+        has_relay=tunnel.home_relay is not None,
+        has_outer_address=tunnel.report.has_outer_address,
+        why_not_direct=paths.why_not_direct(tunnel),
+        paths=paths.describe_paths(connections, failures),
+    )
+
+
+async def _dial_peer_by_tunnel(tunnel: Tunnel, control: P2pdClient, peer: str) -> Attempt:
+    address = f"{multiaddrs.tunnelled(None)}/p2p/{peer}"
+    try:
+        local_address = await tunnel.dial(peer)
+    except ConnectionError as error:
+        return Attempt(address, Stage.CONNECTION, str(error))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(DIRECT_WITHIN_S):
+            while (path := tunnel.path_to(peer)) and path.relay:  # noqa: ASYNC110 (it is polled)
+                await asyncio.sleep(TUNNEL_POLL_S)
+    try:
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            await control.connect(peer, [multiaddrs.encode(local_address)])
+    except OSError:
+        return Attempt(address, Stage.HANDSHAKE, "its tunnel answers, but its p2pd does not")
+    return Attempt(address, Stage.HANDSHAKE)

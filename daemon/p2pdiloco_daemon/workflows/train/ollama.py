@@ -7,8 +7,10 @@ the checks find then is a warning, since the job can be finished later.
 """
 
 import asyncio
+import os
 import shlex
 import sys
+from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -20,22 +22,28 @@ from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.export import ollama_rules
-from p2pdiloco.export.ollama_fit import OllamaNeeds, best_fit, needs_of
+from p2pdiloco.export.ollama_fit import OllamaNeeds, best_fit, needs_of, num_parameters
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.owner.preflight.launch import require_gguf
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors, read_json, write_json
+from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.train.ollama_card import FIND_CARD
-from p2pdiloco_daemon.workflows.train.ollama_space import require_space
 
 CARD_S = 300.0
 """The time limit for finding the card, which includes importing torch from a cold disk."""
+
+_CHECKPOINT_VALUE_BYTES = 4
+"""A checkpoint has float32, except in the tensors that the training has left as they were."""
+
+_STORES = ("/usr/share/ollama/.ollama/models", "~/.ollama/models")
+"""Where Ollama keeps its models by default: as a service on Linux, and when a user starts it."""
 
 
 class _Request(BaseModel, frozen=True):
@@ -191,6 +199,28 @@ def describe_choice(needs: OllamaNeeds, card_bytes: int | None, *, is_given: boo
     )
 
 
+def require_space(spec: RunSpec, place: Path, file_bytes: int, *, uses_converter: bool) -> None:
+    """Raises UserError unless the checkpoint, the GGUF file and Ollama's copy of it have room.
+
+    `place` is the folder in which the exports are written, and need not exist yet.
+    """
+    checkpoint_bytes = _CHECKPOINT_VALUE_BYTES * num_parameters(spec)
+    kept_bytes = checkpoint_bytes + file_bytes
+    # Such a file is made from a second checkpoint, which is removed before Ollama's import.
+    temporary_bytes = checkpoint_bytes if uses_converter or not spec.adapter else 0
+    try:
+        store = _ollama_store()
+        after_import = Counter({_disk_of(place): kept_bytes})
+        if store:
+            after_import[_disk_of(store)] += file_bytes
+        needed_bytes = max(kept_bytes + temporary_bytes, after_import[_disk_of(place)])
+        _require_free(place, needed_bytes, ", or name another place with --out")
+        if store:
+            _require_free(store, file_bytes, ", or remove a model from Ollama")
+    except OSError as error:
+        raise UserError(f"--ollama cannot tell how much disk space is free: {error}") from error
+
+
 def _require_architecture(spec: RunSpec) -> None:
     """Raises UserError if this Ollama is too old for the model, and warns if nobody can tell."""
     model_type = config_sizes(spec).model_type
@@ -221,3 +251,23 @@ def _remove_note(directory: Path) -> None:
     path = directory / OLLAMA_FILE
     with logging_store_errors(), disk_access(path):
         path.unlink(missing_ok=True)
+
+
+def _require_free(folder: Path, needed_bytes: int, other_remedy: str) -> None:
+    free_bytes = free_disk_bytes(folder)
+    if free_bytes < needed_bytes:
+        raise UserError(
+            f"--ollama needs up to {decimal(needed_bytes)} on the disk of {folder}, and "
+            f"{decimal(free_bytes)} are free; {advice_for_space()}{other_remedy}"
+        )
+
+
+def _ollama_store() -> Path | None:
+    """Returns the folder of Ollama's models, or None if it is not where it can be expected."""
+    named = os.environ.get("OLLAMA_MODELS")
+    folders = map(os.path.expanduser, [named] if named else _STORES)
+    return next((Path(folder) for folder in folders if os.path.isdir(folder)), None)
+
+
+def _disk_of(path: Path) -> int:
+    return next(each for each in (path, *path.absolute().parents) if each.exists()).stat().st_dev

@@ -28,9 +28,8 @@ from p2pdiloco_daemon.status.view import (
 from p2pdiloco_daemon.workflows.demo.display import newest_round, plain_line, view
 from p2pdiloco_daemon.workflows.demo.evaluation import Findings
 from p2pdiloco_daemon.workflows.demo.outcome import APART_MAX, NodeOutcome, all_is_well, result
-from p2pdiloco_daemon.workflows.demo.polling import StatusReader
 from p2pdiloco_daemon.workflows.demo.processes import NodeProcess
-from p2pdiloco_daemon.workflows.demo.supervisor import StopRequests, has_model
+from p2pdiloco_daemon.workflows.demo.supervisor import StatusReader, StopRequests, has_model
 
 LEDGER = TokenLedger(processed=20, merged=10, pending=5, rejected={"late": 3}, lost={"crash": 2})
 

@@ -4,8 +4,7 @@ from typing import cast
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.workflows.demo import supervisor
-from p2pdiloco_daemon.workflows.demo.polling import StatusReader
-from p2pdiloco_daemon.workflows.demo.supervisor import SETTLE_TIMEOUT_S, StopRequests
+from p2pdiloco_daemon.workflows.demo.supervisor import SETTLE_TIMEOUT_S, StatusReader, StopRequests
 
 
 class Nodes:

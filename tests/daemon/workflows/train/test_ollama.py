@@ -15,8 +15,12 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
-from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery, _Request, describe_choice
-from p2pdiloco_daemon.workflows.train.ollama_space import require_space
+from p2pdiloco_daemon.workflows.train.ollama import (
+    OllamaDelivery,
+    _Request,
+    describe_choice,
+    require_space,
+)
 
 
 @pytest.fixture(autouse=True)

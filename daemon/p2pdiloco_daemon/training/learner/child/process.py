@@ -25,7 +25,13 @@ from typing import NamedTuple
 
 import torch
 
-from p2pdiloco.errors import NotFiniteError, P2PDilocoError, StoreError, one_line
+from p2pdiloco.errors import (
+    NotFiniteError,
+    P2PDilocoError,
+    StoreError,
+    TooLittleMemoryError,
+    one_line,
+)
 from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.inner_loop import FittedLoop, InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
@@ -61,7 +67,6 @@ from p2pdiloco_daemon.training.learner.child.heartbeat import (
 )
 from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
-from p2pdiloco_daemon.training.learner.child.out_of_memory import lacks_memory
 from p2pdiloco_daemon.training.learner.child.shared_model import SharedModel
 from p2pdiloco_daemon.training.learner.child.stopwatch import queued_clock
 from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
@@ -129,6 +134,19 @@ def receive_start(control: LearnerSocket) -> Start:
                 return start
             case others:
                 raise ChannelError(f"expected Start and nothing else, got {others!r:.80}")
+
+
+def lacks_memory(error: BaseException | None) -> bool:
+    """Returns whether this error, or an error that caused it, means that memory ran out.
+
+    Our own errors are judged by their type only, because their text may quote a file name or a
+    user's data.
+    """
+    if not isinstance(error, Exception):
+        return False
+    if isinstance(error, P2PDilocoError):
+        return isinstance(error, TooLittleMemoryError) or lacks_memory(error.__cause__)
+    return is_out_of_memory(error)
 
 
 @contextmanager

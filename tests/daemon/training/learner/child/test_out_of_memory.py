@@ -3,7 +3,7 @@
 import pytest
 
 from p2pdiloco.errors import TooLittleMemoryError, UserError
-from p2pdiloco_daemon.training.learner.child.out_of_memory import lacks_memory
+from p2pdiloco_daemon.training.learner.child.process import lacks_memory
 
 
 @pytest.mark.parametrize(
