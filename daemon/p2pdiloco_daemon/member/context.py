@@ -5,7 +5,7 @@ These parts are the node's key, its status page and its network.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -22,11 +22,14 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
-from p2pdiloco_daemon.member.unsaved_merges import act_and_warn
+from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.network.client import Exchange, ExchangeError
 from p2pdiloco_daemon.network.network import running_network
 from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.control import Control
+from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
+from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
@@ -37,7 +40,6 @@ from p2pdiloco_daemon.training.learner.supervision.listener import (
     ScriptListener,
     listening_for_scripts,
 )
-from p2pdiloco_daemon.training.node_options import NodeOptions
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.shell.interface import Expected
@@ -52,6 +54,12 @@ logger = logging.getLogger(__name__)
 _NO_SPEC = (
     "the run's settings cannot be fetched from any peer (%s); trying again. %s If the run is up, "
     "`p2pdiloco doctor` looks for the cause"
+)
+
+_DROPS_MERGES = (
+    "The disk is full, so the node drops any merges that it could not save, and an export from "
+    "here may give an older model. When the disk has room and the node starts again, it fetches "
+    "them from a peer that still has them."
 )
 
 
@@ -87,9 +95,9 @@ async def node_context(
         node_dir = open_directory(options.directory, None)
         # This comes early, so that an evaluation by the bootstrap peer frees its memory before this
         # node measures how much is free.
-        opening = nullcontext() if options.attaches else lending(node_dir.directory)
+        opening = nullcontext() if options.compute.attach else lending(node_dir.directory)
         lender = await stack.enter_async_context(opening)
-        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.via))
+        node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.flags.via))
         identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
         gate = open_gate(node_dir, identity, None, orders)
@@ -104,7 +112,7 @@ async def node_context(
         await stack.enter_async_context(sibling.listening())
         settle = SettleRequest()
         served = ServedLog()
-        completions = Completions(expects_worker=options.rollouts)
+        completions = Completions(expects_worker=options.compute.rollouts)
         page = build_app(
             lambda: control.shown(status.build()),
             settle=settle,
@@ -114,7 +122,9 @@ async def node_context(
             goes_on=lambda: control.comes_back and not signalled.is_set(),
         )
         status.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
-        scripts = ScriptListener(status.summary, status.page_url) if options.attaches else None
+        scripts = (
+            ScriptListener(status.summary, status.page_url) if options.compute.attach else None
+        )
         if scripts:
             await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
         network = await stack.enter_async_context(
@@ -187,6 +197,28 @@ def bootstrap_peers(node_dir: NodeDirectory) -> list[str]:
     return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
 
 
+async def act_and_warn(
+    controller: Controller,
+    read_status: Callable[[], Status],
+    action: str,
+    fields: Mapping[str, object],
+) -> Control:
+    """Carries out a request like `Controller.act`.
+
+    If the node now stops while it holds a model on a full disk, the answer's `problem` says so.
+    The node logs that too, but `pause` and `leave` run in another terminal.
+    """
+    answer = await controller.act(action, fields)
+    if not controller.must_stop:
+        return answer
+    status = read_status()
+    is_disk_full = any(finding.cause is Cause.DISK_FULL for finding in status.findings)
+    if not (is_disk_full and status.fragments):
+        return answer
+    problem = f"{_DROPS_MERGES} {answer.problem}" if answer.problem else _DROPS_MERGES
+    return replace(answer, problem=problem)
+
+
 @asynccontextmanager
 async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncIterator[asyncio.Event]:
     """Yields an event that is set on a signal, or when the controller stops the node.
@@ -216,7 +248,7 @@ def _host_options(
 
     If the user chose no port, the last one is reused, because peers look for this node there.
     """
-    host, port = options.listen
+    host, port = options.flags.listen
     if port == 0:
         port = node_dir.listen_port(host)
     return HostOptions(
@@ -225,9 +257,9 @@ def _host_options(
         bootstraps=node_dir.bootstraps,
         contacts=node_dir.contacts,
         announced=options.announced,
-        upnp=options.upnp,
+        upnp=not options.flags.no_upnp,
         tunnel_relays=node_dir.relays,
-        tunnel=options.tunnel,
+        tunnel=options.flags.tunnel,
         gate=gate,
         round_trips=traffic.round_trips,
     )

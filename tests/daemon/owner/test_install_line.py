@@ -19,6 +19,7 @@ from p2pdiloco_daemon.cli.options.invite_argument import with_whole_invite
 from p2pdiloco_daemon.owner import install_line
 from p2pdiloco_daemon.owner.bootstrap_peer import messages
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.install_line import OwnSource, find_own_source, shareable_url
 
 URL = "https://example.org/ann/p2pdiloco.git"
@@ -176,7 +177,7 @@ def test_a_script_finds_each_invite_once_and_on_a_line_of_its_own(
 ) -> None:
     signed: SignedSpec = SimpleNamespace(spec=SPEC)  # type: ignore[assignment]
     options = BootstrapPeerOptions(
-        directory=tmp_path, signed=signed, owner=OWNER, say=print, listen=("", 0), source=source
+        flags=BootstrapOptions(dir=tmp_path), signed=signed, owner=OWNER, say=print, source=source
     )
     said = messages.renewed_invites(options, INVITES)
     assert re.findall(r"p2pdiloco:\S+", said) == list(INVITES.values())
