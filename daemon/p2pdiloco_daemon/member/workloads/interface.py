@@ -50,8 +50,10 @@ class Resources:
 class Workload(WorkloadReport):
     """The hooks through which a workload takes part in a node's life, in their order."""
 
-    num_processes = 0
-    """The number of processes that compute beside the learner, and share the cores with it."""
+    @property
+    def num_processes(self) -> int:
+        """The number of processes that compute beside the learner, and share the cores with it."""
+        return 0
 
     async def prepare(self, fetch: Fetch) -> None:
         """Fetches the workload's own files, before any others. May raise UserError."""

@@ -36,14 +36,20 @@ class ServingWorkload(Workload):
     def __init__(self, parts: MemberParts, completions: Completions) -> None:
         self.worker_report: RolloutReport | None = None
         """None until the worker has been started."""
-        options = parts.options
-        spec = parts.signed.spec
-        is_thread = not options.attaches and shares_base(spec, options.device, options.is_sharded)
-        self.num_processes = 0 if is_thread else 1
         self._parts = parts
         self._completions = completions
         self._rollouts: Rollouts | None = None
         self._yielding: Yielding | None = None
+
+    @property
+    def num_processes(self) -> int:
+        return 0 if self._shares_learners_process else 1
+
+    @property
+    def _shares_learners_process(self) -> bool:
+        options = self._parts.options
+        spec = self._parts.signed.spec
+        return not options.attaches and shares_base(spec, options.device, options.is_sharded)
 
     def add_routes(self, server: web.Application) -> None:
         if self._parts.options.rollouts:
@@ -120,7 +126,7 @@ class ServingWorkload(Workload):
             preferences=options.preferences,
             budget_bytes=resources.budget_bytes,
             directory=str(self._parts.directory),
-            host=None if self.num_processes else learner.thread_host,
+            host=learner.thread_host if self._shares_learners_process else None,
             forkserver=options.forkserver,
         )
 

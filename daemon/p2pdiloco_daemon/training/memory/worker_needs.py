@@ -45,9 +45,11 @@ _SPARE_TOKENS = 64
 _LOGIT_ROWS = 256
 """The positions whose logits a replay, a step with drafts or a scored chunk holds at once."""
 _LOGIT_BYTES = 8
+"""The memory for each of those logits: the value and its log-probability, in float32."""
 _SAMPLING_BYTES = 270_000_000
 """The most memory for the noise of a chunk of logits on an accelerator; see `rollout.sampling`."""
 _SAMPLING_BYTES_PER_LOGIT = 24
+"""The memory for the noise of one logit, which counts where the logits fill less than a chunk."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
