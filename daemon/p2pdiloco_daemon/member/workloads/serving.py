@@ -36,14 +36,20 @@ class ServingWorkload(Workload):
     def __init__(self, parts: MemberParts, completions: Completions) -> None:
         self.worker_report: RolloutReport | None = None
         """None until the worker has been started."""
-        compute = parts.options.compute
-        spec = parts.signed.spec
-        is_thread = not compute.attach and shares_base(spec, compute.device, compute.shard)
-        self.num_processes = 0 if is_thread else 1
         self._parts = parts
         self._completions = completions
         self._rollouts: Rollouts | None = None
         self._yielding: Yielding | None = None
+
+    @property
+    def num_processes(self) -> int:
+        return 0 if self._shares_learners_process else 1
+
+    @property
+    def _shares_learners_process(self) -> bool:
+        compute = self._parts.options.compute
+        spec = self._parts.signed.spec
+        return not compute.attach and shares_base(spec, compute.device, compute.shard)
 
     def add_routes(self, server: web.Application) -> None:
         if self._parts.options.compute.rollouts:
@@ -120,7 +126,7 @@ class ServingWorkload(Workload):
             preferences=options.compute.preferences,
             budget_bytes=resources.budget_bytes,
             directory=str(self._parts.directory),
-            host=None if self.num_processes else learner.thread_host,
+            host=learner.thread_host if self._shares_learners_process else None,
             forkserver=options.forkserver,
         )
 
