@@ -7,6 +7,8 @@ A step is one pass. It computes either a chunk of one prompt, or the next token 
 that are decoding. The two kinds of pass take turns. A finished prompt joins the decoding batch
 (padded_batch.py), together with the waiting requests that have the same prompt.
 
+A sequence reserves memory for one slice of its answer at a time (`Request.slice_tokens`).
+
 Shapes: R sequences, N positions that need logits, V vocabulary.
 """
 
@@ -198,7 +200,8 @@ class FallbackEngine:
         self._free_stopped()
         if self._prefilling is None and self._waiting and self._has_room(self._waiting[0]):
             self._prefilling = self._admit(self._waiting[0])
-        if self._prefilling is not None and not (self._rows and self._has_just_prefilled):
+        is_decoding_due = bool(self._rows) and self._has_just_prefilled
+        if self._prefilling is not None and not is_decoding_due:
             num_tokens = self._prefill(self._prefilling)
             self.pace.prefilled(num_tokens, self._clock() - started)
             self._has_just_prefilled = True
@@ -236,14 +239,16 @@ class FallbackEngine:
         """Computes the next chunk of a prompt, and returns its length."""
         chunk = running.tokens[running.num_held :][: self._chunk_tokens(running)]
         end = running.num_held + len(chunk)
-        num_wanted = int(end == len(running.tokens))
-        num_scored = running.num_to_score(end - num_wanted)
-        [logits_NV] = self._prompt.advance([chunk], max(1, num_scored + num_wanted))
+        is_last_chunk = end == len(running.tokens)
+        # The last position's logits choose the first new token. Earlier ones may score the prompt.
+        num_sampled = int(is_last_chunk)
+        num_scored = running.num_to_score(end - num_sampled)
+        [logits_NV] = self._prompt.advance([chunk], max(1, num_scored + num_sampled))
         running.num_held = end
         if num_scored:
             scored = score_prompt(running, logits_NV[:num_scored], self.version)
             self._progress.append(running.commit_scores(scored))
-        if num_wanted:
+        if is_last_chunk:
             self._begin_decoding(running, logits_NV[-1])
         return len(chunk)
 
@@ -256,7 +261,9 @@ class FallbackEngine:
     def _begin_decoding(self, first: Running, logits_V: Tensor) -> None:
         """Moves a finished prompt into the batch, with a copy for each waiting request for it."""
         sequences = [first]
-        for waiting in [] if first.is_stale else list(self._waiting):
+        # A prompt that earlier weights have computed in part is not shared.
+        candidates = [] if first.is_stale else list(self._waiting)
+        for waiting in candidates:
             if waiting.tokens == first.tokens and not waiting.is_scoring:
                 if not self._has_room(waiting):
                     break

@@ -6,6 +6,9 @@ member's tokens, writes the curves, and tells the owner the result.
 
 It also acts on the owner's amendments of the learning rates or the run's length, and on rollbacks.
 With early stopping or a deadline, the observer gives orders itself.
+
+Start at `running_observer`, which builds the `Observer` and starts its `background_tasks`. One of
+them, `_follow_ends`, takes the steps from the last merge to the result.
 """
 
 import asyncio
@@ -83,13 +86,13 @@ from p2pdiloco_daemon.training.shell.periodic import OBSERVER_ROLE, discover
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
 
-_TIMED: dict[Remaining | None, str] = {
+_REMAINING_LABELS: dict[Remaining | None, str] = {
     Remaining.CHECK: "Waiting to check the last work",
     Remaining.EVALUATION: "Waiting to evaluate the final model",
     Remaining.RESULTS: "Waiting for the members' results",
     Remaining.EXPORT: "Exporting the model",
 }
-"""The names under which the remaining work is timed while no evaluation counts its examples."""
+"""The labels of the meter that times the remaining work, shown while no evaluation has a meter."""
 
 logger = logging.getLogger(__name__)
 
@@ -165,8 +168,8 @@ class Observer:
         """The progress of the export, which `train` supplies."""
         self.is_exported = not options.exports
         """Whether the command has no export left to do. `train` sets it."""
-        self._remaining = CountFollower()
-        """The time so far of the work that is left after the training."""
+        self._remaining_timer = CountFollower()
+        """Shows how long the present step after the training has taken so far."""
         self._peer = peer
         self._node = node
         self._curves = curves
@@ -209,7 +212,7 @@ class Observer:
         self.results = None
         if spec.data.source == "own" and spec.traits.has_held_out:
             accuracy_name = spec.traits.accuracy_name
-            self.results = MemberResults(peer.registry, self._final_model, accuracy_name)
+            self.results = MemberResults(peer.registry, self._final_model_tag, accuracy_name)
             peer.status.results = self.results.rows
         self._own_general: StoredGeneral | None = None
         """In a run on own data, what this machine's node has found on the general chats."""
@@ -267,7 +270,10 @@ class Observer:
         return Remaining.EXPORT if is_finished and not self.is_exported else None
 
     def _is_training_over(self) -> bool:
-        """Whether the run is at its end, or a member says so whose work awaits its check."""
+        """Whether this peer sees that the run is ending, or a member reports that it has ended.
+
+        A member knows it first if its last work still awaits this peer's check.
+        """
         read = self.shell.node.read
         log = read.orders()
         current = (len(log.orders), log.checksum) if log else None
@@ -280,12 +286,14 @@ class Observer:
 
     def _meters(self) -> list[Meter]:
         """Returns the meters of the evaluation or the export. Uncounted parts show their time."""
-        what = _TIMED.get(self.remaining()) if self._learner.work.meter is None else None
-        self._remaining.take(Count(what) if what else None)
-        followers = (self._remaining, self._learner.work, self.export)
+        has_evaluation_meter = self._learner.work.meter is not None
+        label = None if has_evaluation_meter else _REMAINING_LABELS.get(self.remaining())
+        self._remaining_timer.take(Count(label) if label else None)
+        followers = (self._remaining_timer, self._learner.work, self.export)
         return [each.meter for each in followers if each.meter]
 
-    def _final_model(self) -> int | None:
+    def _final_model_tag(self) -> int | None:
+        """Returns the tag that identifies the final model, or None until the run has finished."""
         return model_tag(self.shell.node.read.heads()) if self.shell.finished.is_set() else None
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
@@ -342,7 +350,7 @@ class Observer:
         background = self._node.background_tasks() | {
             "curves": self._write_curves(),
             "the end": self._follow_ends(),
-            "missing members": self._tell_of_wait(),
+            "missing members": self._tell_of_missing_members(),
             "paused end": self._tell_of_pause(),
             "skip requests": self._take_skip_requests(),
         }
@@ -387,8 +395,11 @@ class Observer:
         return with_changes(evaluation) if shows_changes else evaluation
 
     def _general(self) -> GeneralResult | None:
+        """Returns the result on the general chats, preferring the own node's on the final model."""
         own = self._own_general
-        return own.result if own and own.model == self._final_model() else self._evaluator.general()
+        if own and own.model == self._final_model_tag():
+            return own.result
+        return self._evaluator.general()
 
     async def _take_own_general(self) -> None:
         """Copies the result of this machine's node, for the terminal, the page and the card."""
@@ -441,7 +452,7 @@ class Observer:
                     logger.warning("stopping early: no new best in %s", evaluations)
                     await asyncio.Event().wait()  # for ever, so that no second order follows
 
-    async def _tell_of_wait(self) -> None:
+    async def _tell_of_missing_members(self) -> None:
         """Logs which missing members the end of the run is waiting for.
 
         We log it here, because the bootstrap peer does not log the core's notes, and the progress
@@ -500,7 +511,10 @@ class Observer:
         )
 
     async def _conclude(self, tokens: int) -> None:
-        """Takes the steps of the run's end in order, and returns once they are out of date."""
+        """Awaits the final evaluation and the members' results, and tells the owner the result.
+
+        It then sets `concluded`, and returns only if the held model needs another evaluation.
+        """
         if not self._is_evaluated:
             if not self.is_skipping:
                 self._say("the run has ended; evaluating the final model ...")

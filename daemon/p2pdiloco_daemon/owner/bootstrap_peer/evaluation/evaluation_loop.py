@@ -6,6 +6,10 @@ jobs to the `Evaluator`.
 The usual job adds a point to the curve of the merged model's held-out loss. The others evaluate the
 base model or the final model, prepare the base's part of the final result, or check unwitnessed
 work before the core keeps it.
+
+The result compares the base model with the final one, by their losses and by their answers to the
+sample prompts. A "share" is the size of a sample of held-out examples, in standard samples, and may
+be above 1. `EvaluationOptions.samples` is unrelated to it, and asks for the answers.
 """
 
 import asyncio
@@ -111,7 +115,7 @@ class EvaluationLoop:
         self._work = work
         self._checks: deque[_Check] = deque()
         self._prepared = _UNPREPARED
-        """The last preparation that was tried."""
+        """The last preparation that was tried. Its share is infinite unless it has succeeded."""
         self._wake_up = asyncio.Event()
         self._has_base_failed = False
         self._last_point_at = 0.0
@@ -152,7 +156,8 @@ class EvaluationLoop:
         run_s = self._evaluator.trained_s + left_s
         standard_sample_s = self._standard_sample_s or work.standard_sample_s
         share = result_share(run_s, standard_sample_s, self._executors.held_out)
-        losses_s = standard_sample_s * (share + max(0.0, share - self._base_share()))
+        missing_base_share = max(0.0, share - self._base_share())
+        losses_s = standard_sample_s * (share + missing_base_share)
         return self._loading_s() + losses_s + self._expected_answers_s()
 
     def _loading_s(self) -> float:
@@ -165,8 +170,10 @@ class EvaluationLoop:
         work = self._work
         if work is None:
             return 0.0
-        earlier_s = self._loading_s() + work.trained_answers_s
-        return work.answers_s + work.trained_answers_s + self._evaluator.has_contender * earlier_s
+        answers_s = work.answers_s + work.trained_answers_s
+        if self._evaluator.has_contender:
+            answers_s += self._loading_s() + work.trained_answers_s
+        return answers_s
 
     def wake_up(self) -> None:
         """Makes the loop consult the schedule now, instead of at the next poll."""
@@ -179,7 +186,7 @@ class EvaluationLoop:
         self._last_point_epoch = self._node.read.progress().epoch
         polled_at = _now()
         while True:
-            await self._pause()
+            await self._until_next_poll()
             self._evaluator.tend_best_model()
             self._count_time(_now() - polled_at)
             polled_at = _now()
@@ -190,7 +197,7 @@ class EvaluationLoop:
             self.changes.notify()
 
     async def _follow_schedule(self) -> None:
-        decision = next_evaluation(self._facts(await self._read_costs()), _now())
+        decision = next_evaluation(self._facts(await self._refresh_costs()), _now())
         self.reason = decision.reason
         try:
             await self._carry_out(decision)
@@ -207,7 +214,7 @@ class EvaluationLoop:
                 answer.set_result(None)
         self._evaluator.cut_short()
 
-    async def _pause(self) -> None:
+    async def _until_next_poll(self) -> None:
         """Waits for the next poll or a wake-up."""
         await is_set_within(self._wake_up, POLL_S)
         self._wake_up.clear()
@@ -220,7 +227,7 @@ class EvaluationLoop:
         if self._executors.uses_child and has_begun:
             self._child_elapsed_s += seconds
 
-    async def _read_costs(self) -> Costs | None:
+    async def _refresh_costs(self) -> Costs | None:
         """Notes the executor's speed, and returns its costs, or None if it is not ready."""
         if self._executors.uses_child:
             self._standard_sample_s = self._executors.child_sample_s
@@ -242,7 +249,7 @@ class EvaluationLoop:
             costs=costs,
             is_check_waiting=bool(self._checks),
             lacks_result=self._lacks_result(),
-            may_prepare=self._preparation() is not None,
+            may_prepare=self._next_preparation() is not None,
             prepared_share=self._prepared.sample_share,
             is_training=self._is_training(),
             has_new_model=evaluator.has_new_model,
@@ -261,6 +268,8 @@ class EvaluationLoop:
 
         A learner's steps predict its speed, so the sample is chosen for the base. A child's speed
         is known only after the base, so the sample is chosen for the first point.
+
+        Returns None if the run's length is unknown, or leaves a learner no time for a point.
         """
         scores = self._evaluator.scores
         uses_child = self._executors.uses_child
@@ -268,7 +277,7 @@ class EvaluationLoop:
             return scores.sample_share
         if not self._standard_sample_s:
             return STANDARD_SAMPLE
-        run_s = self._expected_s()
+        run_s = self._expected_run_s()
         if run_s is None:
             return None
         share = curve_share(run_s, self._standard_sample_s, self._executors.held_out)
@@ -276,7 +285,7 @@ class EvaluationLoop:
             return max(share, STANDARD_SAMPLE)
         return share if expected_points(run_s, share * self._standard_sample_s) else None
 
-    def _expected_s(self) -> float | None:
+    def _expected_run_s(self) -> float | None:
         """Estimates the run's length, or returns None while nothing tells it.
 
         The forecast and the members' speeds may each leave out members, so the shorter one counts.
@@ -297,7 +306,7 @@ class EvaluationLoop:
         """Returns the result's sample, which before the start is only the expected one."""
         run_s = self._evaluator.trained_s
         if self._node.read.progress().awaits_start:
-            run_s = self._expected_s() or run_s
+            run_s = self._expected_run_s() or run_s
         standard_sample_s = self._standard_sample_s
         saved = self._evaluator.result_timing
         if not standard_sample_s and saved and saved.uses_child == self._executors.uses_child:
@@ -309,7 +318,7 @@ class EvaluationLoop:
         scores = self._evaluator.scores
         return max(self._prepared.sample_share, scores.sample_share if scores.base else 0.0)
 
-    def _preparation(self) -> EvaluationOptions | None:
+    def _next_preparation(self) -> EvaluationOptions | None:
         """Returns the next piece of the base's result, if the learner is idle and one is missing.
 
         The learner remembers each example, so a piece adds one standard sample, and a start waits
@@ -342,7 +351,7 @@ class EvaluationLoop:
     async def _carry_out(self, decision: Decision) -> None:
         match decision.job:
             case Job.CHECK:
-                await self._answer(self._checks[0])
+                await self._answer_check(self._checks[0])
                 self._checks.popleft()
             case Job.FINAL:
                 await self._add_result()
@@ -356,7 +365,7 @@ class EvaluationLoop:
                 return
         self.wake_up()
 
-    async def _answer(self, check: _Check) -> None:
+    async def _answer_check(self, check: _Check) -> None:
         """Evaluates a model on trial, and passes the result or the error to the waiting caller."""
         score = None
         try:
@@ -378,20 +387,22 @@ class EvaluationLoop:
         """
         scores = self._evaluator.scores
         if scores.sample_share > STANDARD_SAMPLE and not self._standard_sample_s:
+            # Time the executor on the base first, to learn whether the curve's sample is too slow.
             with suppress(*Expected):  # The result then meets the same failure, and reports it.
                 await self._evaluate_for_result((), EvaluationOptions(base=True, is_urgent=True))
         share = self._result_share()
         is_too_slow = scores.sample_share * self._standard_sample_s > RESULT_S_MAX
-        last_point = scores.sample_share if scores.curve and not is_too_slow else share
+        point_share = scores.sample_share if scores.curve and not is_too_slow else share
         # The first evaluation tells the speed and the number of examples, if they are unknown.
-        is_settled = self._standard_sample_s and self._executors.held_out != UNKNOWN_SIZE
-        choose = (lambda: share) if is_settled else self._result_share
-        await self._evaluator.evaluate_final(self._evaluate_for_result, last_point, choose)
+        is_share_settled = self._standard_sample_s and self._executors.held_out != UNKNOWN_SIZE
+        choose_share = (lambda: share) if is_share_settled else self._result_share
+        await self._evaluator.evaluate_final(self._evaluate_for_result, point_share, choose_share)
 
     async def _prepare(self) -> None:
         """Carries out the next preparation. A failure ends them, and the result reports it."""
-        wanted = self._preparation()
+        wanted = self._next_preparation()
         assert wanted
+        # An infinite share leaves `_next_preparation` no larger one to ask for, if this one fails.
         self._prepared = wanted._replace(sample_share=math.inf)
         with suppress(*Expected):
             if not (await self._executors.evaluate((), wanted)).problem:
@@ -425,15 +436,18 @@ class EvaluationLoop:
         if anchors and wanted.base and self._standard_sample_s:
             wanted = wanted._replace(sample_share=await self._grow_sample(anchors, wanted))
         findings = await self._executors.evaluate(anchors, wanted)
-        await self._read_costs()
+        await self._refresh_costs()
         return findings
 
     async def _grow_sample(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> float:
         """Returns as much of the wanted sample as a deadline leaves time for.
 
-        The curve's few examples may be far shorter than the rest. The sample therefore grows in
-        stages that each plan for half of the time left, and time the next. The learner remembers
-        their results. A child would load the model for each stage, and so gets only the first.
+        The curve's few examples may be far shorter than the rest, so their speed can mislead. This
+        method therefore evaluates ever larger samples. Each stage plans for half of the spare time,
+        and its measured speed sizes the next. The learner remembers each example's result, so the
+        caller's evaluation of the returned sample repeats none of them.
+
+        A child would load the model for each stage, so it just gets the size of the first.
         """
         evaluator = self._evaluator
         done = evaluator.scores.sample_share if evaluator.scores.curve else 0.0
@@ -442,9 +456,11 @@ class EvaluationLoop:
         answers_s = max(2 * evaluator.answers_s, self._expected_answers_s())
         while True:
             # An earlier best model is evaluated last, on all of the sample.
-            later_s = answers_s + evaluator.has_contender * done * sample_s
-            spare_s = max(0.0, self._time_left_s() - later_s)
-            share = done + spare_s / 2 / ((2 + evaluator.has_contender) * sample_s)
+            contender_s = done * sample_s if evaluator.has_contender else 0.0
+            reserved_s = answers_s + contender_s
+            spare_s = max(0.0, self._time_left_s() - reserved_s)
+            num_models = 3 if evaluator.has_contender else 2  # with the base and the final model
+            share = done + spare_s / 2 / (num_models * sample_s)
             if share >= wanted.sample_share:
                 return wanted.sample_share
             share = self._executors.held_out.rounded(max(share, SAMPLE_SHARE_MIN))
@@ -453,9 +469,10 @@ class EvaluationLoop:
             began_at = _now()
             stage = wanted._replace(samples=False, sample_share=share)
             await self._executors.evaluate(anchors, stage)
-            new_samples = (share - done) + max(0.0, share - max(done, self._base_share()))
+            new_final_share = share - done
+            new_base_share = max(0.0, share - max(done, self._base_share()))
             # Examples that were saved before a restart take no time, and so tell nothing.
-            sample_s = max(sample_s, (_now() - began_at) / new_samples)
+            sample_s = max(sample_s, (_now() - began_at) / (new_final_share + new_base_share))
             done = share
 
     async def _evaluate_interruptibly(
@@ -479,7 +496,7 @@ class EvaluationLoop:
                     self._was_interrupted = True
                     self.wake_up()
                     raise GaveWay("a more urgent one needs the memory")
-                await self._pause()
+                await self._until_next_poll()
             return work.result()
         finally:
             if work.cancel():

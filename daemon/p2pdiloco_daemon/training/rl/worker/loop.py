@@ -120,14 +120,15 @@ class RolloutLoop:
         self._num_tokens = 0
         self._busy_s = 0.0
         self._wall_ratio = WallClockRatio()
-        self._load_at = clock()
-        self._speeds_at = self._load_at
+        now = clock()
+        self._load_due_at = now
+        self._speeds_reported_at = now
         self._last_load: EngineLoad | None = None
-        self._calibrated_at = self._load_at
+        self._calibrated_at = now
         self._has_generated = False
         """Whether the engine has had a request since the last install."""
         self._are_speeds_stale = False
-        """Whether a whole step of an RL run has passed since the speeds were last measured."""
+        """Whether the engine of an RL run was idle from one install to the next, and still is."""
         self._cache_bytes = plan.cache_bytes
         self._has_capacity_changed = False
         self._stopping = False
@@ -135,19 +136,16 @@ class RolloutLoop:
     def run(self) -> None:
         """Runs until `Stop`, or until the daemon is gone."""
         try:
-            with self._device.following_learner(self._share_memory):
+            with self._device.following_learner(self._divide_memory):
                 while not self._stopping:
-                    self.turn()
+                    self.iterate()
         except EOFError:
             pass
         finally:
             self._answers.close()
 
-    def turn(self) -> None:
-        """Runs one iteration of the main loop, which is unrelated to a turn of a trajectory.
-
-        It handles commands, waiting for one if idle, and then does a piece of each kind of work.
-        """
+    def iterate(self) -> None:
+        """Handles commands, waiting for one if idle, and then does a piece of each kind of work."""
         self._report_load()
         if self._has_capacity_changed and self._engine.version != NO_VERSION:
             self._report_speeds()
@@ -158,7 +156,7 @@ class RolloutLoop:
             self._handle(command)
         if is_idle and not commands:
             self._recalibrate_if_due()
-        self._share_memory()
+        self._divide_memory()
         if self._engine.has_work:
             self._step()
         if self._turns is not None and self._turns.has_checks:
@@ -166,7 +164,7 @@ class RolloutLoop:
         if self._evaluations is not None:
             self._evaluations.report()
             if self._may_evaluate():
-                self._share_memory()
+                self._divide_memory()
                 self._evaluations.step()
 
     def _receive(self, is_idle: bool) -> list[Command]:
@@ -182,7 +180,7 @@ class RolloutLoop:
         has_work = self._evaluations is not None and self._evaluations.has_work
         return has_work and not self._device.is_learning
 
-    def _share_memory(self) -> None:
+    def _divide_memory(self) -> None:
         """Divides the memory among the learner's passes, the held-out tasks and the engine.
 
         The learner's thread calls this too, so it sends nothing.
@@ -301,14 +299,14 @@ class RolloutLoop:
         busy_s = self._clock() - started
         self._busy_s += busy_s
         self._wall_ratio.observe(busy_s, self._engine.busy_s - engine_s)
-        if self._clock() >= self._speeds_at + SPEEDS_PERIOD_S:
+        if self._clock() >= self._speeds_reported_at + SPEEDS_PERIOD_S:
             self._report_speeds()
 
     def _report_load(self) -> None:
         """Sends a changed load every `LOAD_PERIOD_S`, and before going idle."""
         now = self._clock()
         engine = self._engine
-        if now < self._load_at and engine.has_work:
+        if now < self._load_due_at and engine.has_work:
             return
         load = EngineLoad(
             running=engine.num_running,
@@ -323,7 +321,7 @@ class RolloutLoop:
         if load != self._last_load:
             self._control.post(load)
         self._last_load = load
-        self._load_at = now + LOAD_PERIOD_S
+        self._load_due_at = now + LOAD_PERIOD_S
 
     def _report_speeds(self) -> None:
         """Sends the engine's capacity and its speeds in wall time, by which turns are placed."""
@@ -341,5 +339,5 @@ class RolloutLoop:
                 token_s=column_bytes("f", [seconds * factor for _batch, seconds in pace]),
             )
         )
-        self._speeds_at = self._clock()
+        self._speeds_reported_at = self._clock()
         self._has_capacity_changed = False

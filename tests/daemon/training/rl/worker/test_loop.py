@@ -110,7 +110,7 @@ class Stage:
         self._ours.sendall(b"".join(pack(command) for command in commands))
 
     def turn(self) -> None:
-        self._loop.turn()
+        self._loop.iterate()
 
     def run(self) -> None:
         self._loop.run()
@@ -123,9 +123,9 @@ class Stage:
     def told(self, *commands: Command) -> list[Message]:
         """Besides, what it reports of itself."""
         self.send(*commands)
-        self._loop.turn()
+        self._loop.iterate()
         while self.engine.has_work:
-            self._loop.turn()
+            self._loop.iterate()
         reader: MessageReader[Message] = MessageReader(get_args(Message))
         self._ours.setblocking(False)
         messages: list[Message] = []
@@ -334,7 +334,7 @@ def test_the_cache_gives_way_before_the_learner_steps_and_no_answer_changes(stag
     requests = [submit(number, seed=number) for number in range(8)]
     stage.play(stage.weights())
     undisturbed, _ = texts_and_rows(stage.told(*requests))
-    with stage.device.following_learner(stage._loop._share_memory):
+    with stage.device.following_learner(stage._loop._divide_memory):
         stage.send(*requests)
         for _ in range(4):
             stage.turn()
