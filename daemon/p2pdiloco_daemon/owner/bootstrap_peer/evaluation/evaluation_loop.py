@@ -115,7 +115,8 @@ class EvaluationLoop:
         self._work = work
         self._checks: deque[_Check] = deque()
         self._prepared = _UNPREPARED
-        """The last preparation that was tried. Its share is infinite unless it has succeeded."""
+        """The last preparation that has succeeded."""
+        self._has_preparation_failed = False
         self._wake_up = asyncio.Event()
         self._has_base_failed = False
         self._last_point_at = 0.0
@@ -235,6 +236,7 @@ class EvaluationLoop:
         costs = await self._executors.learner_costs()
         if costs is None:  # A learner that starts again has forgotten the examples' results.
             self._prepared = _UNPREPARED
+            self._has_preparation_failed = False
         elif self._forecast and self._node.read.progress().awaits_start:
             self._standard_sample_s = self._forecast.full_sample_s
         else:
@@ -328,7 +330,8 @@ class EvaluationLoop:
         scores = self._evaluator.scores
         # A drained run has merged its last work, so its learner has nothing left to train.
         is_idle = progress.awaits_start or progress.is_drained
-        if not is_idle or self._executors.uses_child or scores.samples is not None:
+        can_prepare = is_idle and not self._executors.uses_child
+        if not can_prepare or self._has_preparation_failed or scores.samples is not None:
             return None
         if progress.is_drained and not self._prepared.samples:
             return self._prepared._replace(
@@ -402,11 +405,11 @@ class EvaluationLoop:
         """Carries out the next preparation. A failure ends them, and the result reports it."""
         wanted = self._next_preparation()
         assert wanted
-        # An infinite share leaves `_next_preparation` no larger one to ask for, if this one fails.
-        self._prepared = wanted._replace(sample_share=math.inf)
         with suppress(*Expected):
             if not (await self._executors.evaluate((), wanted)).problem:
                 self._prepared = wanted
+                return
+        self._has_preparation_failed = True
 
     async def _add_base(self, sample_share: float) -> None:
         await self._evaluator.evaluate_base(self._evaluate_interruptibly, sample_share)

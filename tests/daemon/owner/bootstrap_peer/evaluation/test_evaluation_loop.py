@@ -606,3 +606,25 @@ def test_only_an_idle_learner_prepares_the_result_and_only_until_that_fails(
     expected = {"the start": [score], "the end": [answers], "nothing": []}[waits_for]
     assert run.asked == ([] if uses_child else expected)
     assert evaluator.status().comparison_problem is None
+
+
+@pytest.mark.parametrize("error", [UserError("no memory"), GaveWay("the node pauses")])
+def test_a_preparation_that_has_not_succeeded_saves_the_result_no_time(
+    run: TrainingRun, error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(_anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        run.asked.append(wanted)
+        raise error
+
+    async def scene(_: Evaluator, loop: EvaluationLoop) -> None:
+        await asyncio.sleep(10)
+        unprepared_s = loop.expected_result_s()
+        run.progress.awaits_start = True
+        await asyncio.sleep(10)
+        assert run.asked
+        assert loop.expected_result_s() == pytest.approx(unprepared_s)
+
+    monkeypatch.setattr(run, "evaluate", fail)
+    run.work = replace(WorkForecast.of_loading(0.0).alone, standard_sample_s=STANDARD_SAMPLE_S)
+    run.time_left_s = lambda: 3600.0
+    run.play(scene)

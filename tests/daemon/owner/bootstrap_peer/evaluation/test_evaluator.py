@@ -78,7 +78,7 @@ class Run:
                 fragments=lambda: [fragment],
                 ready_heartbeats=lambda: dict(self.members),
                 speed=lambda: SimpleNamespace(
-                    tokens_per_s=sum(beat.tokens_per_s for _, beat in self.members)
+                    tokens_per_s=sum(beat.tokens_per_s for _, beat in self.members), left_s=None
                 ),
             ),
         )
