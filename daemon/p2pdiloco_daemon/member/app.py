@@ -427,9 +427,8 @@ def _budget(context: NodeContext, run: RunContext) -> int:
     limit = context.control.limits.memory_bytes
     if limit is None:
         return UNLIMITED
-    taken = (
-        memory_to_join(run.signed.spec, context.options.compute).other_bytes + run.cache.num_bytes
-    )
+    needs = memory_to_join(run.signed.spec, context.options.compute)
+    taken = needs.other_bytes + run.cache.num_bytes
     left = max(0, limit - taken)
     return 0 if context.control.state.use_min_memory else left
 

@@ -9,10 +9,7 @@ from pydantic import BaseModel
 
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE, HeldOutSize
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.storage.files import (
-    read_json,
-    write_json,
-)
+from p2pdiloco_daemon.storage.files import read_json, write_json
 
 _FILE = "genesis/evaluation-forecast.json"
 

@@ -5,10 +5,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from p2pdiloco.planning.duration import Work
-from p2pdiloco_daemon.storage.files import (
-    read_json,
-    write_json,
-)
+from p2pdiloco_daemon.storage.files import read_json, write_json
 
 _FILE = "genesis/work-forecast.json"
 

@@ -9,11 +9,7 @@ from p2pdiloco.learn.forgetting import Forgetting, forgetting_of
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
-from p2pdiloco_daemon.storage.files import (
-    disk_access,
-    read_json,
-    write_json,
-)
+from p2pdiloco_daemon.storage.files import disk_access, read_json, write_json
 from p2pdiloco_daemon.training.learner.messages import Responses
 
 GENERAL_FILE = "general.json"
