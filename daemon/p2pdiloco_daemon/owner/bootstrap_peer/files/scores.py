@@ -6,6 +6,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from p2pdiloco.learn.early_stopping import NEGLIGIBLE_NATS
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
@@ -226,7 +227,7 @@ def _comparison(base: HeldOutScore | None, final: ScoredModel, scale: Scale) -> 
     if base.accuracy is not None and final.accuracy is not None:
         words += f"; {scale.accuracy_name}: {base.accuracy:.1%} before, {final.accuracy:.1%} after"
     words += final.sample_words
-    if final.loss > base.loss:
+    if final.loss > base.loss + NEGLIGIBLE_NATS:
         words += f"; training has made the {scale.name} worse"
     return words
 

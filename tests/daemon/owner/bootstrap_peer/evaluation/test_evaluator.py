@@ -371,6 +371,12 @@ def test_a_run_that_has_done_harm_says_so(run: Run) -> None:
     assert run.follow([10]).status().comparison.endswith("training has made the loss worse")
 
 
+def test_a_negligible_rise_is_not_called_harm(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    comparison = run.follow([BASE_LOSS + 0.002]).status().comparison
+    assert comparison == "held-out loss: 9.0000 before training, 9.0020 after"
+
+
 @pytest.mark.parametrize("stage", ["start", "samples"])
 def test_samples_that_fail_lose_no_score_and_are_made_after_a_restart(run: Run, stage: str) -> None:
     run.follow([3])
