@@ -84,7 +84,7 @@ class Card:
 
 
 CARDS = {
-    "8 GB": Card(num_rows=13, slowness=3.0),
+    "8 GB": Card(num_rows=14, slowness=3.0),
     "12 GB": Card(num_rows=32, slowness=2.0),
     "16 GB": Card(num_rows=32, slowness=1.5),
     "24 GB": Card(num_rows=32, slowness=1.0),
