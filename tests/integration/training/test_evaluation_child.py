@@ -36,7 +36,7 @@ from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
 from p2pdiloco_daemon.training.learner.answers import sample_prompts
 
-EVERYTHING = EvaluationOptions(base=True, samples=True, is_urgent=True)
+EVERYTHING = EvaluationOptions(base=True, answers=True, is_urgent=True)
 LENGTH = 40
 
 
@@ -109,7 +109,7 @@ def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 def test_the_child_gives_the_general_chats_without_the_held_out_loss(tmp_path: Path) -> None:
     run = Run(tmp_path, "chat", preamble="Let me think. " * 8)
-    wanted = EvaluationOptions(samples=True, loss=False, is_urgent=True)
+    wanted = EvaluationOptions(answers=True, loss=False, is_urgent=True)
     found = asyncio.run(evaluate(run.spec, run.directory, run.trained, wanted))
     expected = mean_loss(run.task.general_losses(run.model(run.trained)))
     assert found.merged is None and len(found.samples) == 2

@@ -159,7 +159,7 @@ class Observer:
         """Why this peer evaluates nothing, or None if it does evaluate."""
         self.no_room: str | None = None
         """Why this machine lacked the memory to evaluate without a learner when the peer
-        started."""
+        started. A learner on this machine may evaluate all the same."""
         self.concluded = asyncio.Event()
         """Set once the owner has been told the result, and cleared if the run continues."""
         self.own = OwnTraining()

@@ -86,7 +86,7 @@ class EvaluationOptions(NamedTuple):
 
     base: bool = False
     """Whether to evaluate the model before training too."""
-    samples: bool = False
+    answers: bool = False
     """Whether to generate the answers to the sample prompts and the loss on the general chats,
     before and after training."""
     is_urgent: bool = False
@@ -338,7 +338,7 @@ class _Evaluation:
         if self._timed_s:
             sample_s = fmean(self._timed_s) / request.wanted.sample_share
             self._found = self._found._replace(standard_sample_s=sample_s)
-        if request.wanted.samples and request.has_anchors and model is not None:
+        if request.wanted.answers and request.has_anchors and model is not None:
             self._begin(count_of_answers(0))
             before = self._responses(model, self._base(), request.wanted.answers_s)
             self._begin(count_of_answers(1))

@@ -9,7 +9,7 @@ work before the core keeps it.
 
 The result compares the base model with the final one, by their losses and by their answers to the
 sample prompts. A "share" is the size of a sample of held-out examples, in standard samples, and may
-be above 1. `EvaluationOptions.samples` is unrelated to it, and asks for the answers.
+be above 1. A model's "anchors" are its weights. Without anchors, only the base is evaluated.
 """
 
 import asyncio
@@ -123,7 +123,7 @@ class EvaluationLoop:
         self._last_point_tokens = 0
         self._last_point_epoch = 0
         self._child_elapsed_s = 0.0
-        """The time in which a child was the executor. Its evaluations may take a share of that."""
+        """The time in which a child was the executor. Its evaluations may take a part of that."""
         self._child_spent_s = 0.0
         self._last_child_s = 0.0
         """The time of the last point that a child has evaluated, with its load of the model."""
@@ -333,9 +333,9 @@ class EvaluationLoop:
         can_prepare = is_idle and not self._executors.uses_child
         if not can_prepare or self._has_preparation_failed or scores.samples is not None:
             return None
-        if progress.is_drained and not self._prepared.samples:
+        if progress.is_drained and not self._prepared.answers:
             return self._prepared._replace(
-                base=False, samples=True, answers_s=self._evaluator.answers_s
+                base=False, answers=True, answers_s=self._evaluator.answers_s
             )
         done = self._prepared.sample_share
         share = min(done + STANDARD_SAMPLE, self._result_share())
@@ -393,12 +393,14 @@ class EvaluationLoop:
             # Time the executor on the base first, to learn whether the curve's sample is too slow.
             with suppress(*Expected):  # The result then meets the same failure, and reports it.
                 await self._evaluate_for_result((), EvaluationOptions(base=True, is_urgent=True))
-        share = self._result_share()
-        is_too_slow = scores.sample_share * self._standard_sample_s > RESULT_S_MAX
-        point_share = scores.sample_share if scores.curve and not is_too_slow else share
-        # The first evaluation tells the speed and the number of examples, if they are unknown.
+        curve_share = scores.sample_share
+        result_share = self._result_share()
+        is_too_slow = curve_share * self._standard_sample_s > RESULT_S_MAX
+        point_share = curve_share if scores.curve and not is_too_slow else result_share
+        # If the speed or the number of examples is unknown, the last point reveals it, and the
+        # result's share is chosen again afterwards.
         is_share_settled = self._standard_sample_s and self._executors.held_out != UNKNOWN_SIZE
-        choose_share = (lambda: share) if is_share_settled else self._result_share
+        choose_share = (lambda: result_share) if is_share_settled else self._result_share
         await self._evaluator.evaluate_final(self._evaluate_for_result, point_share, choose_share)
 
     async def _prepare(self) -> None:
@@ -436,7 +438,8 @@ class EvaluationLoop:
             uses_child = self._executors.uses_child
             timing = ResultTiming(uses_child=uses_child, standard_sample_s=self._standard_sample_s)
             self._evaluator.save_timing(timing)
-        if anchors and wanted.base and self._standard_sample_s:
+        compares_with_base = bool(anchors) and wanted.base
+        if compares_with_base and self._standard_sample_s:
             wanted = wanted._replace(sample_share=await self._grow_sample(anchors, wanted))
         findings = await self._executors.evaluate(anchors, wanted)
         await self._refresh_costs()
@@ -455,22 +458,24 @@ class EvaluationLoop:
         evaluator = self._evaluator
         done = evaluator.scores.sample_share if evaluator.scores.curve else 0.0
         sample_s = self._standard_sample_s
-        # The forecast is missing if this machine could not time the model beforehand.
+        # The base and the final model both answer. The forecast is missing if this machine could
+        # not time the model beforehand.
         answers_s = max(2 * evaluator.answers_s, self._expected_answers_s())
         while True:
-            # An earlier best model is evaluated last, on all of the sample.
+            # A contender, which is an earlier best model, is evaluated last, on all of the sample.
             contender_s = done * sample_s if evaluator.has_contender else 0.0
             reserved_s = answers_s + contender_s
             spare_s = max(0.0, self._time_left_s() - reserved_s)
+            stage_s = spare_s / 2
             num_models = 3 if evaluator.has_contender else 2  # with the base and the final model
-            share = done + spare_s / 2 / (num_models * sample_s)
+            share = done + stage_s / (num_models * sample_s)
             if share >= wanted.sample_share:
                 return wanted.sample_share
             share = self._executors.held_out.rounded(max(share, SAMPLE_SHARE_MIN))
             if share < done + STANDARD_SAMPLE or self._executors.uses_child:
                 return max(share, done)
             began_at = _now()
-            stage = wanted._replace(samples=False, sample_share=share)
+            stage = wanted._replace(answers=False, sample_share=share)
             await self._executors.evaluate(anchors, stage)
             new_final_share = share - done
             new_base_share = max(0.0, share - max(done, self._base_share()))

@@ -277,7 +277,7 @@ class Evaluator:
         self._is_concluding = True
         try:
             is_result = sample_share >= result_share()
-            await self._evaluate(evaluate, self._options(sample_share)._replace(samples=is_result))
+            await self._evaluate(evaluate, self._options(sample_share)._replace(answers=is_result))
             states = self._held_states()
             newest = self._scores.newest
             if not (newest and self._is_evaluated(states)):
@@ -307,7 +307,7 @@ class Evaluator:
             best, anchors = await self._keeper.read()
             if best is None:
                 raise UserError("the best model's file is damaged")
-            wanted = self._options(best.sample_share)._replace(loss=False, samples=True)
+            wanted = self._options(best.sample_share)._replace(loss=False, answers=True)
             findings = await evaluate(anchors, wanted)
             if findings.problem:
                 raise UserError(findings.problem)
@@ -468,11 +468,11 @@ class Evaluator:
         num_candidates = sum(at <= self.best.tokens for at, _ in self._scores.curve)
         is_inconclusive = may_have_improved(self.best, scored, num_candidates)
         scores = self._scores.followed_by(scored, is_inconclusive)
-        if wanted.samples and not findings.problem:
+        if wanted.answers and not findings.problem:
             scores = scores.model_copy(update=_answers_in(findings))
         self._diverged_epoch = None
         self.problem = None
-        self._compared_digests = scored.digests if wanted.samples else ()
+        self._compared_digests = scored.digests if wanted.answers else ()
         self._record(scores, tokens, score)
         self._log(scored)
 
@@ -505,7 +505,7 @@ class Evaluator:
         assert newest
         self._withdraw_answers()
         anchors, _ = await self._anchors_of(states)
-        wanted = self._options(sample_share)._replace(base=True, samples=True)
+        wanted = self._options(sample_share)._replace(base=True, answers=True)
         findings = await evaluate(anchors, wanted)
         score = findings.merged
         assert score

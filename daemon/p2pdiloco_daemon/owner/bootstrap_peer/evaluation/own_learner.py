@@ -287,9 +287,9 @@ class OwnLearner:
             if wanted.base:
                 last = losses._replace(part=losses.num_parts - 1)
                 found = found._replace(base=await self._evaluate_base(found, last))
-            if wanted.samples:
+            if wanted.answers:
                 await self._ask_base(wanted.answers_s)
-            if wanted.samples and anchors:
+            if wanted.answers and anchors:
                 self.work.take(evaluation_child.count_of_answers(1))
                 responses = await self._responses(anchors, ANSWERS_S_MAX)
                 # A node that has been upgraded in the meantime chooses other prompts.

@@ -115,7 +115,7 @@ class TrainingRun(Run):
         return Findings(
             merged=await self._evaluate_loss(float(anchors[0][0]), wanted) if wants_loss else None,
             base=await self._evaluate_loss(BASE_LOSS, wanted) if wanted.base else None,
-            samples=SAMPLES if wanted.samples else (),
+            samples=SAMPLES if wanted.answers else (),
             sample_share=wanted.sample_share,
         )
 
@@ -471,7 +471,7 @@ def test_the_answers_get_a_share_of_the_run_even_after_a_restart(
 ) -> None:
     run.train(falling(round(run_s / STEP_S)), ends=False)
     finish(run, within_s=100)
-    [wanted] = [each for each in run.asked if each.samples]
+    [wanted] = [each for each in run.asked if each.answers]
     assert wanted.answers_s == pytest.approx(answers_s, rel=0.2)
 
 
@@ -487,7 +487,7 @@ def test_a_learner_that_waits_for_the_end_prepares_the_answers_and_the_base(
 ) -> None:
     run.progress.is_drained = True
     run.play(lambda *_: asyncio.sleep(60))
-    assert [(each.samples, each.base) for each in run.asked] == [(True, False), (True, True)]
+    assert [(each.answers, each.base) for each in run.asked] == [(True, False), (True, True)]
 
 
 def test_a_child_chooses_the_curves_sample_once_it_knows_its_speed(chats: LongChats) -> None:
@@ -601,7 +601,7 @@ def test_only_an_idle_learner_prepares_the_result_and_only_until_that_fails(
     run.progress.awaits_start = waits_for == "the start"
     run.progress.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
-    answers = EvaluationOptions(samples=True, sample_share=0, answers_s=ANSWERS_S_MIN)
+    answers = EvaluationOptions(answers=True, sample_share=0, answers_s=ANSWERS_S_MIN)
     score = EvaluationOptions(base=True)
     expected = {"the start": [score], "the end": [answers], "nothing": []}[waits_for]
     assert run.asked == ([] if uses_child else expected)

@@ -173,8 +173,8 @@ class Run:
             return found._replace(problem="no cache")
         if self.fails_at == "earlier answers" and not wanted.loss:
             raise UserError("no memory")
-        general = general_of(float(anchors[0][0])) if wanted.samples and anchors else None
-        return found._replace(samples=SAMPLES if wanted.samples else (), general=general)
+        general = general_of(float(anchors[0][0])) if wanted.answers and anchors else None
+        return found._replace(samples=SAMPLES if wanted.answers else (), general=general)
 
 
 def general_of(loss: float) -> GeneralResult:

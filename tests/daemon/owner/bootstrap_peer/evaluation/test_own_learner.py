@@ -53,7 +53,7 @@ from p2pdiloco_daemon.training.learner.supervision.local_evaluations import Loca
 pytestmark = pytest.mark.loopback
 
 MODEL, BASE = ([np.zeros(3, np.float32), np.full(2, loss, np.float32)] for loss in (2, 9))
-FINAL = EvaluationOptions(samples=True, is_final=True)
+FINAL = EvaluationOptions(answers=True, is_final=True)
 TEXT_RUN = RunSpec(name="text")
 BY_CHILD = Findings(HeldOutScore(1.0))
 
@@ -139,7 +139,7 @@ def test_who_scores_is_decided_anew_each_time(play: Play) -> None:
             assert await machine.own.evaluate(MODEL, EvaluationOptions()) == BY_CHILD
             async with machine.node():
                 found = await machine.own.evaluate(
-                    MODEL, EvaluationOptions(base=True, samples=True)
+                    MODEL, EvaluationOptions(base=True, answers=True)
                 )
             assert [found.merged, found.base] == [
                 HeldOutScore(loss, None, "4bit") for loss in (2, 9)
@@ -229,7 +229,7 @@ def test_the_learners_examples_are_counted_with_those_of_the_base_to_come(play: 
 def test_the_final_evaluation_reuses_what_is_known_of_the_base(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node():
-            for wanted in (EvaluationOptions(samples=True), EvaluationOptions(base=True)):
+            for wanted in (EvaluationOptions(answers=True), EvaluationOptions(base=True)):
                 assert (await machine.own.evaluate((), wanted)).problem is None
             assert machine.num_asked == 2
             found = await machine.own.evaluate(MODEL, FINAL._replace(base=True))
