@@ -119,14 +119,15 @@ def _pushed_commit(clone: Path) -> tuple[str, str]:
 
 
 def _runs_committed_code(clone: Path, commit: str, folder: str) -> bool:
-    """Returns whether the installed package has the files that `folder` has in the commit.
+    """Returns whether the installed package has the commit's files, and no other modules.
 
     `git status` cannot tell, since the clone may have been edited or pulled after the installation.
     """
     installed = Path(str(files(Path(folder).name)))
     listing = _git(clone, "ls-tree", "-r", "-z", f"{commit}:{folder}")
     hashes = {installed / name: blob for blob, name in re.findall(r"(\w+)\t([^\0]+)", listing)}
-    if not all(path.is_file() for path in hashes):
+    has_uncommitted_module = any(path not in hashes for path in installed.rglob("*.py"))
+    if has_uncommitted_module or not all(path.is_file() for path in hashes):
         return False
     return _git(clone, "hash-object", "--", *hashes).split() == list(hashes.values())
 

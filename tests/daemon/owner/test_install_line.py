@@ -128,9 +128,12 @@ def test_a_remote_on_this_machine_is_not_named(clone: Path) -> None:
     assert_asks_for_a_wheel("has no remote on the web")
 
 
+@pytest.mark.parametrize("module", ["__init__.py", "never_added.py"])
 @pytest.mark.parametrize("package", PACKAGES)
-def test_changed_code_is_not_passed_off_as_the_commit(package: str, clone: Path) -> None:
-    (clone.parent / "site" / Path(package).name / "__init__.py").write_text("changed")
+def test_changed_code_is_not_passed_off_as_the_commit(
+    package: str, module: str, clone: Path
+) -> None:
+    (clone.parent / "site" / Path(package).name / module).write_text("changed")
     assert_asks_for_a_wheel("differs from the commit")
 
 
