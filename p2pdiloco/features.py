@@ -49,6 +49,9 @@ class Features:
     """The rounds of RL may adapt to the measured links."""
     tree_broadcast: bool
     """A large merge goes down a binomial tree, and a joiner fetches version 0 unannounced."""
+    spaces_launches: bool
+    """Rounds that fill the links are spread over nearly the whole period. Under the rules of 0.3,
+    that would delay the end of a run, and so cut its evaluation short before a deadline."""
 
     vouches_for_siblings: bool
     """An unwitnessed merge may show the witnesses of another merge of the same parent."""
@@ -130,6 +133,7 @@ def features_of(protocol: int = 1, rules: Rules = "0.3", plans_rounds: bool = Fa
         follows_trl=since("0.4") or protocol == 8,  # 0.4.0 goes by the protocol alone
         plans_rl=since("0.4"),
         tree_broadcast=plans_rounds and since("0.4"),
+        spaces_launches=plans_rounds and since("0.4"),
         vouches_for_siblings=protocol >= 9,
         speeds_may_rise=protocol >= 9,
         measures_passes=protocol >= 9,

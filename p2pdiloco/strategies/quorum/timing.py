@@ -100,7 +100,8 @@ class AdaptiveTiming(FixedTiming):
         launched_at = max(self.launched_at, node.launch_seen_at)
         if self._is_swarm_idle():
             return launched_at, 0.0
-        share = schedule.FLOOR_SHARE_FULL if node.config.fills_links else schedule.FLOOR_SHARE
+        is_full = node.config.fills_links and node.config.features.spaces_launches
+        share = schedule.FLOOR_SHARE_FULL if is_full else schedule.FLOOR_SHARE
         floor_s = schedule.launch_floor_s(
             node.times, node.pace_s(), node.times.num_fragments, share
         )
