@@ -127,7 +127,7 @@ class Evaluator:
         return self._scores
 
     @property
-    def answers_s(self) -> float:
+    def answers_limit_s(self) -> float:
         """The time in which the base may write its sample answers."""
         return answers_budget_s(self.trained_s)
 
@@ -370,7 +370,7 @@ class Evaluator:
             is_urgent=is_final,
             is_final=is_final,
             sample_share=sample_share,
-            answers_s=self.answers_s,
+            answers_s=self.answers_limit_s,
         )
 
     def _held_states(self) -> list[FragmentState]:

@@ -584,7 +584,7 @@ def test_a_restart_keeps_the_results_sample_although_saved_examples_tell_no_spee
     async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
         evaluator.trained_s = evaluator.trained_s or 3600.0
         await asyncio.sleep(SCORE_S / 2)
-        shares.append(loop._result_share())
+        shares.append(loop._sizes.for_result())
 
     run.merge(3)
     run.node.condition = Condition.FINISHED

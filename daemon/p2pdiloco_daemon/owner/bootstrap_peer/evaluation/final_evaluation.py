@@ -1,0 +1,201 @@
+"""Runs the evaluation at the end of a run, on as many examples as its deadline leaves time for.
+
+The final model is evaluated twice: on the curve's sample, as the curve's last point, and on the
+result's sample, which is usually larger. The result compares it with the base model, by their
+losses and by their answers to the sample prompts. If an earlier model may have been better than the
+final one, that "contender" is evaluated as well.
+
+A `share` is the size of a sample; see `sample_sizes.py`. A model's `anchors` are its weights.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from p2pdiloco.node import Node
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.duration import Work
+from p2pdiloco.planning.evaluation import (
+    RESULT_S_MAX,
+    SAMPLE_SHARE_MIN,
+    STANDARD_SAMPLE,
+    UNKNOWN_SIZE,
+    result_share,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+    EvaluationOptions,
+    Findings,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.executor_costs import ExecutorCosts, Executors
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.preparation import Preparation
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.sample_sizes import SampleSizes
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import ResultTiming
+from p2pdiloco_daemon.training.shell.interface import Expected
+
+
+class FinalEvaluation:
+    """Evaluates the final model, and estimates beforehand how long that will take.
+
+    `time_left_s` returns the time until the export must begin, which is infinite without a
+    deadline. With a deadline, `durations` predicts how long each part of the run takes.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        evaluator: Evaluator,
+        executors: Executors,
+        costs: ExecutorCosts,
+        sizes: SampleSizes,
+        preparation: Preparation,
+        time_left_s: Callable[[], float],
+        durations: Work | None,
+    ) -> None:
+        self._node = node
+        self._evaluator = evaluator
+        self._executors = executors
+        self._costs = costs
+        self._sizes = sizes
+        self._preparation = preparation
+        self._time_left_s = time_left_s
+        self._durations = durations
+
+    def expected_s(self) -> float:
+        """Estimates how long `run` will take, so that a run with a deadline can stop in time."""
+        assert self._durations
+        training_left_s = self._node.read.speed().left_s or math.inf
+        run_s = self._evaluator.trained_s + min(training_left_s, self._time_left_s())
+        standard_sample_s = self._costs.standard_sample_s or self._durations.standard_sample_s
+        share = result_share(run_s, standard_sample_s, self._executors.held_out)
+        missing_base_share = max(0.0, share - self._evaluated_base_share())
+        losses_s = standard_sample_s * (share + missing_base_share)
+        return self._expected_loading_s() + losses_s + self._expected_answers_s()
+
+    async def run(self) -> None:
+        """Evaluates the final model for the curve's last point, and for the result.
+
+        The `Evaluator` first has `_evaluate` compute the point. It then calls `share_of_result`,
+        and evaluates again only if that sample is larger than the point's.
+        """
+        await self._measure_speed_if_needed()
+        planned_share = self._sizes.for_result()
+        point_share = self._evaluator.scores.sample_share
+        is_point_too_slow = point_share * self._costs.standard_sample_s > RESULT_S_MAX
+        if is_point_too_slow or not self._evaluator.scores.curve:
+            # Losses on different samples do not compare, so this point begins a new curve.
+            point_share = planned_share
+        is_plan_a_guess = (
+            not self._costs.standard_sample_s or self._executors.held_out == UNKNOWN_SIZE
+        )
+
+        def share_of_result() -> float:
+            # The last point reveals the speed and the number of examples, which corrects a guess.
+            # Otherwise we keep the plan, which the point may already have fulfilled.
+            return self._sizes.for_result() if is_plan_a_guess else planned_share
+
+        await self._evaluator.evaluate_final(self._evaluate, point_share, share_of_result)
+
+    async def _measure_speed_if_needed(self) -> None:
+        """Times an executor of unknown speed on the base, before it is given a large sample."""
+        is_curve_large = self._evaluator.scores.sample_share > STANDARD_SAMPLE
+        if is_curve_large and not self._costs.standard_sample_s:
+            with suppress(*Expected):  # The result then meets the same failure, and reports it.
+                await self._evaluate((), EvaluationOptions(base=True, is_urgent=True))
+
+    async def _evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+        """Serves a request of the `Evaluator`, on a smaller sample if the deadline requires it."""
+        if self._costs.standard_sample_s:
+            self._save_speed()
+            compares_with_base = bool(anchors) and wanted.base
+            if compares_with_base:
+                share = await self._evaluate_in_stages(anchors, wanted)
+                wanted = wanted._replace(sample_share=share)
+        findings = await self._executors.evaluate(anchors, wanted)
+        await self._costs.refresh()
+        return findings
+
+    def _save_speed(self) -> None:
+        """Stores the executor's speed, so that the result has the same sample after a restart."""
+        timing = ResultTiming(
+            uses_child=self._executors.uses_child, standard_sample_s=self._costs.standard_sample_s
+        )
+        self._evaluator.save_timing(timing)
+
+    async def _evaluate_in_stages(
+        self, anchors: Sequence[Vector], wanted: EvaluationOptions
+    ) -> float:
+        """Evaluates ever larger samples, and returns the share that the deadline allows.
+
+        The speed so far can mislead, since the curve's few examples may be far shorter than the
+        rest. Each stage's measured speed therefore sizes the next. The last stage is left to the
+        caller. No work is lost, because the learner remembers each example's loss.
+        """
+        scores = self._evaluator.scores
+        evaluated_share = scores.sample_share if scores.curve else 0.0
+        standard_sample_s = self._costs.standard_sample_s
+        while True:
+            affordable_share = self._affordable_share(evaluated_share, standard_sample_s)
+            if affordable_share >= wanted.sample_share:
+                return wanted.sample_share
+            stage_share = self._executors.held_out.rounded(max(affordable_share, SAMPLE_SHARE_MIN))
+            is_worth_a_stage = stage_share >= evaluated_share + STANDARD_SAMPLE
+            # A child remembers nothing, and would load the model again for each stage.
+            if not is_worth_a_stage or self._executors.uses_child:
+                return max(stage_share, evaluated_share)
+            stage = wanted._replace(answers=False, sample_share=stage_share)
+            measured_s = await self._time_stage(anchors, stage, evaluated_share)
+            # Losses that were saved before a restart take no time, so the slower speed counts.
+            standard_sample_s = max(standard_sample_s, measured_s)
+            evaluated_share = stage_share
+
+    def _affordable_share(self, evaluated_share: float, standard_sample_s: float) -> float:
+        """Returns the share that all models can reach in half of the spare time.
+
+        The other half is the margin for examples that take longer than those so far.
+        """
+        # Time is reserved for the answers of both the base and the final model.
+        reserved_s = max(2 * self._evaluator.answers_limit_s, self._expected_answers_s())
+        num_models = 2
+        if self._evaluator.has_contender:
+            # The contender comes last, and has yet to see the examples that the others have seen.
+            reserved_s += evaluated_share * standard_sample_s
+            num_models = 3
+        spare_s = max(0.0, self._time_left_s() - reserved_s)
+        return evaluated_share + spare_s / 2 / (num_models * standard_sample_s)
+
+    async def _time_stage(
+        self, anchors: Sequence[Vector], stage: EvaluationOptions, evaluated_share: float
+    ) -> float:
+        """Evaluates the base and the final model, and returns the time per standard sample."""
+        loop = asyncio.get_running_loop()
+        began_at = loop.time()
+        await self._executors.evaluate(anchors, stage)
+        new_final_share = stage.sample_share - evaluated_share
+        known_base_share = max(evaluated_share, self._evaluated_base_share())
+        new_base_share = max(0.0, stage.sample_share - known_base_share)
+        return (loop.time() - began_at) / (new_final_share + new_base_share)
+
+    def _evaluated_base_share(self) -> float:
+        """Returns the size of the sample on which the base has been evaluated so far."""
+        scores = self._evaluator.scores
+        return max(self._preparation.share, scores.sample_share if scores.base else 0.0)
+
+    def _expected_loading_s(self) -> float:
+        """Estimates how long a child takes to load the model.
+
+        Its last point of the curve included the loading, so that duration is an upper bound.
+        """
+        if not self._executors.uses_child:
+            return 0.0
+        return self._costs.last_child_s or (self._durations.load_s if self._durations else 0.0)
+
+    def _expected_answers_s(self) -> float:
+        """Returns the forecast for the sample answers of all models, or 0 if there is none."""
+        if self._durations is None:
+            return 0.0
+        answers_s = self._durations.answers_s + self._durations.trained_answers_s
+        if self._evaluator.has_contender:
+            answers_s += self._expected_loading_s() + self._durations.trained_answers_s
+        return answers_s

@@ -1,0 +1,100 @@
+"""Chooses how many held-out examples the loss curve and the final result use.
+
+The unit is the task's standard sample, which takes about as long as a few steps. A size is given as
+a `share` of it: 0.5 is half of the standard sample, and 3 is three times as many examples.
+
+The formulas are in `p2pdiloco.planning.evaluation`. This module estimates their inputs.
+"""
+
+from collections.abc import Callable
+
+from p2pdiloco.node import Node
+from p2pdiloco.planning.evaluation import (
+    STANDARD_SAMPLE,
+    UNATTENDED_RUN_S,
+    curve_share,
+    expected_points,
+    result_share,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.executor_costs import ExecutorCosts, Executors
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
+
+
+class SampleSizes:
+    """Sizes the samples by the length of the run and the speed of the executor."""
+
+    def __init__(
+        self,
+        node: Node,
+        evaluator: Evaluator,
+        executors: Executors,
+        costs: ExecutorCosts,
+        forecast: EvaluationForecast | None,
+        time_left_s: Callable[[], float],
+    ) -> None:
+        self._node = node
+        self._evaluator = evaluator
+        self._executors = executors
+        self._costs = costs
+        self._forecast = forecast
+        self._time_left_s = time_left_s
+
+    def for_curve(self) -> float | None:
+        """Returns the share for each point of the curve.
+
+        Returns None if the run's length is unknown, or leaves a learner no time for a point.
+        """
+        if self._is_curve_fixed():
+            return self._evaluator.scores.sample_share
+        standard_sample_s = self._costs.standard_sample_s
+        if not standard_sample_s:
+            return STANDARD_SAMPLE
+        run_s = self._expected_run_s()
+        if run_s is None:
+            return None
+        share = curve_share(run_s, standard_sample_s, self._executors.held_out)
+        if self._executors.uses_child:
+            # A child loads the model each time, so a smaller sample would save little.
+            return max(share, STANDARD_SAMPLE)
+        return share if expected_points(run_s, share * standard_sample_s) else None
+
+    def for_result(self) -> float:
+        """Returns the share for the final result, if the run ended now.
+
+        Before the run starts, it returns the share for a run of the expected length.
+        """
+        run_s = self._evaluator.trained_s
+        if self._node.read.progress().awaits_start:
+            run_s = self._expected_run_s() or run_s
+        standard_sample_s = self._costs.standard_sample_s
+        saved = self._evaluator.result_timing  # from before a restart
+        if not standard_sample_s and saved and saved.uses_child == self._executors.uses_child:
+            standard_sample_s = saved.standard_sample_s
+        return result_share(run_s, standard_sample_s, self._executors.held_out)
+
+    def _is_curve_fixed(self) -> bool:
+        """Returns whether the curve has begun. It keeps its sample, so that its losses compare.
+
+        With a learner, the base model's loss begins it. With a child, the first merged model's loss
+        begins it, because a child's speed is unknown until it has evaluated the base.
+        """
+        scores = self._evaluator.scores
+        return bool(scores.curve or (scores.base and not self._executors.uses_child))
+
+    def _expected_run_s(self) -> float | None:
+        """Estimates the run's length, or returns None while nothing tells it."""
+        end_tokens = self._node.read.progress().end_tokens
+        tokens_per_s = self._node.read.speed().tokens_per_s
+        estimates = [self._forecast.run_s] if self._forecast else []
+        if not end_tokens:  # The run has no planned end, so a usual length is assumed.
+            estimates = [UNATTENDED_RUN_S]
+        elif tokens_per_s:
+            estimates.append(end_tokens / tokens_per_s)
+        if not estimates:
+            return None
+        trained_s = self._evaluator.trained_s
+        longest_allowed_s = trained_s + self._time_left_s()
+        # An estimate that omits a member's speed is too long, so the shortest is the best.
+        run_s = min(*estimates, longest_allowed_s)
+        return max(run_s, trained_s)
