@@ -1,11 +1,16 @@
 """Runs the evaluation at the end of a run, on as many examples as its deadline leaves time for.
 
-The final model is evaluated twice: on the curve's sample, as the curve's last point, and on the
-result's sample, which is usually larger. The result compares it with the base model, by their
-losses and by their answers to the sample prompts. If an earlier model may have been better than the
-final one, that "contender" is evaluated as well.
+The final model gives the loss curve its last point, and the run its result. The result compares it
+with the base model, by their losses and by their answers to the sample prompts. It usually has more
+examples than the point; otherwise one evaluation serves both. If an earlier model may have been
+better than the final one, that "contender" is evaluated as well.
 
-A `share` is the size of a sample; see `sample_sizes.py`. A model's `anchors` are its weights.
+Evaluations run in an executor: the owner's learner, which remembers each example's loss, or else a
+child process, which loads the model each time and remembers nothing.
+
+A `share` is the size of a sample, as a multiple of the task's standard sample. `standard_sample_s`
+is the time that one model takes for that sample, or 0 while it is unknown. A model's `anchors` are
+its weights.
 """
 
 import asyncio
@@ -61,13 +66,18 @@ class FinalEvaluation:
         self._preparation = preparation
         self._time_left_s = time_left_s
         self._durations = durations
+        self._deadline_share = math.inf
+        """The share to which the deadline has shrunk an evaluation of this `run`, if it has."""
 
     def expected_s(self) -> float:
         """Estimates how long `run` will take, so that a run with a deadline can stop in time."""
         assert self._durations
-        training_left_s = self._node.read.speed().left_s or math.inf
+        training_left_s = self._node.read.speed().left_s
+        if training_left_s is None:
+            training_left_s = math.inf
         run_s = self._evaluator.trained_s + min(training_left_s, self._time_left_s())
         standard_sample_s = self._costs.standard_sample_s or self._durations.standard_sample_s
+        # A longer run gets a larger sample.
         share = result_share(run_s, standard_sample_s, self._executors.held_out)
         missing_base_share = max(0.0, share - self._evaluated_base_share())
         losses_s = standard_sample_s * (share + missing_base_share)
@@ -76,43 +86,59 @@ class FinalEvaluation:
     async def run(self) -> None:
         """Evaluates the final model for the curve's last point, and for the result.
 
-        The `Evaluator` first has `_evaluate` compute the point. It then calls `share_of_result`,
-        and evaluates again only if that sample is larger than the point's.
+        This class chooses the two samples. The `Evaluator` decides which models to evaluate, has
+        `_evaluate` compute each, and records the findings.
         """
+        self._deadline_share = math.inf
         await self._measure_speed_if_needed()
         planned_share = self._sizes.for_result()
-        point_share = self._evaluator.scores.sample_share
-        is_point_too_slow = point_share * self._costs.standard_sample_s > RESULT_S_MAX
-        if is_point_too_slow or not self._evaluator.scores.curve:
-            # Losses on different samples do not compare, so this point begins a new curve.
-            point_share = planned_share
+        curve_share = self._evaluator.scores.sample_share
+        point_share = curve_share if self._can_continue_curve() else planned_share
         is_plan_a_guess = (
             not self._costs.standard_sample_s or self._executors.held_out == UNKNOWN_SIZE
         )
 
         def share_of_result() -> float:
             # The last point reveals the speed and the number of examples, which corrects a guess.
-            # Otherwise we keep the plan, which the point may already have fulfilled.
-            return self._sizes.for_result() if is_plan_a_guess else planned_share
+            # Otherwise we keep the plan, so that a new timing cannot cause a second evaluation.
+            share = self._sizes.for_result() if is_plan_a_guess else planned_share
+            return min(share, self._deadline_share)
 
         await self._evaluator.evaluate_final(self._evaluate, point_share, share_of_result)
+
+    def _can_continue_curve(self) -> bool:
+        """Returns whether there is a curve, and the executor is fast enough for its sample.
+
+        If not, the last point begins a new curve, since losses on different samples do not compare.
+        An unknown speed counts as fast enough.
+        """
+        scores = self._evaluator.scores
+        point_s = scores.sample_share * self._costs.standard_sample_s
+        return bool(scores.curve) and point_s <= RESULT_S_MAX
 
     async def _measure_speed_if_needed(self) -> None:
         """Times an executor of unknown speed on the base, before it is given a large sample."""
         is_curve_large = self._evaluator.scores.sample_share > STANDARD_SAMPLE
         if is_curve_large and not self._costs.standard_sample_s:
+            base_only = EvaluationOptions(base=True, is_urgent=True, sample_share=STANDARD_SAMPLE)
             with suppress(*Expected):  # The result then meets the same failure, and reports it.
-                await self._evaluate((), EvaluationOptions(base=True, is_urgent=True))
+                await self._evaluate(anchors=(), wanted=base_only)
 
     async def _evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
-        """Serves a request of the `Evaluator`, on a smaller sample if the deadline requires it."""
+        """Evaluates the model with these weights, if any, and the base if `wanted` asks for it.
+
+        The deadline can shrink only a comparison of the two. Any other evaluation must keep its
+        sample, because its loss is compared with earlier ones.
+        """
+        share = wanted.sample_share
         if self._costs.standard_sample_s:
             self._save_speed()
             compares_with_base = bool(anchors) and wanted.base
             if compares_with_base:
-                share = await self._evaluate_in_stages(anchors, wanted)
-                wanted = wanted._replace(sample_share=share)
-        findings = await self._executors.evaluate(anchors, wanted)
+                share = await self._find_share_in_stages(anchors, wanted)
+        findings = await self._executors.evaluate(anchors, wanted._replace(sample_share=share))
+        if share < wanted.sample_share:
+            self._deadline_share = share
         await self._costs.refresh()
         return findings
 
@@ -123,7 +149,7 @@ class FinalEvaluation:
         )
         self._evaluator.save_timing(timing)
 
-    async def _evaluate_in_stages(
+    async def _find_share_in_stages(
         self, anchors: Sequence[Vector], wanted: EvaluationOptions
     ) -> float:
         """Evaluates ever larger samples, and returns the share that the deadline allows.
@@ -140,13 +166,14 @@ class FinalEvaluation:
             if affordable_share >= wanted.sample_share:
                 return wanted.sample_share
             stage_share = self._executors.held_out.rounded(max(affordable_share, SAMPLE_SHARE_MIN))
-            is_worth_a_stage = stage_share >= evaluated_share + STANDARD_SAMPLE
-            # A child remembers nothing, and would load the model again for each stage.
-            if not is_worth_a_stage or self._executors.uses_child:
+            adds_little = stage_share < evaluated_share + STANDARD_SAMPLE
+            # Stages would cost a child its work so far, and another loading of the model.
+            if adds_little or self._executors.uses_child:
                 return max(stage_share, evaluated_share)
             stage = wanted._replace(answers=False, sample_share=stage_share)
             measured_s = await self._time_stage(anchors, stage, evaluated_share)
-            # Losses that were saved before a restart take no time, so the slower speed counts.
+            # Losses that were saved before a restart make a stage look too fast. We therefore
+            # keep the slower estimate.
             standard_sample_s = max(standard_sample_s, measured_s)
             evaluated_share = stage_share
 
@@ -155,7 +182,7 @@ class FinalEvaluation:
 
         The other half is the margin for examples that take longer than those so far.
         """
-        # Time is reserved for the answers of both the base and the final model.
+        # The answers get the time limits of the base and the final model, or a longer forecast.
         reserved_s = max(2 * self._evaluator.answers_limit_s, self._expected_answers_s())
         num_models = 2
         if self._evaluator.has_contender:

@@ -367,6 +367,23 @@ def test_a_deadline_leaves_time_for_the_answers_of_all_three_models(run: Trainin
     assert chats.busy_until - chats.ended_at <= 360 - (20 + 2 * 100)
 
 
+@pytest.mark.parametrize("num_steps", [4, 150], ids=["without a curve", "with a curve"])
+@pytest.mark.parametrize("deadline_s", [0, 30, 60])
+def test_the_final_model_answers_once_however_much_a_deadline_shrinks_the_result(
+    run: TrainingRun, num_steps: int, deadline_s: float
+) -> None:
+    chats = RememberedChats(run.directory, run.curves)
+
+    def time_left_s() -> float:
+        since_end_s = asyncio.get_running_loop().time() - chats.ended_at
+        return deadline_s - since_end_s if chats.ended_at else math.inf
+
+    chats.time_left_s = time_left_s
+    status = chats.train(falling(num_steps)).status()
+    assert status.num_examples < 16 and status.samples == SAMPLES
+    assert sum(wanted.answers for wanted in chats.asked) == 1
+
+
 def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(
     chats: LongChats,
 ) -> None:
