@@ -27,7 +27,7 @@ import sys
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.workflows.doctor import visit
 
-dial_by_tunnel = visit.dial_by_tunnel
+dial_by_tunnel = visit._dial_by_tunnel
 
 async def dial_and_wait(tunnel, control, peers):
     attempts = await dial_by_tunnel(tunnel, control, peers)
@@ -35,7 +35,7 @@ async def dial_and_wait(tunnel, control, peers):
         await asyncio.sleep(0.2)
     return attempts
 
-visit.dial_by_tunnel = dial_and_wait
+visit._dial_by_tunnel = dial_and_wait
 sys.exit(main(sys.argv[1:]))
 """
 """A doctor whose dials last until the peer has dropped it, as they may if other peers are off."""
