@@ -1,6 +1,7 @@
 """`train --own-data` trains without an absent friend, and only its epochs wait for her."""
 
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -10,6 +11,7 @@ from chat_loss import answer_loss
 from tiny_checkpoint import unseen_chats, write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon, free_port, wait_until
+from benchmarks.harness.launchers import FORKED, Executed, Launcher
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
@@ -19,16 +21,30 @@ pytestmark = [
     pytest.mark.slow,
 ]
 
+RARE_POLLS = """
+import sys
+
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer import members_writer
+
+assert members_writer.WRITE_PERIOD_S
+members_writer.WRITE_PERIOD_S = 3600.0
+sys.exit(main(sys.argv[sys.argv.index("train") :]))
+"""
+"""An owner whose run is over before the first poll for orders, as on a fast machine."""
+
 
 @contextmanager
-def owner_who_invites_anna(folder: Path, *end: str) -> Iterator[PagedDaemon]:
+def owner_who_invites_anna(
+    folder: Path, *end: str, launcher: Launcher = FORKED
+) -> Iterator[PagedDaemon]:
     """Runs `train` on the base model in `base`, which exports into `a-model`."""
     model = write_checkpoint(folder / "base")
     what = ["--model", str(model), "--data", str(write_chats(folder / "chats.jsonl")), *end]
     where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
     where += ["--threads", "1"]
     words = ["train", str(folder / "a.toml"), "--own-data", "--invite", "Anna", *what, *where]
-    owner = PagedDaemon(folder / "owner", words)
+    owner = PagedDaemon(folder / "owner", words, launcher=launcher)
     try:
         yield owner
     finally:
@@ -54,6 +70,13 @@ def test_an_end_in_tokens_is_reached_without_the_friend(tmp_path: Path) -> None:
     assert "Waiting up to" not in owner.words()
     assert "ended without Anna" in owner.words()
     assert has_learnt(tmp_path)
+
+
+def test_the_friend_is_waited_for_however_short_the_run_is(tmp_path: Path) -> None:
+    launcher = Executed((sys.executable, "-c", RARE_POLLS), is_supervised=False)
+    with owner_who_invites_anna(tmp_path, launcher=launcher) as owner:
+        completion = owner.until("the wait for a late member", waits_for_anna)["completion"]
+    assert completion["tokens_merged"] < completion["end_tokens"] / 2
 
 
 @pytest.mark.exhaustive

@@ -147,7 +147,7 @@ async def _attend(
     audience = await addresses.first_audience()  # The audience says who can reach this peer.
     invites = await addresses.invites(audience)
     await members.write()  # The invites must exist by now, to be listed as unused.
-    # That has signed the first roster. A node without it would not wait for the invited members.
+    # The write has signed the first roster. Without it, a node would not wait for invited members.
     await orders.poll()
     if invites:
         send_event("invite", next(iter(invites.values())))
