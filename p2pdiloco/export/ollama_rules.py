@@ -1,6 +1,8 @@
 """Says which model names Ollama takes, and which of its releases run an architecture."""
 
 import re
+from collections.abc import Iterable
+from itertools import chain, count
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.architectures import ARCHITECTURES
@@ -37,21 +39,16 @@ _TRIED = {
 
 
 def require_valid_name(name: str) -> None:
-    """Raises UserError unless Ollama can create a model of this name."""
+    """Raises UserError unless Ollama can create a model of this name, and then run it."""
     if not _NAME.fullmatch(name):
         raise UserError(
-            f"--ollama takes a name such as my-model or ada/tuned:v2, not {name!r:.80}. Each part "
+            f"Ollama takes a name such as my-model or ada/tuned:v2, not {name!r:.80}. Each part "
             "has up to 80 letters, digits, underscores and dashes, and the last two may have dots"
         )
-
-
-def require_runnable_name(name: str) -> None:
-    """Raises UserError unless `ollama run` would also find the model that has this name."""
-    require_valid_name(name)
     if _SOURCE_TAG.search(name):
         raise UserError(
-            f"--ollama {name}: `ollama run` reads that tag as the place where a model runs, and "
-            "would not find this one; choose another tag, such as v2"
+            f"`ollama run` reads the tag of {name} as the place where a model runs, and would not "
+            "find this one; choose another tag, such as v2"
         )
 
 
@@ -64,9 +61,12 @@ def full_name(name: str) -> str:
     return "{host}/{namespace}/{model}:{tag}".format_map(parts)
 
 
-def name_for_earlier(name: str, model_id: str) -> str:
-    """Returns the name under which the model with this ID is kept when another takes `name`."""
-    return f"{name.partition(':')[0]}:earlier-{model_id}"
+def name_for_earlier(name: str, model_id: str, taken: Iterable[str]) -> str:
+    """Returns a free name under which to keep the model with this ID when another takes `name`."""
+    first = f"{name.partition(':')[0]}:earlier-{model_id}"
+    names = chain([first], (f"{first}-{number}" for number in count(2)))
+    full_names = set(map(full_name, taken))
+    return next(each for each in names if full_name(each) not in full_names)
 
 
 def require_release(model_type: str, release: str) -> None:

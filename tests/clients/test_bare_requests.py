@@ -11,6 +11,7 @@ from family_templates import FAMILY_TEMPLATES
 from real_clients import LlamaCpp, Ollama, Reply
 
 from benchmarks.harness.model_servers import Ask, llama_cpp
+from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.usefixtures("has_llama_cpp")]
 
@@ -41,9 +42,9 @@ def in_llama_cpp(export: Export) -> Iterator[LlamaCpp]:
 
 @pytest.fixture(scope="module")
 def in_ollama(export: Export, ask_ollama: Ask) -> Ollama:
-    create = export.command("ollama", "create")
-    output_of(create)
-    return Ollama(ask_ollama, create[2], export.tokenizer)
+    command = export.command("p2pdiloco", "ollama")
+    output_of(cli_command(*command[1:]))
+    return Ollama(ask_ollama, command[2], export.tokenizer)
 
 
 @pytest.fixture(params=["llama_cpp", "ollama"])

@@ -1,6 +1,7 @@
 """`train --ollama` ends with the model in a real Ollama, or with the command that gets it there."""
 
 import asyncio
+import shlex
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -49,6 +50,7 @@ def output_of(*words: str) -> str:
 
 def paste(command: str) -> None:
     """Runs a printed command in a shell, in another folder, with a question as its input."""
+    command = command.replace("p2pdiloco ollama", shlex.join(cli_command("ollama")))
     subprocess.run(command, shell=True, cwd="/", input=b"Hi", timeout=PATIENCE_S, check=True)
 
 
@@ -66,7 +68,8 @@ def test_one_command_ends_with_a_model_that_runs_and_keeps_the_earlier_one(
     assert {each["name"] for each in ask_ollama("api/tags")["models"]} == names
 
     said = output_of(*job, "--seed=1", "--ollama=sums", "--gguf=q5_0")
-    assert f"kept as sums:earlier-{first_id}" in said.partition(PREFIX)[0]
+    assert "sums will be kept" in said.partition(PREFIX)[0]
+    assert f"kept as sums:earlier-{first_id}" in said
     assert asyncio.run(model_id(f"sums:earlier-{first_id}")) == first_id
     assert ask_ollama("api/show", {"model": "sums"})["details"]["quantization_level"] == "Q5_0"
 

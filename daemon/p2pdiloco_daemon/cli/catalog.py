@@ -289,6 +289,16 @@ COMMANDS = {
         },
         example="my-model --best",
     ),
+    "ollama": Command(
+        Role.ANYONE,
+        "give an exported GGUF model to Ollama",
+        operands="NAME PATH",
+        usual={
+            "NAME": "its name in Ollama; an earlier model of that name is kept",
+            "PATH": "the folder that `export --gguf` wrote, or a Modelfile",
+        },
+        example="tuned my-gguf",
+    ),
     "sample": Command(
         Role.ANYONE,
         "let an exported model chat, write text or classify images",
@@ -297,7 +307,7 @@ COMMANDS = {
             "DIR": "the model, as `p2pdiloco export` wrote it",
             "--prompt TEXT": "a message, or text to complete (default: start a chat)",
             "--tokens N": "the most tokens to write (default: 300)",
-            "--temperature T": "0 always takes the likeliest token (default: 0.8)",
+            "--temperature T": "0 takes the likeliest token (default: as the export says)",
             "--system TEXT": "the system message of a chat",
             "--image FILE ...": "images to classify",
             **_DEVICE,

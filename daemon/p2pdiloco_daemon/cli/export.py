@@ -24,6 +24,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
 from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.optim.averaging import Average
+from p2pdiloco_daemon.cli.ollama import give_to_ollama
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
@@ -121,8 +122,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--ollama",
         metavar="NAME",
-        help="also give it to Ollama, as a new model or in place of the one with this name; "
-        "implies --gguf",
+        help="also give it to Ollama under this name, and keep an earlier model of that name "
+        "under another; implies --gguf",
     )
     parser.add_argument(
         "--dtype",
@@ -205,7 +206,7 @@ def run(arguments: argparse.Namespace) -> int:
     _tell_what_it_needs(arguments.directory)
     _tell_how_to_use(arguments, exported.is_state_dict)
     if arguments.ollama is not None:
-        _give_to_ollama(arguments.ollama, arguments.directory)
+        give_to_ollama(arguments.ollama, arguments.directory / ollama.MODELFILE)
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
     return 0
@@ -217,8 +218,7 @@ def _require_usable_flags(arguments: argparse.Namespace) -> None:
         if arguments.adapter:
             raise UserError("--ollama takes the merged model; leave out --adapter")
         require_valid_name(arguments.ollama)
-        if asyncio.run(ollama.require_ollama(arguments.ollama)):
-            print(f"this export will replace Ollama's model {arguments.ollama}", file=sys.stderr)
+        asyncio.run(ollama.require_ollama())
         arguments.gguf = arguments.gguf or DEFAULT_GGUF_TYPE
     if arguments.gguf and arguments.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
@@ -325,7 +325,7 @@ def _tell_how_to_serve(weights: Path) -> None:
 
     Without that, llama.cpp would make room for the longest context that the model has.
     """
-    modelfile = weights.with_name("Modelfile").read_text(encoding="utf-8")
+    modelfile = weights.with_name(ollama.MODELFILE).read_text(encoding="utf-8")
     contexts = re.findall(r"^PARAMETER num_ctx (\d+)$", modelfile, re.MULTILINE)
     flags = ["-c", contexts[-1]] if contexts else []
     print(f"try it: {shlex.join(['llama-cli', '-m', str(weights), *flags])}")
@@ -338,26 +338,13 @@ def _tell_how_to_import(weights: Path, kind: str) -> None:
     """
     from p2pdiloco.export.modelfile import FOUR_BITS, in_four_bits
 
-    print(f"or: {in_shell(ollama.create_command(weights.stem, weights.parent))}")
+    print(f"for Ollama: {in_shell(ollama.import_command(weights.stem, weights.parent))}")
     if GGUF_TYPES[kind].bits < REQUANTIZED_BITS_MIN:
         return
     small, modelfile = in_four_bits(weights)
     flags = [] if kind == "f16" else ["--allow-requantize"]
     quantize = ["llama-quantize", *flags, str(weights), str(small), FOUR_BITS]
-    print(
-        f"for 4-bit: {in_shell(quantize, ['ollama', 'create', small.stem, '-f', str(modelfile)])}"
-    )
-
-
-def _give_to_ollama(name: str, directory: Path) -> None:
-    try:
-        asyncio.run(ollama.create_model(name, directory))
-    except ollama.OllamaFailed as error:
-        raise UserError(
-            f"{directory} is written, but Ollama could not import it ({error}); once that is "
-            f"mended, try again with: {in_shell(ollama.create_command(name, directory))}"
-        ) from error
-    print(f"it is in Ollama: {in_shell(ollama.run_command(name))}")
+    print(f"for 4-bit: {in_shell(quantize, ollama.import_command(small.stem, modelfile))}")
 
 
 def _push(directory: Path, repository: str, num_merges: int) -> None:

@@ -187,7 +187,7 @@ def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(
     small, modelfile = out / "a-q4_k_m.gguf", out / "Modelfile.q4_k_m"
     assert shlex.split(command) == [
         *("llama-quantize", str(out / "a-f16.gguf"), str(small), "q4_k_m", "&&"),
-        *("ollama", "create", "a-q4_k_m", "-f", str(modelfile)),
+        *("p2pdiloco", "ollama", "a-q4_k_m", str(modelfile)),
     ]
     assert modelfile.read_text() == (out / "Modelfile").read_text().replace("-f16.", "-q4_k_m.")
 

@@ -7,7 +7,6 @@ from p2pdiloco.export.ollama_rules import (
     full_name,
     name_for_earlier,
     require_release,
-    require_runnable_name,
     require_valid_name,
 )
 
@@ -16,8 +15,13 @@ NAMES = ["a", "_a", "My.Model-2", "ada/tuned:v2.1", "hf.co/ada/tuned", "my-cloud
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_name_and_that_of_its_earlier_model_are_taken(name: str) -> None:
-    require_runnable_name(name)
-    require_runnable_name(name_for_earlier(name, "2980e547991b"))
+    require_valid_name(name)
+    require_valid_name(name_for_earlier(name, "2980e547991b", []))
+
+
+def test_an_earlier_model_takes_no_name_that_another_has() -> None:
+    taken = ["a:latest", "A:earlier-29", "a:earlier-29-2"]
+    assert name_for_earlier("a:v1", "29", taken) == "a:earlier-29-3"
 
 
 @pytest.mark.parametrize(
@@ -31,7 +35,7 @@ def test_a_name_that_ollama_cannot_create_is_refused(name: str) -> None:
 @pytest.mark.parametrize("name", ["a:cloud", "a:8b-cloud", "a:CLOUD", "a:local"])
 def test_a_name_that_ollama_would_look_for_elsewhere_is_refused(name: str) -> None:
     with pytest.raises(UserError, match="another tag"):
-        require_runnable_name(name)
+        require_valid_name(name)
 
 
 @pytest.mark.parametrize("name", ["Tuned", "library/tuned", "registry.ollama.ai/library/tuned"])

@@ -59,7 +59,7 @@ from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress
 from p2pdiloco_daemon.workflows.export.launch import PUSH
-from p2pdiloco_daemon.workflows.export.ollama import create_command, in_shell
+from p2pdiloco_daemon.workflows.export.ollama import import_command, in_shell
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.spec import numbered
 
@@ -220,7 +220,7 @@ class FinalExport:
         """Imports the GGUF export if that is asked for, and returns the command to type next."""
         if self.ollama:
             return await self.ollama.deliver(folder)
-        return f"for Ollama: {in_shell(create_command(name_from(self.file), folder))}"
+        return f"for Ollama: {in_shell(import_command(name_from(self.file), folder))}"
 
     def _prepare(self) -> tuple[_Model, str]:
         """Chooses the model and its folder, and returns them with the command's closing message.

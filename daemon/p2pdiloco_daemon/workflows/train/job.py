@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.ollama_rules import require_runnable_name
+from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -75,7 +75,7 @@ def run_train(options: TrainOptions) -> int:
         raise UserError("--rollouts needs the node that --no-train leaves out; choose one of them")
     require_valid_variable()  # This checks the environment variable that names the relays.
     if options.ollama is not None:
-        require_runnable_name(options.ollama)
+        require_valid_name(options.ollama)
     if options.push is not None:
         from p2pdiloco_daemon.workflows.export.push import require_account
 

@@ -82,7 +82,7 @@ class OllamaDelivery:
     def require_ollama(self) -> None:
         """Raises UserError if Ollama does not answer. This needs no signed run, and is quick."""
         with self._checking(), interruptible():
-            asyncio.run(ollama.require_ollama(self.request.name))
+            asyncio.run(ollama.require_ollama())
 
     def prepare(
         self, spec: RunSpec, place: Path, forkserver: Forkserver | None, *, has_finished: bool
@@ -101,8 +101,7 @@ class OllamaDelivery:
         if not has_finished:
             with self._checking():
                 require_space(spec, place, needs.file_bytes, uses_converter=uses_converter)
-            with self._checking(), interruptible():
-                asyncio.run(self._keep_earlier_model())
+            self._tell_of_earlier_model()
         with logging_store_errors():
             write_json(self.directory / OLLAMA_FILE, self.request)
         return needs.kind
@@ -112,9 +111,9 @@ class OllamaDelivery:
         name = self.request.name
         say(f"giving the model to Ollama as {name} ...", file=sys.stderr)
         try:
-            await self._import(folder)
+            await ollama.import_model(name, folder / ollama.MODELFILE)
         except ollama.OllamaFailed as error:
-            commands = [ollama.create_command(name, folder), ollama.run_command(name)]
+            commands = [ollama.import_command(name, folder), ollama.run_command(name)]
             return (
                 f"Ollama has not taken the model ({error}), but its files are in {folder}\n"
                 f"once that is mended, this finishes the job: {ollama.in_shell(*commands)}"
@@ -123,38 +122,11 @@ class OllamaDelivery:
         self.is_done = True
         return f"it is in Ollama: {ollama.in_shell(ollama.run_command(name))}"
 
-    async def _keep_earlier_model(self) -> None:
-        """Gives a model that has the requested name a second one, and tells the user.
-
-        This is done before the training, so that it holds even if the user finishes the job.
-        """
+    def _tell_of_earlier_model(self) -> None:
         name = self.request.name
-        earlier_id = None
-        with suppress(ollama.OllamaFailed):  # `require_ollama` has reported that.
-            earlier_id = await ollama.model_id(name)
-        if earlier_id:
-            kept = ollama_rules.name_for_earlier(name, earlier_id)
-            warn(
-                f"Ollama has a model {name} already. The new one will take that name, so the "
-                f"earlier one is kept as {kept}"
-            )
-            await ollama.copy_model(name, kept)
-
-    async def _import(self, folder: Path) -> None:
-        """Creates the model, and keeps a different one that has its name under another tag."""
-        name = self.request.name
-        earlier_id = await ollama.model_id(name)
-        if earlier_id is None:
-            await ollama.create_model(name, folder)
-            return
-        kept = ollama_rules.name_for_earlier(name, earlier_id)
-        was_kept = await ollama.model_id(kept) is not None
-        await ollama.copy_model(name, kept)
-        await ollama.create_model(name, folder)
-        if await ollama.model_id(name) != earlier_id:
-            say(f"Ollama's earlier model {name} is kept as {kept}")
-        elif not was_kept:  # Only the import shows that it was this very model.
-            await ollama.remove_model(kept)
+        with suppress(ollama.OllamaFailed), interruptible():  # `require_ollama` has reported that.
+            if asyncio.run(ollama.model_id(name)):
+                say(f"Ollama's present model {name} will be kept under another name")
 
     def _choose_type(self, spec: RunSpec, forkserver: Forkserver | None) -> OllamaNeeds:
         """Returns the needs of the type that is given or fits best, and says which and why."""

@@ -85,7 +85,7 @@ def test_without_ollama_the_request_stays_open_and_one_command_finishes_it(noted
     folder = noted / 'Ada\'s "$(model)"'
     said = asyncio.run(OllamaDelivery.wanted(noted, None, None, ()).deliver(folder))
     assert shlex.split(said.partition("finishes the job: ")[2]) == [
-        *("ollama", "create", "tuned", "-f", str(folder / "Modelfile")),
+        *("p2pdiloco", "ollama", "tuned", str(folder)),
         *("&&", "ollama", "run", "tuned"),
     ]
     assert OllamaDelivery.wanted(noted, None, None, ()) is not None
