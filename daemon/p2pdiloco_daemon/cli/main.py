@@ -28,7 +28,7 @@ from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
 from p2pdiloco_daemon.system.output import queue_output
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 from p2pdiloco_daemon.system.processes.command import enable_events, send_event
-from p2pdiloco_daemon.system.terminal import choose_output
+from p2pdiloco_daemon.system.terminal import as_printed, choose_output
 
 _READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
 """The commands whose arguments may contain an invite, which the shell may have split."""
@@ -57,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         message = _message_of(error)
         send_event("error", message)
         write_to_log_file(f"ERROR {message}")
-        print(f"p2pdiloco: {message}", file=sys.stderr)
+        print(as_printed(f"p2pdiloco: {message}"), file=sys.stderr)
         return 2 if isinstance(error, UserError) else 1
     except (KeyboardInterrupt, asyncio.CancelledError):
         return 130

@@ -64,6 +64,7 @@ from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.lasting_import import freeze_objects
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import open_log_file
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, forkserver_on_demand
 from p2pdiloco_daemon.system.terminal import say, styled, warn, warning_line
 
@@ -276,16 +277,16 @@ def _show(
     draft: RunSpec, hardware: Hardware, time_row: Callable[[Report], str] | None, report: AnyReport
 ) -> None:
     """Prints the report of the preflight check, or only its summary if the output is brief."""
-    lines = report.lines()
-    brief = []
-    # The report of a script's run has no summary, but such a run's output is never brief.
-    if isinstance(report, Report):
-        rows = summary_rows(report, draft, trains_here=hardware.node is not None)
-        if time_row:
-            rows["time"] = time_row(report)
-            lines.append(rows["time"])
-        brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
-        brief += map(warning_line, summary_warnings(report))
+    if not isinstance(report, Report):  # A script's run has neither data nor a summary.
+        say("\n".join([*report.lines(), ""]), file=sys.stderr)
+        return
+    lines = report.lines(mark=private)
+    rows = summary_rows(report, draft, trains_here=hardware.node is not None)
+    if time_row:
+        rows["time"] = time_row(report)
+        lines.append(rows["time"])
+    brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
+    brief += map(warning_line, summary_warnings(report))
     say("\n".join([*lines, ""]), brief="\n".join(brief), file=sys.stderr)
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from p2pdiloco_daemon.service.job import NODE, Job
 from p2pdiloco_daemon.service.log_files import leave_note, open_log
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.system.private_text import redacted
 from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command
 from p2pdiloco_daemon.system.signals import interruptible
 
@@ -84,7 +85,7 @@ def _run_node(command: Sequence[str]) -> tuple[int, str]:
     finally:
         node.release()
         node.drain(_DRAIN_S)
-    return node.process.returncode, node.error or node.last_line
+    return node.process.returncode, redacted(node.error or node.last_line)
 
 
 def main(arguments: Sequence[str]) -> int:

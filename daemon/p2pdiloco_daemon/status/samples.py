@@ -9,6 +9,7 @@ from rich.text import Text
 
 from p2pdiloco.display import escaped
 from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
+from p2pdiloco_daemon.system.private_text import private
 
 SIDE_BY_SIDE_COLUMNS = 80
 """A terminal narrower than this shows one answer below the other."""
@@ -34,7 +35,9 @@ def sample_lines(
     if not shown:
         return []
     heading = f"{' and '.join(kinds)}, with the likeliest answers before and after training:"
-    return [heading, "", *(_side_by_side(each, min(width, COLUMNS_MAX)) for each in shown)]
+    # Even its answer to the general prompt may repeat a row that the model has learnt.
+    tables = (private(_side_by_side(each, min(width, COLUMNS_MAX))) for each in shown)
+    return [heading, "", *tables]
 
 
 def general_lines(general: GeneralResult | None) -> list[str]:

@@ -15,7 +15,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from p2pdiloco_daemon.system.log_file import LogFileHandler
 from p2pdiloco_daemon.system.processes.command import WarningEvents
-from p2pdiloco_daemon.system.terminal import is_brief, is_essential, warning_line
+from p2pdiloco_daemon.system.terminal import as_printed, is_brief, is_essential, warning_line
 
 OURS = ("p2pdiloco", "p2pdiloco_daemon", "p2pdiloco_bootstrap")
 REPEAT_S = 60.0
@@ -50,8 +50,9 @@ class _StderrFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         if not (is_brief() and sys.stderr.isatty()):
-            return super().formatMessage(record)
-        return warning_line(record.message) if record.levelno >= logging.WARNING else record.message
+            return as_printed(super().formatMessage(record))
+        message = as_printed(record.message)
+        return warning_line(message) if record.levelno >= logging.WARNING else message
 
 
 class _BriefFilter(logging.Filter):

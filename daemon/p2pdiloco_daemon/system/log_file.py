@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from p2pdiloco_daemon.system.output_queue import OutputQueue
+from p2pdiloco_daemon.system.private_text import redacted
 
 LOG_FILE = "activity.log"
 OLDER_LOG_FILE = "activity.log.1"
@@ -75,8 +76,8 @@ def log_file_path() -> Path | None:
 
 
 def write_to_log_file(text: str) -> None:
-    """Logs the text with the time. Invites are removed, because people attach logs to reports."""
-    without_invites = _INVITE.sub("(an invite)", text)
+    """Logs the text with the time, without invites or data, as people attach logs to reports."""
+    without_invites = _INVITE.sub("(an invite)", redacted(text))
     line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {without_invites}\n"
     _queue.put(line.encode(errors="backslashreplace"))
 

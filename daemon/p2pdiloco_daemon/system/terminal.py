@@ -1,8 +1,8 @@
 """Decides how much `train` and `join` print.
 
 By default they print only warnings, and what a person needs in order to act. With `--verbose`,
-under a supervisor, and in every other command, everything is printed. The log file always gets
-everything.
+under a supervisor, and in every other command, everything is printed. The log file gets everything
+but what may quote the data.
 """
 
 import argparse
@@ -10,6 +10,7 @@ import sys
 from typing import TextIO
 
 from p2pdiloco_daemon.system.log_file import write_to_log_file
+from p2pdiloco_daemon.system.private_text import redacted, unmarked
 
 _ESSENTIAL_KEY = "is_essential"
 ESSENTIAL = {_ESSENTIAL_KEY: True}
@@ -23,6 +24,7 @@ TERSE_FLAG = "--terse"
 """A hidden flag with which `train` tells its `export` child to keep the output brief."""
 
 _is_brief = False
+_is_supervised = False
 
 
 class Detail(str):
@@ -44,8 +46,9 @@ def choose_output(*, is_verbose: bool, is_supervised: bool = False) -> None:
 
     A supervised command prints everything, because its supervisor keeps or reads the output.
     """
-    global _is_brief
+    global _is_brief, _is_supervised
     _is_brief = not is_verbose and not is_supervised
+    _is_supervised = is_supervised
 
 
 def is_brief() -> bool:
@@ -63,9 +66,14 @@ def say(text: str, *, brief: str | None = None, file: TextIO | None = None) -> N
     """
     write_to_log_file(text)
     if not _is_brief:
-        print(text, file=file, flush=True)
+        print(as_printed(text), file=file, flush=True)
     elif not isinstance(text, Detail):
-        print(brief or text, file=file, flush=True)
+        print(as_printed(brief or text), file=file, flush=True)
+
+
+def as_printed(message: str) -> str:
+    """Returns a message as stdout and stderr get it. Under a supervisor, those end up in a log."""
+    return redacted(message) if _is_supervised else unmarked(message)
 
 
 def warn(text: str) -> None:

@@ -9,6 +9,7 @@ import pytest
 from p2pdiloco_daemon.cli import main
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.system.log_file import LOG_FILE
+from p2pdiloco_daemon.system.private_text import LEFT_OUT
 from p2pdiloco_daemon.system.terminal import is_brief
 
 COMMAND = """
@@ -29,6 +30,19 @@ terminal.say("said")
 terminal.say(terminal.Detail("detail"))
 terminal.say("long", brief="short")
 terminal.warn("printed")
+"""
+QUOTES = """
+import logging, pathlib, sys
+from p2pdiloco_daemon.system import log, log_file, terminal
+from p2pdiloco_daemon.system.private_text import private
+
+terminal.choose_output(is_verbose=False, is_supervised=sys.argv[2] == "supervised")
+log.configure_logging()
+log_file.open_log_file(pathlib.Path(sys.argv[1]))
+log_file.DRAIN_S = 60.0
+logging.warning("logged %s", private("ROW"))
+terminal.say(f"said {private('ROW')}")
+terminal.warn(f"printed {private('ROW')}")
 """
 REPEATS = """
 import errno, logging, os, pathlib, sys
@@ -71,6 +85,16 @@ def test_what_is_printed_and_what_is_kept(tmp_path: Path, mode: str, printed: li
     output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
     assert last_words(output) == printed
     assert last_words((tmp_path / LOG_FILE).read_text()) == EVERYTHING
+
+
+@pytest.mark.parametrize(("mode", "printed"), [("typed", "ROW"), ("supervised", LEFT_OUT)])
+def test_a_row_reaches_a_person_but_neither_the_log_nor_a_supervisor(
+    tmp_path: Path, mode: str, printed: str
+) -> None:
+    command = [sys.executable, "-c", QUOTES, str(tmp_path), mode]
+    output = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
+    assert output.count(f" {printed}\n") == 3
+    assert (tmp_path / LOG_FILE).read_text().count(f" {LEFT_OUT}\n") == 3
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """`train` and `join`, as people type them, print little and keep the rest in a log file."""
 
+import json
 import re
 from contextlib import ExitStack
 from pathlib import Path
@@ -62,3 +63,8 @@ def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
     annas_log = (anna.directory / LOG_FILE).read_text()
     for detail in ("fragment 0 v", "this run needs about"):
         assert detail in annas_log and detail not in anna.words()
+
+    questions = [json.loads(row)["question"] for row in data.read_text().splitlines()[:-1]]
+    assert any(question in owner.words() for question in questions)
+    for log in (owners_log, annas_log):
+        assert not [question for question in questions if question in log]

@@ -12,6 +12,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.provision.child_calls import TOKENIZE, ByteCount, TokenizeRequest
 from p2pdiloco_daemon.storage.own_paths import remember_paths, remembered_paths
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
@@ -59,9 +60,9 @@ async def tokenize(
                 TOKENIZE, request, TIMEOUTS, on_progress=show, forkserver=forkserver
             )
         except UserError as error:
-            raise OwnDataError(f"--data: {error}") from error
+            raise OwnDataError(f"--data: {private(error)}") from error
         except ChildFailed as error:
-            raise OwnDataError(f"--data: {doing.lower()} failed: {error}") from error
+            raise OwnDataError(f"--data: {doing.lower()} failed: {private(error)}") from error
     for line in lines:
         report.add_data_note(line)
     report.scored_on = await asyncio.to_thread(scored_on, spec, files)

@@ -22,6 +22,7 @@ from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.report import Checked, GgufFacts
 from p2pdiloco_daemon.system.gguf_converter import START_S
 from p2pdiloco_daemon.system.output import queuing_children
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -152,10 +153,12 @@ def check_draft(request: CheckRequest, forkserver: Forkserver | None = None) -> 
         with interruptible(), queuing_children():
             check = call_in_child(DRAFT_CHECK, request, forkserver=forkserver, shares_stderr=True)
             return asyncio.run(check)
+    except UserError as error:
+        raise UserError(private(error)) from error
     except ChildFailed as error:
         if error.exit_code == -signal.SIGKILL:
             raise UserError(f"the preflight check was killed; probably {OUT_OF_MEMORY}") from error
-        raise UserError(f"the preflight check failed: {error}; see above") from error
+        raise UserError(f"the preflight check failed: {private(error)}; see above") from error
     finally:
         with suppress(OSError):  # the terminal may be gone
             Console(stderr=True).show_cursor()  # a progress bar that was killed leaves it hidden

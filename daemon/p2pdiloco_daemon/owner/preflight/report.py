@@ -9,7 +9,7 @@ on several uplinks, and whether a group of members would finish sooner than one 
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from pydantic import BaseModel
 from rich.filesize import decimal
@@ -40,6 +40,8 @@ from p2pdiloco_daemon.training.memory.estimates import (
     save_period_s,
     scratch_bytes,
 )
+
+Mark = Callable[[str], str]
 
 GOSSIP_LACKS = "no robust merges and no `rollback`: one bad member can spoil the model"
 CLASSES_SHOWN = 12
@@ -267,12 +269,13 @@ class Report(BaseModel):
     """What an export as GGUF will need, or None unless the run trains a language model."""
     warnings: list[str]
 
-    def lines(self) -> list[str]:
+    def lines(self, mark: Mark = str) -> list[str]:
+        """Returns the report as text. Whatever may quote the data passes through `mark`."""
         sections = {
             "verdict": self._verdict_lines(),
             "run": [f"{self.name}, task {self.task}"],
             "model": _model_lines(self.model, self.images),
-            "data": [self.sharing, *self._data_lines()],
+            "data": [self.sharing, *self._data_lines(mark)],
             "code": _code_lines(self.code) if self.code else [],
             "method": _method_lines(self.method),
             "step": [self.step.line() if self.step else "not tried"],
@@ -285,7 +288,7 @@ class Report(BaseModel):
             "export": [self.gguf.line()] if self.gguf else [],
             "time": self.time.lines() if self.time else [],
             "outlook": _outlook_lines(self.outlook),
-            "warning": self.warnings,
+            "warning": list(map(mark, self.warnings)),
         }
         rendered = []
         for title, lines in sections.items():
@@ -299,10 +302,12 @@ class Report(BaseModel):
         caveat = f"; see {plural(len(self.warnings), 'warning')} below" if self.warnings else ""
         return [head + caveat, *map(_swarm_verdict, self.outlook[:1])]
 
-    def _data_lines(self) -> list[str]:
+    def _data_lines(self, mark: Mark) -> list[str]:
         if self.data is None:
-            return _prompt_lines(self.code) if self.code else []
-        return _image_lines(self.data, self.images) if self.images else _text_lines(self.data)
+            return _prompt_lines(self.code, mark) if self.code else []
+        if self.images:
+            return _image_lines(self.data, self.images, mark)
+        return _text_lines(self.data, mark)
 
     def advice_on_4bit(self) -> list[str]:
         """Returns a line on what small GPUs would gain by `rl.load_in_4bit`, if anything."""
@@ -556,39 +561,38 @@ def _class_counts(classes: dict[str, int]) -> str:
     return "; ".join(counts[:CLASSES_SHOWN]) + more
 
 
-def _image_lines(data: DataFacts, images: ImageFacts) -> list[str]:
+def _image_lines(data: DataFacts, images: ImageFacts, mark: Mark) -> list[str]:
     return [
-        *data.files.lines(),
+        *map(mark, data.files.lines()),
         f"{data.num_examples:,} images to train on, {data.num_held_out:,} held out",
-        f"classes: {_class_counts(images.classes)}",
+        f"classes: {mark(_class_counts(images.classes))}",
         f"scaled to {images.width} x {images.height} pixels; augmentation: {images.augment}",
     ]
 
 
-def _text_lines(data: DataFacts) -> list[str]:
+def _text_lines(data: DataFacts, mark: Mark) -> list[str]:
     trained = f"{data.num_examples:,} examples{from_chats(data.num_rows, data.num_examples)}"
     held_out = f"{data.num_held_out:,}{from_chats(data.num_held_out_rows, data.num_held_out)}"
     examples = f"{trained} to train on, {held_out} held out"
     roles = data.files.role_line()
     role_lines = [f"columns: {roles}"] if roles else []
     lines = [
-        *data.files.lines(),
-        *role_lines,
+        *map(mark, [*data.files.lines(), *role_lines]),
         f"{examples}; {data.num_tokens:,} tokens, loss on {data.num_targets:,}",
-        *_held_out_lines(data),
-        f"first example: {_quoted(data.sample)}",
+        *_held_out_lines(data, mark),
+        f"first example: {mark(_quoted(data.sample))}",
     ]
     if data.sample_rejected:
-        lines.append(f"chosen: {_quoted(data.sample_targets)}")
-        lines.append(f"rejected: {_quoted(data.sample_rejected)}")
+        lines.append(f"chosen: {mark(_quoted(data.sample_targets))}")
+        lines.append(f"rejected: {mark(_quoted(data.sample_rejected))}")
     elif data.sample_targets != data.sample:
-        lines.append(f"loss on: {_quoted(data.sample_targets)}")
+        lines.append(f"loss on: {mark(_quoted(data.sample_targets))}")
     if data.classes:
-        lines.append(f"{len(data.classes):,} classes: {_class_counts(data.classes)}")
+        lines.append(f"{len(data.classes):,} classes: {mark(_class_counts(data.classes))}")
     return lines
 
 
-def _held_out_lines(data: DataFacts) -> list[str]:
+def _held_out_lines(data: DataFacts, mark: Mark) -> list[str]:
     """Says where the held-out examples come from, unless there is nothing unusual to tell."""
     if not data.num_held_out:
         return [f"{ALL_TRAINED}; --eval-data (data.eval_paths) names files to measure it on"]
@@ -600,17 +604,17 @@ def _held_out_lines(data: DataFacts) -> list[str]:
         count = f"an even sample of the {count}"
     return [
         f"held out: {count} in data.eval_paths, and nothing of the training data",
-        *(f"held out: {line}" for line in data.validation_files.lines()),
+        *(f"held out: {mark(line)}" for line in data.validation_files.lines()),
     ]
 
 
-def _prompt_lines(code: CodeFacts) -> list[str]:
+def _prompt_lines(code: CodeFacts, mark: Mark) -> list[str]:
     num_training = code.contents.num_training_rows
     num_held_out = code.contents.num_held_out_rows
     if not num_training:
         return []
     return [
-        *code.files.lines(),
+        *map(mark, code.files.lines()),
         f"{num_training:,} prompts to train on, {num_held_out:,} held out",
         f"columns: {shown(', '.join(code.contents.columns)[:400])}",
     ]

@@ -9,6 +9,7 @@ from p2pdiloco.data.records import Progress
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.system.disk_space import is_disk_full
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.progress import BYTE, Meter, showing
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
@@ -80,7 +81,7 @@ class ProvisionReport:
         self.files = replace(self.files, data_source=source)
 
     def add_data_note(self, line: str) -> None:
-        logger.info("%s", line, extra=ESSENTIAL)
+        logger.info("%s", private(line), extra=ESSENTIAL)
         self.files = replace(self.files, data_notes=(*self.files.data_notes, line))
 
     def set_base_source(self, source: str) -> None:

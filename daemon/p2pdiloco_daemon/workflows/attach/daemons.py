@@ -12,6 +12,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.system.private_text import unmarked
 from p2pdiloco_daemon.system.processes.command import Event, SupervisedCommand, cli_command
 
 LEAVE_S = 10.0
@@ -67,7 +68,7 @@ class OwnDaemon:
         last_line = self._command.last_line
         if error is None and code != _USAGE_ERROR:
             return f"it ended with status {code}: {last_line}"
-        reason = error or last_line  # argparse exits before there are events
+        reason = unmarked(error or last_line)  # argparse exits before there are events
         first, *others = reason.split("\n")
         hint = f" (flags go in {self._name}_options)" if " --" in f" {first}" else ""
         return "\n".join([first + hint, *others])

@@ -35,8 +35,9 @@ from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.owner.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.owner.tries import directory_for
 from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_from
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
-from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.system.terminal import Detail, say
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 STEM_CHARS_MAX = 40
@@ -141,7 +142,7 @@ def _written(path: Path, draft: RunSpec, notes: list[str], options: Collection[s
     write_draft(path, draft, options)
     written = f"wrote {path}, the run's description, and {owner_key_path(path)}, the owner's key"
     for note in notes:
-        say(note)
+        say(Detail(private(note)) if isinstance(note, Detail) else private(note))
     say(
         f"{written}; keep the key to yourself",
         brief=f"wrote {path} and the owner's key, {owner_key_path(path)}; keep the key to yourself",

@@ -8,6 +8,7 @@ from rich.cells import cell_len
 
 from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
 from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, GeneralResult, Sample
+from p2pdiloco_daemon.system.private_text import unmarked
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of
 
 SCORES = Evaluation(
@@ -20,7 +21,7 @@ SCORES = Evaluation(
 
 def lines_of(directory: Path, scores: Evaluation, width: int, exports: bool = False) -> list[str]:
     options = replace(options_of(FOLLOWED, directory), exports=exports)
-    return farewell(options, 100, "confirmed", scores, width).split("\n")
+    return unmarked(farewell(options, 100, "confirmed", scores, width)).split("\n")
 
 
 def test_a_wide_terminal_has_columns_and_a_narrow_one_stacks_them(tmp_path: Path) -> None:
@@ -40,7 +41,8 @@ def test_a_command_that_exports_gets_the_result_alone(tmp_path: Path) -> None:
 def test_the_general_chats_have_a_line_a_warning_and_each_models_answer(tmp_path: Path) -> None:
     sample = Sample("Why?", *(Answer(text, is_cut=False) for text in ("base", "last", "earlier")))
     general = GeneralResult(sample=sample, words="general chats: 3, 9", warning="it has forgotten")
-    text = farewell(options_of(FOLLOWED, tmp_path), 100, "confirmed", SCORES, 50, (), general)
+    options = options_of(FOLLOWED, tmp_path)
+    text = unmarked(farewell(options, 100, "confirmed", SCORES, 50, (), general))
     assert "prompt:  Why?\nbefore:  base\nbest:    earlier\nfinal:   last\n" in text
     assert "general chats: 3, 9\nwarning: it has forgotten\n" in text
 
