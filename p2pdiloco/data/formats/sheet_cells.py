@@ -2,10 +2,10 @@
 
 import re
 from bisect import bisect_right
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import date, time, timedelta
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import IO, Any
 
 from openpyxl.cell.read_only import ReadOnlyCell
@@ -19,6 +19,9 @@ from p2pdiloco.data.formats.format_codes import UnsupportedFormatError
 from p2pdiloco.data.formats.number_formats import formatted_number, formatted_text, general_number
 from p2pdiloco.data.formats.unpacking import LINE_BYTES, UnpackedSize
 from p2pdiloco.data.limits import CHUNK_BYTES
+
+COLUMNS_MAX = 16_384
+"""The most columns that Excel allows in a sheet."""
 
 _NO_RESULT = NoText("", "a formula without a result")
 _COVERED = NoText("", "a part of a merged cell that begins in another column")
@@ -62,6 +65,9 @@ class SheetRow:
     merged: list[MergedCell]
     """The merged cells that have a text and reach into this row."""
     is_hidden: bool
+    """Whether the sheet hides the row: by hand, by a filter, or in a collapsed group."""
+    hidden_columns: frozenset[int]
+    """The indexes of the columns that the sheet hides."""
 
     @property
     def lacks_results(self) -> bool:
@@ -102,10 +108,10 @@ def sheet_rows(sheet: Any, size: UnpackedSize) -> Iterator[SheetRow]:
             # Empty cells and repeated strings take no room in the file, so count them here.
             all_texts = [*cells, *(each.text for each in reaching)]
             size.add(LINE_BYTES + 8 * len(all_texts) + sum(map(len, all_texts)))
-            attributes = parser.row_dimensions.pop(str(number), {})
-            is_hidden = attributes.get("hidden") in ("1", "true")
+            is_hidden = _is_hidden(parser.row_dimensions.pop(str(number), {}), "ht")
             if any(map(str.strip, cells)):
-                yield SheetRow(number, cells, [each for each in reaching if each.text], is_hidden)
+                with_text = [each for each in reaching if each.text]
+                yield SheetRow(number, cells, with_text, is_hidden, parser.hidden_columns)
 
 
 class _Parser(WorkSheetParser):  # type: ignore[misc]
@@ -121,6 +127,16 @@ class _Parser(WorkSheetParser):  # type: ignore[misc]
         # XlsxWriter, and so pandas, stores 0 for every formula and asks for a calculation.
         settings = sheet.parent._archive.read("xl/workbook.xml")
         self._stand_ins = (None, 0) if _ASKS_FOR_RESULTS.search(settings) else (None,)
+
+    @cached_property
+    def hidden_columns(self) -> frozenset[int]:
+        """The indexes of the hidden columns, which the XML lists before the first row."""
+        hidden: set[int] = set()
+        for span in self.column_dimensions.values():
+            if _is_hidden(span, "width"):
+                last = min(int(span.get("max", span["min"])), COLUMNS_MAX)
+                hidden.update(range(int(span["min"]) - 1, last))
+        return frozenset(hidden)
 
     def parse_cell(self, element: Any) -> dict[str, Any]:
         cell: dict[str, Any] = super().parse_cell(element)
@@ -205,6 +221,11 @@ def _merged_ranges(source: IO[bytes]) -> Iterator[MergedCell]:
         for reference in _MERGED_RANGE.findall(whole_tags):
             left, top, right, bottom = range_boundaries(reference.decode())
             yield MergedCell(range(left - 1, right), range(top, bottom + 1))
+
+
+def _is_hidden(attributes: Mapping[str, str], size: str) -> bool:
+    """Returns whether a row or column is marked as hidden, or its attribute `size` is zero."""
+    return attributes.get("hidden") in ("1", "true") or float(attributes.get(size, 1)) == 0
 
 
 def _format_code(sheet: Any, style_id: int) -> str:

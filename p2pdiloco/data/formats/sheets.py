@@ -1,7 +1,10 @@
-"""Reads the sheets of an Excel workbook. Every cell becomes the text that the sheet shows."""
+"""Reads the sheets of an Excel workbook. Every cell becomes the text that the sheet shows.
+
+What the workbook hides is left out: sheets, rows, and the columns that the spec does not name.
+"""
 
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from typing import IO, TYPE_CHECKING, Any
@@ -9,7 +12,7 @@ from typing import IO, TYPE_CHECKING, Any
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.formats.csv_layout import TITLE_LINES_MAX, with_unnamed
 from p2pdiloco.data.formats.csv_rows import named_rows
-from p2pdiloco.data.formats.sheet_layout import sheet_layout
+from p2pdiloco.data.formats.sheet_layout import SheetLayout, sheet_layout
 from p2pdiloco.data.formats.unpacking import UnpackedSize, damaged
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import shown
@@ -21,6 +24,7 @@ from p2pdiloco.files.splits import is_for_evaluation
 if TYPE_CHECKING:
     from p2pdiloco.data.formats.sheet_cells import SheetRow
 
+_HIDDEN = "a row or column that the sheet hides; unhide it to train on it"
 _NO_RESULTS = (
     "formulas have no saved result, and count as empty (open the workbook, recalculate and save it)"
 )
@@ -48,9 +52,12 @@ def sheets(
         if not head:
             continue
         layout = sheet_layout(head, sheet.max_column or 0, shapes)
-        names = layout.names
+        hidden = _columns_left_out(head[0].hidden_columns, layout, shapes, where, report)
+        names = _without(layout.names, hidden)
         if not (shapes.takes_any or shapes.matching(with_unnamed(names))):
-            mismatch = shapes.mismatch([title for title in layout.titles if title])
+            mismatch = shapes.mismatch(
+                [title for title in _without(layout.titles, hidden) if title]
+            )
             mismatches.append(mismatch)
             report.skip(mismatch, where)
             continue
@@ -58,16 +65,42 @@ def sheets(
         tables.append(sheet)
         first_rows = head[layout.header.stop :]
         body = (
-            (_origin(where, row), row.filled(len(names), without=layout.notes))
-            for row in chain(first_rows, rows)
+            (_origin(where, row), _without(row.filled(len(names), without=layout.notes), hidden))
+            for row in _visible(chain(first_rows, rows), where, report)
         )
         if first_rows:
             yield where, named_rows(body, names, shapes, report, where)
     if not tables:
         raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")
-    if _num_rows(tables) < _num_rows(book.worksheets) / 2:
-        what = "most rows are in skipped sheets; unhide or rename those, or name their columns"
+    if _num_rows(tables) < _num_rows(visible) / 2:
+        what = "most rows are in skipped sheets; rename those, or name their columns"
         report.warn(what, place)
+
+
+def _columns_left_out(
+    hidden: Collection[int], layout: SheetLayout, shapes: Shapes, place: str, report: DataReport
+) -> set[int]:
+    """Returns the hidden columns that the spec does not name, and reports those with a title."""
+    names = with_unnamed(layout.names)
+    named = set(chain.from_iterable(shapes.named))
+    left_out = set(hidden) - {column for column, name in enumerate(names) if name in named}
+    for column, title in enumerate(layout.titles):
+        if title and column in left_out:
+            report.skip(_HIDDEN, f"{place}, column {shown(title)}")
+    return left_out
+
+
+def _without(cells: list[str], columns: Collection[int]) -> list[str]:
+    """Empties the cells of these columns, so that the others keep their positions."""
+    return ["" if column in columns else cell for column, cell in enumerate(cells)]
+
+
+def _visible(rows: Iterable["SheetRow"], place: str, report: DataReport) -> Iterator["SheetRow"]:
+    for row in rows:
+        if row.is_hidden:
+            report.skip(_HIDDEN, _origin(place, row))
+        else:
+            yield row
 
 
 def _num_rows(worksheets: Iterable[Any]) -> int:
@@ -92,7 +125,7 @@ def _origin(place: str, row: "SheetRow") -> str:
 def _filled_rows(
     sheet: Any, place: str, report: DataReport, size: UnpackedSize
 ) -> Iterator["SheetRow"]:
-    """Yields the rows that have content, and warns of hidden rows and formulas without results."""
+    """Yields the rows that have content, and warns of formulas without results."""
     from p2pdiloco.data.formats.sheet_cells import sheet_rows  # It imports openpyxl.
 
     rows = sheet_rows(sheet, size)
@@ -102,12 +135,9 @@ def _filled_rows(
         if not batch:
             return
         for row in batch:
-            origin = _origin(place, row)
             # Warn for any column: one without results looks empty, so it may never be chosen.
-            if row.lacks_results:
-                report.warn(_NO_RESULTS, origin)
-            if row.is_hidden:
-                report.warn("a row that the sheet hides or filters out is read too", origin)
+            if row.lacks_results and not row.is_hidden:
+                report.warn(_NO_RESULTS, _origin(place, row))
             yield row
 
 

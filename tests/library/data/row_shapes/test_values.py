@@ -21,6 +21,7 @@ from p2pdiloco.data.formats.csv_rows import named_rows
 from p2pdiloco.data.prompts import read_prompts
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -190,10 +191,23 @@ def test_a_mark_goes_by_the_stored_number(code: str) -> None:
     assert Read(saved(book_of(*rows, C2=code, C3=code, C4=code))).answers == ["y", "z"]
 
 
-def test_hidden_rows_are_pointed_out() -> None:
-    book = book_of(["text", "label"], ["a", "x"], ["b", "y"])
-    book.active.row_dimensions[3].hidden = True
-    assert "filters out is read too: t.xlsx, sheet Sheet, row 3" in Read(saved(book)).remarks
+@pytest.mark.parametrize("hiding", ['hidden="1"', 'hidden="true"', 'ht="0" customHeight="1"'])
+@pytest.mark.parametrize("number", [2, 3, 200])
+def test_hidden_rows_are_left_out(hiding: str, number: int) -> None:
+    book = book_of(["text", "label"], *(["a", f"x{i}"] for i in range(2, 201)))
+    read = Read(saved(book, SHEET, f'<row r="{number}"', f'<row r="{number}" {hiding}'))
+    assert read.answers == [f"x{i}" for i in range(2, 201) if i != number]
+    assert f"unhide it to train on it: t.xlsx, sheet Sheet, row {number}" in read.remarks
+
+
+def test_hidden_columns_are_left_out_unless_they_are_named() -> None:
+    book = book_of(["text", "label", "system", "salary"], ["a", "x", "Private.", "900"])
+    book.active.column_dimensions.group("B", "D", hidden=True)
+    read = Read(saved(book))
+    assert (read.prompts, read.answers) == (["a"], ["x"])
+    assert "column system; t.xlsx, sheet Sheet, column salary" in read.remarks
+    survey = DataSurvey(DataSpec(source="files", paths=("t.xlsx",)), Path())
+    assert survey.table().rows == [{"text": "a"}]
 
 
 @pytest.mark.parametrize(
