@@ -26,10 +26,9 @@ from p2pdiloco.export.origin import TEMPLATES_FOLDER
 SENTENCEPIECE_FILE = "tokenizer.model"
 """transformers does not save this file again, but llama.cpp's converter needs it."""
 
-_SAMPLING_KEYS = (
-    *("temperature", "top_k", "top_p", "min_p", "top_h", "typical_p"),
-    *("epsilon_cutoff", "eta_cutoff", "repetition_penalty", "no_repeat_ngram_size"),
-)
+PENALTY_KEYS = ("repetition_penalty", "no_repeat_ngram_size")
+CUTOFF_KEYS = ("min_p", "top_h", "typical_p", "epsilon_cutoff", "eta_cutoff")
+_SAMPLING_KEYS = ("temperature", "top_k", "top_p", *CUTOFF_KEYS, *PENALTY_KEYS)
 """The generation settings that can make a model choose another token than its likeliest."""
 
 Table = dict[str, Any]

@@ -16,9 +16,6 @@ from p2pdiloco_daemon.system.number_arguments import count_of
 if TYPE_CHECKING:
     from p2pdiloco_daemon.workflows.export.generate import Sampler
 
-TEXT_TEMPERATURE = 0.8
-"""The default without pictures. A question about a picture usually has one right answer."""
-
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
@@ -42,8 +39,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser.add_argument(
         "--temperature",
         type=_temperature,
-        help="0 takes the likeliest tokens; nothing else shapes the choice (default: "
-        f"{TEXT_TEMPERATURE}, or 0 with --image)",
+        help="replaces the export's settings; 0 takes the likeliest tokens (default: the "
+        "settings in its generation_config.json; without any, 0.8, or 0 with --image)",
     )
     parser.add_argument(
         "--system",
@@ -87,14 +84,11 @@ def run(arguments: argparse.Namespace) -> int:
         Sampler,  # imported late: torch takes seconds
     )
 
-    temperature = arguments.temperature
-    if temperature is None:
-        temperature = 0.0 if arguments.image else TEXT_TEMPERATURE
     sampler = Sampler(
         arguments.directory,
         arguments.tokens,
         arguments.seed,
-        temperature,
+        arguments.temperature,
         arguments.device,
         takes_pictures=bool(arguments.image),
     )

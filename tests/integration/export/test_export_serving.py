@@ -13,7 +13,9 @@ from transformers import GenerationConfig
 from p2pdiloco.export.context import context_tokens
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
+from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 SAMPLING = {"do_sample": True, "temperature": 0.75, "top_k": 20, "repetition_penalty": 1.05}
 ADAPTERS = pytest.mark.parametrize("adapter", [AdapterSpec(), None], ids=["lora", "whole"])
@@ -100,6 +102,13 @@ def test_a_model_of_labels_is_greedy_in_every_program(
     table = json_in(checkpoint / "generation_config.json")
     assert {key: table[key] for key in SAMPLING if key in table} == {"do_sample": False}
     GenerationConfig.from_pretrained(checkpoint).validate(strict=True)
+    folders = [checkpoint]
+    if adapter:
+        folders.append(tmp_path / "adapter")
+        export_checkpoint(member.directory, folders[-1], adapter_only=True, evaluates=False)
+    chat = [{"role": "user", "content": "Is 3 odd?"}]
+    for folder in folders:
+        assert Sampler(folder, 8, seed=0).answer(chat) == Sampler(folder, 8, 1, 0).answer(chat)
 
 
 @ADAPTERS

@@ -1,4 +1,4 @@
-"""`sample` decodes as its flags say, and is a chat that a person can use."""
+"""`sample` decodes as the export or its flags say, and is a chat that a person can use."""
 
 import io
 import json
@@ -43,8 +43,29 @@ def test_tokens_follow_from_the_logits_and_the_flags_alone(model: Path, temperat
     assert Sampler(model, 12, 5, temperature).answer(CHAT) == tokenizer.decode(tokens[-12:])
 
 
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"do_sample": False},
+        {"do_sample": False, "repetition_penalty": 5.0},
+        {"do_sample": True},
+        {"do_sample": True, "temperature": 0.05, "top_k": 9, "top_p": 0.7, "min_p": 0.5},
+    ],
+)
+def test_without_a_flag_the_tokens_are_those_of_transformers(
+    tmp_path: Path, settings: dict[str, float]
+) -> None:
+    folder = write_checkpoint(tmp_path, tiny_model())
+    (folder / "generation_config.json").write_text(json.dumps(settings))
+    plain, tokenizer = (k.from_pretrained(folder) for k in (AutoModelForCausalLM, AutoTokenizer))
+    prompt = tokenizer.apply_chat_template(CHAT, add_generation_prompt=True, return_tensors="pt")
+    torch.manual_seed(5)
+    tokens = plain.generate(**prompt, max_new_tokens=12)[0, -12:]
+    assert Sampler(folder, 12, 5).answer(CHAT) == tokenizer.decode(tokens)
+
+
 def test_a_seed_repeats_a_chat_but_not_each_turn(model: Path) -> None:
-    samplers = [Sampler(model, 8, seed) for seed in (0, 0, 1)]
+    samplers = [Sampler(model, 8, seed, temperature=0.8) for seed in (0, 0, 1)]
     first, again, other = ([each.answer(CHAT), each.answer(CHAT)] for each in samplers)
     assert first == again and len({*first, *other}) == 4
 

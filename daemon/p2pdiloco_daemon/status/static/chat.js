@@ -4,7 +4,7 @@
 import { plural, byId, el, onlyServes, setText, whole } from "./text.js";
 
 const ANSWER_TOKENS = 256;
-const TEMPERATURE = 0.7;
+const TEMPERATURE = 0.7; // for a model whose export names none
 
 export const chat = {
   model: null,
@@ -107,11 +107,12 @@ export const chat = {
     this.running = new AbortController();
     this.tell("Writing…");
     this.draw();
+    const sampling = this.model?.temperature === null ? { temperature: TEMPERATURE } : {};
     try {
       const response = await request(question.messages ? "/v1/chat/completions" : "/v1/completions", {
         method: "POST",
         headers: { "Content-Type": "application/json" },
-        body: JSON.stringify({ ...question, max_tokens: ANSWER_TOKENS, fit: true, temperature: TEMPERATURE, stream: true }),
+        body: JSON.stringify({ ...question, ...sampling, max_tokens: ANSWER_TOKENS, fit: true, stream: true }),
         signal: this.running.signal,
       });
       for await (const { choices: [choice], usage } of events(response)) {

@@ -178,12 +178,12 @@ def _remove_weights(source: Path) -> None:
 
 
 def _set_temperature(task: Task, source: Path) -> None:
-    """Gives a model of labels the temperature 0, which is how llama.cpp and Ollama say greedy.
+    """Gives a greedy model the temperature 0, which is how llama.cpp and Ollama say that.
 
     Both writers take the GGUF file's and the Modelfile's sampling settings from `source`.
     """
-    if task.conventions.has_labels:
-        with editing(source / "generation_config.json") as table:
+    with editing(source / "generation_config.json") as table:
+        if task.conventions.has_labels or table.get("do_sample") is False:
             table["temperature"] = 0
 
 

@@ -6,7 +6,7 @@ is rounded to bf16 or 4 bits, or runs on the CPU.
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cached_property, partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -30,7 +30,9 @@ from p2pdiloco.data.records import Message
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.conventions import recorded_system_message
+from p2pdiloco.export.decoding import GREEDY, Decoding, decoding_of
 from p2pdiloco.export.modelfile import end_tokens_of
+from p2pdiloco.export.settings import CUTOFF_KEYS, PENALTY_KEYS
 from p2pdiloco.models import earlier
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint
 from p2pdiloco.models.earlier import has_tokenizer
@@ -48,6 +50,10 @@ from p2pdiloco_daemon.workflows.export.sample_memory import needed_bytes, run_of
 
 logger = logging.getLogger(__name__)
 
+TEXT_DECODING = Decoding(temperature=0.8)
+"""The decoding of an export that names none. Answers about pictures are greedy instead, since they
+are usually right or wrong."""
+
 _PRECISIONS: tuple[Precision, ...] = ("float32", "bf16", "4bit")
 _MODEL_FILES = ["config.json", "generation_config.json", "model*.safetensors*"]
 _LOAD_ERRORS = OSError, ValueError, KeyError, RuntimeError, SafetensorError, StrictDataclassError
@@ -60,8 +66,8 @@ seeds 0 and 1 do not overlap."""
 class Sampler:
     """Generates up to `num_tokens` tokens at a time with an exported model.
 
-    Temperature 0 always takes the likeliest token. Of the model's own generation settings, only the
-    end tokens are used.
+    It decodes as the export's generation config says. A `temperature` replaces all of that but the
+    end tokens, and 0 always takes the likeliest token.
 
     `answer_about` needs `takes_pictures`, without which a 4-bit model is loaded without its vision
     tower.
@@ -72,7 +78,7 @@ class Sampler:
         directory: Path,
         num_tokens: int,
         seed: int,
-        temperature: float = 0.8,
+        temperature: float | None = None,
         device: str = "auto",
         *,
         takes_pictures: bool = False,
@@ -103,11 +109,12 @@ class Sampler:
         defaults = defaults_in(tokenizer)
         # The caller gives the system message, since it may choose to give none.
         self._tokenizer = with_defaults(tokenizer, replace(defaults, system=None))
-        self._ends = end_tokens_of(self._tokenizer, own or self._model.generation_config)
-        sampling: dict[str, object] = {}
-        if temperature:
-            # A top_k of 0 turns off the default of transformers, which is the top 50 tokens.
-            sampling = {"do_sample": True, "temperature": temperature, "top_k": 0}
+        settings = own or self._model.generation_config
+        self._ends = end_tokens_of(self._tokenizer, settings)
+        if temperature is None:
+            sampling = _sampling_of(settings, GREEDY if takes_pictures else TEXT_DECODING)
+        else:
+            sampling = _arguments_of(Decoding(temperature))
         self._model.generation_config = GenerationConfig(
             eos_token_id=self._ends or None, **sampling
         )
@@ -217,6 +224,17 @@ class Sampler:
     def _decode(self, ids: list[int]) -> str:
         """Decodes tokens, including special ones, which the model may have learnt to write."""
         return str(self._tokenizer.decode(ids, clean_up_tokenization_spaces=False))
+
+
+def _sampling_of(settings: GenerationConfig, default: Decoding) -> dict[str, object]:
+    """Returns the settings that choose a token. Those of lengths, beams and caches are left out."""
+    decoding = decoding_of(settings) or default
+    keys = (*PENALTY_KEYS, *CUTOFF_KEYS) if decoding.temperature else PENALTY_KEYS
+    return _arguments_of(decoding) | {key: getattr(settings, key) for key in keys}
+
+
+def _arguments_of(decoding: Decoding) -> dict[str, object]:
+    return {"do_sample": True, **asdict(decoding)} if decoding.temperature else {}
 
 
 def _tokenizer_source(directory: Path) -> str:

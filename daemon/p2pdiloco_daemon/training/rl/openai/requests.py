@@ -10,7 +10,7 @@ nothing, and is refused otherwise. `neutral.py` lists those values.
 
 import json
 from array import array
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Annotated, Literal, Self
 
 from pydantic import (
@@ -23,6 +23,7 @@ from pydantic import (
     model_validator,
 )
 
+from p2pdiloco.export.decoding import Decoding
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
 from p2pdiloco_daemon.training.rl.openai.neutral import is_neutral, refusal_of
 from p2pdiloco_daemon.training.rl.worker.worker import QUESTIONS_BYTES_MAX, Question
@@ -163,6 +164,14 @@ class GenerationRequest(_Object):
         if field and field.description and first["type"] not in ("missing", "value_error"):
             return f"{name}: expected {field.description}", name
         return f"{'.'.join(map(str, first['loc']))}: {message}", name
+
+    def with_default(self, decoding: Decoding | None) -> Self:
+        """Fills in what the request leaves open, unless it has a temperature of its own."""
+        given = self.model_fields_set
+        if decoding is None or "temperature" in given:
+            return self
+        missing = {name: value for name, value in asdict(decoding).items() if name not in given}
+        return self.model_copy(update=missing)
 
     def questions(self, seed: int) -> list[Question]:
         """Returns a worker request for each choice, prompt by prompt.

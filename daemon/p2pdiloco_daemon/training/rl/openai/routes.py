@@ -102,6 +102,7 @@ class Completions:
             "owned_by": "p2pdiloco",
             "chats": worker.chats,
             "max_model_len": worker.length_max,
+            "temperature": worker.decoding.temperature if worker.decoding else None,
         }
         return model if "model" in request.match_info else {"object": "list", "data": [model]}
 
@@ -110,6 +111,7 @@ class Completions:
             return web.json_response(self._models(request))
         body = await _read(request)
         worker = self._worker()
+        body = body.with_default(worker.decoding)
         seed = secrets.randbits(63) if body.seed is None else body.seed
         reply = (
             ChatReply(body, self.model, seed)

@@ -5,11 +5,12 @@ its own (`process.py`). The two differ only in their `Resources`.
 """
 
 import gc
+import json
 import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +18,7 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.export.decoding import GREEDY, decoding_of
 from p2pdiloco.models.hardware.accelerators import float_type, free_unused_memory, is_out_of_memory
 from p2pdiloco.models.memory.fit import Precision, Preferences, stored_precision
 from p2pdiloco.optim.fragments import fragments_of
@@ -131,7 +133,12 @@ class _Assembly:
             evaluations = self._evaluations(resources, plan)
         length_max = spec.data.sequence_length
         context = context_length(engine, length_max, has_turns=turns is not None)
-        control.post(Ready(self._start.device, detokenizer.chats, self._describe(engine), context))
+        has_labels = self._task.conventions.has_labels
+        decoding = GREEDY if has_labels else decoding_of(engine.model.generation_config)
+        fields = json.dumps(decoding and asdict(decoding))
+        control.post(
+            Ready(self._start.device, detokenizer.chats, self._describe(engine), context, fields)
+        )
         on_ready()
         return RolloutLoop(
             control,

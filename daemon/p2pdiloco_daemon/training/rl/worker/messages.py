@@ -153,6 +153,8 @@ class Ready:
     """A description of the worker's precision and cache, for the log."""
     length_max: int = 0
     """The most tokens of a prompt and its answer."""
+    decoding: str = "null"
+    """JSON: the fields of the `Decoding` that the run's export asks for, or null."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ fail, and are not retried. The work of RL runs is in `trajectories.py`.
 """
 
 import asyncio
+import json
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor
@@ -15,6 +16,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import get_args
 
+from p2pdiloco.export.decoding import Decoding
 from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.paging import pieces
@@ -168,6 +170,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         """Whether the model has a chat template; None until the worker is ready."""
         self.length_max = 0
         """The most tokens of a prompt and its answer, once the worker is ready."""
+        self.decoding: Decoding | None = None
+        """The decoding that the run's export asks for, if any, once the worker is ready."""
         self._options = options
         self._on_event = on_event
         self._executor = executor
@@ -294,6 +298,8 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                 child.is_ready = True
                 self.chats = message.chats
                 self.length_max = message.length_max
+                fields = json.loads(message.decoding)
+                self.decoding = fields and Decoding(**fields)
                 logger.info("%s generates on %s, %s", self.name, message.device, message.plan)
             case _:
                 pass

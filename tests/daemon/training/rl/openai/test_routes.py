@@ -14,6 +14,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
+from p2pdiloco.export.decoding import Decoding
 from p2pdiloco_bootstrap.libp2p.transport.serving import serving_on_tcp
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH, MODELS_PATH, add_api
 from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, build_app, serving_page
@@ -52,6 +53,7 @@ class Worker:
 
     chats = True
     length_max = 2048
+    decoding: Decoding | None = None
 
     def __init__(self, *events: AnswerEvent, is_busy: bool = False) -> None:
         self._events = events
@@ -166,6 +168,25 @@ def test_what_is_asked_reaches_the_worker() -> None:
             seed=1,
         )
     ]
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        ({}, (0.6, 20, 0.9)),
+        ({"temperature": None}, (0.6, 20, 0.9)),
+        ({"top_p": 0.5}, (0.6, 20, 0.5)),
+        ({"temperature": 1}, (1, 0, 1)),
+    ],
+)
+def test_a_request_without_a_temperature_is_decoded_as_the_export_says(
+    body: dict[str, float], expected: tuple[float, int, float]
+) -> None:
+    worker = Worker(*ANSWER)
+    worker.decoding = Decoding(0.6, top_k=20, top_p=0.9)
+    ask(worker, **body)
+    [question] = worker.questions
+    assert (question.temperature, question.top_k, question.top_p) == expected
 
 
 def test_the_defaults_of_other_servers_change_nothing() -> None:
