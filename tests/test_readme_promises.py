@@ -231,9 +231,6 @@ WHOLE_RUNS = {
         "tests/integration/commands/test_demo_command.py"
         "::test_a_node_is_killed_and_the_others_agree"
     ),
-    "a swarm with the last release": (
-        "tests/integration/swarm/test_last_release.py::test_an_old_and_a_new_node_train_one_model"
-    ),
     "a run to a real client": (
         "tests/clients/test_train_with_a_friend.py"
         "::test_ollama_gives_the_answers_that_an_owner_and_a_friend_have_trained"

@@ -25,7 +25,6 @@ jobs:
       options: --init --privileged --shm-size 2g  # the network tests make namespaces
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
-      REQUIRE_LAST_RELEASE: "1"  # that test fails where it would be skipped
     steps:
       - uses: actions/checkout@v6
         with:

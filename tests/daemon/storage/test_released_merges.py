@@ -1,4 +1,4 @@
-"""Old and new nodes train together, so they must compute the same bits."""
+"""Stored merges are replayed, so today's code must compute the same bits as the last release."""
 
 import subprocess
 import sys

@@ -17,7 +17,7 @@ from tests.fixtures.resolve_drafts import KINDS, draft_text, settings
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 SINCE_0_3 = [
     (release, defaults)
-    for release in ("0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0")
+    for release in ("0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0")
     for defaults in (None, release[:3])
 ]
 """These releases know the key `defaults`, so they have recorded drafts with and without it."""
@@ -48,7 +48,9 @@ def runs_of(release: str, keyed: bool = False) -> dict[str, RunSpec]:
     return runs
 
 
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize(
+    "release", ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"]
+)
 def test_the_defaults_of_the_spec_itself_are_those_of_every_release(release: str) -> None:
     bare, today = recorded(release)["bare"], settings(RunSpec(name="run"))
     assert bare and {key: today[key] for key in bare} == bare
