@@ -4,13 +4,19 @@
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from transformers import GenerationConfig
+from typing import Protocol
 
 TOP_K_OF_TRANSFORMERS = 50
 """The `top_k` with which transformers samples if the config has none."""
+
+
+class GenerationSettings(Protocol):
+    """The part of transformers' `GenerationConfig` that is read here. None means not set."""
+
+    do_sample: bool | None
+    temperature: float | None
+    top_k: int | None
+    top_p: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +33,7 @@ class Decoding:
 GREEDY = Decoding(temperature=0.0)
 
 
-def decoding_of(settings: "GenerationConfig") -> Decoding | None:
+def decoding_of(settings: GenerationSettings) -> Decoding | None:
     """Returns the decoding that the config asks for, or None if it leaves that to the program."""
     if settings.do_sample is False or settings.temperature == 0:
         return GREEDY
