@@ -32,7 +32,7 @@ from p2pdiloco.spec.task import PACKAGE_TASKS_PROTOCOL_VERSION, task_definition
 from p2pdiloco.spec.versions import DATA_REQUIREMENTS, RELEASES, TRAINING_REQUIREMENTS
 from p2pdiloco_daemon.cli.catalog import COMMANDS, Role
 from p2pdiloco_daemon.cli.main import build_parser
-from p2pdiloco_daemon.status.figures import Metric
+from p2pdiloco_daemon.status.figures import Metric, Private
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.view import Status
 
@@ -284,6 +284,8 @@ class _StatusPage:
                 label += f" ({self.metric(metrics[-1].name)})"
                 meaning.append(metrics[-1].help)
             meaning += [described[name]] if name in described else []
+            if Private() in get_args(hints.get(name)):
+                meaning.append("It [needs the token](#the-token).")
             if dataclasses.is_dataclass(value):
                 child = f"{path}.{key}".lstrip(".")
                 if (first := self.first_paths.setdefault(type(value), child)) == child:

@@ -29,7 +29,7 @@ from p2pdiloco_bootstrap.membership.relay_urls import default_relays
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.status.control import ACTION_HEADER
+from p2pdiloco_daemon.status.control import request_headers
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET, SIBLING_SOCKET
@@ -207,12 +207,18 @@ class PagedDaemon(Daemon):
     """A daemon that names its status page in its log."""
 
     _page: str | None = None
+    _token = ""
     _log_start = 0
 
     @property
     def page(self) -> str:
-        """The address of its page, once it has one."""
+        """The bare address of its page, once it has one."""
         return wait_until(f"the page of {self.name}", self._find_page)
+
+    @property
+    def page_with_token(self) -> str:
+        """The address that it has printed, which opens the whole page."""
+        return f"{self.page}/?token={self._token}"
 
     @property
     def port(self) -> int:
@@ -223,8 +229,9 @@ class PagedDaemon(Daemon):
         if self._page is None:
             with self.log.open(errors="replace") as log:
                 log.seek(self._log_start)
-                told = re.search(r"the status page is at (\S+)/\n", log.read())
-            self._page = told[1] if told else None
+                told = re.search(r"the status page is at (\S+)/(?:\?token=(\w+))?\n", log.read())
+            if told:
+                self._page, self._token = told.groups("")
         return self._page
 
     def status(self) -> JsonObject | None:
@@ -232,8 +239,9 @@ class PagedDaemon(Daemon):
         page = self._find_page()
         if page is None:
             return None
+        url = f"{page}/api/status?token={self._token}"
         try:
-            status: JsonObject = json.loads(self.ask(f"{page}/api/status", timeout_s=2))
+            status: JsonObject = json.loads(self.ask(url, timeout_s=2))
             return status
         except (OSError, ValueError, http.client.HTTPException):
             return None
@@ -385,7 +393,7 @@ class NodeProcess(PagedDaemon):
 
     def post(self, name: str, body: bytes = b"") -> None:
         """Asks for an action that its page offers."""
-        url, headers = f"{self.page}/api/{name}", {ACTION_HEADER: "1"}
+        url, headers = f"{self.page}/api/{name}", request_headers(self._token)
         self.ask(urllib.request.Request(url, body, headers, method="POST"))
 
     def settle(self) -> None:

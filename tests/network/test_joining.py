@@ -76,7 +76,7 @@ def on_page(daemon: PagedDaemon, selector: str) -> str:
     """Returns a text of its page, and leaves a screenshot beside its log."""
 
     def look() -> str:
-        with required_browser() as browser, opened(browser, daemon.page) as page:
+        with required_browser() as browser, opened(browser, daemon.page_with_token) as page:
             page.screenshot(path=daemon.log.with_suffix(".png"), full_page=True)
             assert "undefined" not in page.content()
             return page.locator(selector).inner_text()

@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.lock_probe import page_port
+from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
@@ -54,8 +54,8 @@ def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
             subprocess.run(command, env=os.environ | variables, timeout=PATIENCE_S, check=True)
 
         def node_status() -> JsonObject:
-            port = wait_until("the node's page", lambda: page_port(node))
-            return json.loads(owner.ask(f"http://127.0.0.1:{port}/api/status"))
+            page = wait_until("the node's page", lambda: noted_page(node))
+            return json.loads(owner.ask(f"{page.url}api/status?token={page.token}"))
 
         def counted() -> int:
             return sum(load_kept(node).total_usage.values())

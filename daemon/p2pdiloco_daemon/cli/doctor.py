@@ -32,7 +32,7 @@ from p2pdiloco_daemon.storage.local_runs import (
     local_peers,
     take_directory,
 )
-from p2pdiloco_daemon.storage.lock_probe import page_port
+from p2pdiloco_daemon.storage.page_file import running_page
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.workflows.doctor.checks import examine
 from p2pdiloco_daemon.workflows.doctor.connection_report import connection_report
@@ -211,8 +211,8 @@ def _with_controls(target: Target, directory: Path) -> Target:
     """Adds the node's limits, whether it has ended, and its live status if it is running."""
     record = load_record(directory)
     upload_bits_per_s = record.limits.upload_bits_per_s
-    port = page_port(directory) if target.is_running else None
-    status = read_status(port) if port else None
+    page = running_page(directory)
+    status = read_status(page) if page else None
     return replace(
         target,
         status=status,

@@ -10,9 +10,9 @@ from p2pdiloco_daemon.cli.runs.node_client import (
     add_target_options,
     exit_code,
     find_target,
-    is_listening,
     send_request,
 )
+from p2pdiloco_daemon.storage.page_file import is_listening
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -28,8 +28,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
     target, control = send_request(target, "leave", {})
-    if target.port is not None:
-        _wait_until_closed(target.port)
+    if target.page:
+        _wait_until_closed(target.page.port)
     print(f"Left: {target} keeps its files, and `p2pdiloco join` brings it back.")
     return exit_code(control)
 

@@ -52,9 +52,9 @@ def run(arguments: argparse.Namespace) -> int:
         print("\n".join(_rows(control, BOOTSTRAP_PEER_NAMES)))
     else:
         node, control = send_request(target, "limits", arguments.limits)
-        print(f"Limits of {node}{'' if node.port else ', which is not running'}:")
+        print(f"Limits of {node}{'' if node.page else ', which is not running'}:")
         print("\n".join(_rows(control, NAMES)))
-        if node.directory and is_owners(node.directory):
+        if is_owners(node.directory):
             print("Upload, traffic and writes include those of the bootstrap peer.")
     if control.pause:
         print(control.pause.sentence)

@@ -36,6 +36,6 @@ def run(arguments: argparse.Namespace) -> int:
     target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
     target, control = send_request(target, "pause", {"until": until})
     print(control.pause.sentence if control.pause else "The node is leaving, or the pause is over.")
-    if target.port is None:
+    if target.page is None:
         print(f"This holds from the next start of {target}, which is not running.")
     return exit_code(control)

@@ -32,7 +32,7 @@ def run(arguments: argparse.Namespace) -> int:
         print(f"That pause is over, but a limit holds. {pause.sentence}")
         if pause.cause in ("hours", "battery"):
             print("To run now all the same, resume again.")
-    elif target.port is None:
+    elif target.page is None:
         print(f"Not paused, but {target} is not running; start it with `p2pdiloco join`.")
     else:
         print("The node resumes.")

@@ -25,6 +25,7 @@ from p2pdiloco_daemon.cli.runs.node_client import (
     add_target_options,
     default_target,
     in_directory,
+    on_port,
     read_status,
 )
 from p2pdiloco_daemon.status import figures
@@ -32,6 +33,7 @@ from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, St
 from p2pdiloco_daemon.storage.local_runs import LocalRun, Need, Purpose, run_of
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
+from p2pdiloco_daemon.storage.page_file import Page, running_page
 
 _MEMBERS_SHOWN = 10
 """The most members that the summary lists."""
@@ -54,7 +56,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     node, local = _chosen(arguments)
-    status = read_status(node.port) if node and node.port is not None else None
+    status = _status_with_token(node.page) if node and node.page else None
     bootstrap_peer = _bootstrap_peer_status(local) if local else None
     main = status or bootstrap_peer
     if not main:
@@ -88,7 +90,7 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
     directory: Path | None = arguments.dir
     if directory is None:
         if arguments.port is not None:
-            return Target(port=arguments.port), None
+            return on_port(arguments.port), None
         return default_target(arguments.wanted_run, Need.ANY, Purpose.READ)
     refuse_relay(directory)
     local = run_of(directory)
@@ -97,7 +99,7 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
         return None, LocalRun(local.peers[:1])
     node = in_directory(directory)
     peers = [local.peers[0]]
-    if node.port:
+    if node.page:
         peers += [peer for peer in local.peers[1:] if not peer.is_node]
     return node, LocalRun(tuple(peers))
 
@@ -105,16 +107,15 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
 def _bootstrap_peer_status(local: LocalRun) -> JsonObject | None:
     """Returns the status of the run's bootstrap peer, or None unless it runs here and answers."""
     peer = local.peer(Need.BOOTSTRAP_PEER)
-    if not (peer and peer.is_running):
-        return None
-    with suppress(OSError, ValueError, KeyError, TypeError, RecursionError, UserError):
-        members_file = peer.directory / "first-peer" / "members.json"
-        url = str(json.loads(members_file.read_bytes())["page_url"])
-        port = int(url.rstrip("/").rpartition(":")[2])
-        status = read_status(port)
-        if status["run"]["id"] == peer.run_id and status["overview"]:  # The file may be stale.
-            return status
+    page = running_page(peer.directory) if peer else None
+    with suppress(UserError):
+        return _status_with_token(page) if page else None
     return None
+
+
+def _status_with_token(page: Page) -> JsonObject:
+    """Returns the status and the page's token, which the page itself never sends."""
+    return read_status(page) | {"page_token": page.token}
 
 
 def brief(own: JsonObject, whole: JsonObject) -> list[str]:
@@ -135,7 +136,7 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
         ("problem", _unexplained_error(own)),
         ("problem", (own.get("control") or {}).get("problem")),
         ("for newcomers", (own.get("access") or {}).get("join_command")),
-        ("page", whole["page_url"]),
+        ("page", _address(whole)),
     ]
     lines = [own["sentence"], *_row_lines(dict.fromkeys(rows))]
     lines += _card_lines(_cards(whole).get("headline", []))
@@ -171,6 +172,12 @@ def _card_lines(card: list[JsonObject]) -> Iterator[str]:
         text = row["text"] or "not known yet"
         note = f"({row['note']})" if row["note"] and not row["text"] else row["note"]
         yield f"{row['label'].lower():<19} {text:<13} {note}".rstrip()
+
+
+def _address(status: JsonObject) -> str | None:
+    """Returns the address that opens the whole page."""
+    token = status.get("page_token")
+    return f"{status['page_url']}?token={token}" if token else status["page_url"]
 
 
 def _run_row(status: JsonObject) -> tuple[str, str]:
@@ -315,7 +322,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
     ledger_text = ledger.format_map(status["tokens"]) if status["tokens"] else None
     tokens = (f"{unit}s", ledger_text)
     if status["state"] == NodeState.PAUSED:
-        return [*identity, ("state", status["state"]), tokens, ("page", status["page_url"])]
+        return [*identity, ("state", status["state"]), tokens, ("page", _address(status))]
     num_others = sum(member["alive"] and not member["is_self"] for member in status["members"])
     return [
         *identity,
@@ -330,7 +337,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("traffic", f"{sent} sent, {received} received"),
         *(("data", note) for note in files.get("data_notes", ())),
         ("problem", _unexplained_error(status)),
-        ("page", status["page_url"]),
+        ("page", _address(status)),
     ]
 
 

@@ -5,13 +5,11 @@ bootstrap peer keeps beside its limits; see `bootstrap_limits.py`.
 
 DIR/node-control.json        the limits, the pause, the node's name, and whether it has left
 DIR/node-traffic.json        the bytes sent and received on each of the last days
-DIR/node-page.json           the port of the page, and the process that serves it
 DIR/bootstrap-traffic.json   the bytes of the bootstrap peer, also by day
 """
 
 import json
 import logging
-import os
 from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
@@ -33,8 +31,8 @@ from p2pdiloco.limits.settings import NAMES, Limits
 from p2pdiloco.limits.traffic import Usage, combined
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco_daemon.limits.obstacles import FailedStart
-from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
-from p2pdiloco_daemon.storage.lock_probe import PAGE_FILE, is_undelivered
+from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 
 CONTROL_FILE = "node-control.json"
 TRAFFIC_FILE = "node-traffic.json"
@@ -164,13 +162,6 @@ def save_usage(directory: Path, usage: Usage, name: str = TRAFFIC_FILE) -> None:
     """Writes the traffic count. Raises StoreError if that fails."""
     days = {day.isoformat(): num_bytes for day, num_bytes in usage.items()}
     write_whole(directory / name, json.dumps(days, indent=1).encode(), ())
-
-
-def note_page(directory: Path, port: int, pid: int | None = None) -> None:
-    """Records the status page's port and the process that serves it. A failure is only logged."""
-    with logging_store_errors():
-        note = {"pid": pid or os.getpid(), "port": port}
-        write_whole(directory / PAGE_FILE, json.dumps(note).encode(), ())
 
 
 def _load(path: Path, adapter: TypeAdapter[T], advice: str) -> T | None:

@@ -16,7 +16,8 @@ from p2pdiloco_daemon.limits.files import (
 )
 from p2pdiloco_daemon.limits.requests import control_of
 from p2pdiloco_daemon.status.control import Control
-from p2pdiloco_daemon.storage.lock_probe import is_in_use, page_port
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.system import sensors
 
 
@@ -46,7 +47,7 @@ class LimitsProbe:
     def control(self) -> Control | None:
         """Returns the node's pause and limits, or None unless its page is up. This blocks."""
         situation = self._read()
-        if not (page_port(self._directory) and is_in_use(self._directory)):
+        if not (noted_page(self._directory) and is_in_use(self._directory)):
             return None
         threads = self.limits.threads or spare_threads(sensors.usable_cores())
         return control_of(self._state.record, situation, threads)

@@ -10,10 +10,11 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
-from p2pdiloco_daemon.limits.files import ControlState, note_page
+from p2pdiloco_daemon.limits.files import ControlState
 from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS, deadline_words, grant_lease
 from p2pdiloco_daemon.member.handover import InheritedFds, detach, hand_over
 from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.storage.page_file import note_page
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +46,7 @@ def start_background_delivery(
     except OSError as error:
         logger.warning("the final model cannot be served in the background: %s", error)
         return
-    note_page(directory, inherited.port, pid)
+    note_page(directory, inherited.page.port, pid)
     with suppress(OSError):  # The terminal may be gone.
         print(
             f"process {pid} serves this model in the background, without learner or GPU, "

@@ -26,7 +26,7 @@ from p2pdiloco.protocol.names import checked_name
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, note_page, why_ended
+from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, why_ended
 from p2pdiloco_daemon.limits.requests import after_request
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.member.handover import InheritedFds
@@ -47,7 +47,7 @@ from p2pdiloco_daemon.storage.directories import is_owners, remember_last_node
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
-from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered, page_port
+from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
     JOIN_FILE,
@@ -57,6 +57,7 @@ from p2pdiloco_daemon.storage.node_directory import (
 )
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.ownership import refuse_relay
+from p2pdiloco_daemon.storage.page_file import note_page, noted_page
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import log_file_path, open_log_file
 from p2pdiloco_daemon.system.processes.command import send_event
@@ -222,15 +223,17 @@ def _claim_directory(
         state.is_record_saved = record == state.record
         state.record = record
         remember_options(directory, options.to_saved())
-        inherited = InheritedFds(lock, _page_socket(options))
+        listener = _page_socket(options)
         stack.pop_all()
-    note_page(directory, inherited.port)
+    page = note_page(directory, listener.getsockname()[1])
     keep_log(options)
-    logger.info("the status page is at %s", inherited.page_url, extra=ESSENTIAL)
-    send_event("note", f"the status page is at {inherited.page_url}")
+    # A supervisor keeps this output in a log, which must not hold the token.
+    url = page.url_with_token if options.supervisor_fd is None else page.url
+    logger.info("the status page is at %s", url, extra=ESSENTIAL)
+    send_event("note", f"the status page is at {page.url}")
     if log_file_path():
         logger.info("the full log is in %s", log_file_path(), extra=ESSENTIAL)
-    return inherited, state
+    return InheritedFds(lock, listener, page), state
 
 
 def _check_before_takeover(options: JoinOptions, machine: Machine) -> None:
@@ -257,7 +260,8 @@ def _ports_of_running_node(node_dir: NodeDirectory) -> set[int | None]:
     with suppress(UserError):  # Damaged options name no port.
         saved, _ = JoinOptions.from_saved(remembered_options(node_dir.directory) or ())
         listen_port = saved.listen[1] or listen_port
-    return {page_port(node_dir.directory), listen_port}
+    page = noted_page(node_dir.directory)
+    return {page.port if page else None, listen_port}
 
 
 def _require_ports(options: JoinOptions, soon_free: Container[int | None] = ()) -> None:

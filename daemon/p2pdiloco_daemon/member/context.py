@@ -115,16 +115,16 @@ async def node_context(
         completions = Completions(expects_worker=options.compute.rollouts)
         page = build_app(
             lambda: control.shown(status.build()),
+            inherited.page.token,
             settle=settle,
             take_served=served.take,
             complete=completions.handle,
             act=partial(act_and_warn, control, status.build),
             goes_on=lambda: control.comes_back and not signalled.is_set(),
         )
-        status.page_url = await stack.enter_async_context(serving_page(page, inherited.page))
-        scripts = (
-            ScriptListener(status.summary, status.page_url) if options.compute.attach else None
-        )
+        status.page_url = await stack.enter_async_context(serving_page(page, inherited.listener))
+        url = inherited.page.url_with_token
+        scripts = ScriptListener(status.summary, url) if options.compute.attach else None
         if scripts:
             await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
         network = await stack.enter_async_context(

@@ -12,13 +12,14 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import BinaryIO, NoReturn
 
 from pydantic import TypeAdapter
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.limits.files import ControlState
-from p2pdiloco_daemon.status.app import page_url
+from p2pdiloco_daemon.storage.page_file import Page, note_page
 from p2pdiloco_daemon.system.log_file import close_log_file
 from p2pdiloco_daemon.system.output import passing_output_on
 from p2pdiloco_daemon.system.processes.command import cli_command
@@ -37,8 +38,9 @@ class InheritedFds:
 
     lock: BinaryIO
     """The lock of the node's directory."""
-    page: socket.socket
+    listener: socket.socket
     """The status page's listening socket. Requests that come during an exec wait in its queue."""
+    page: Page
 
     def __post_init__(self) -> None:
         # A forked child must close both, or it would hold them while it dies.
@@ -46,18 +48,10 @@ class InheritedFds:
 
     @property
     def fds(self) -> tuple[int, int]:
-        return self.lock.fileno(), self.page.fileno()
-
-    @property
-    def port(self) -> int:
-        return int(self.page.getsockname()[1])
-
-    @property
-    def page_url(self) -> str:
-        return page_url(self.page)
+        return self.lock.fileno(), self.listener.fileno()
 
     def close(self) -> None:
-        self.page.close()
+        self.listener.close()
         self.lock.close()
 
 
@@ -103,15 +97,15 @@ def detach(inherited: InheritedFds, state: ControlState, options: Sequence[str])
     return process.pid
 
 
-def receive_handover(fd: int) -> tuple[InheritedFds, ControlState]:
+def receive_handover(fd: int, directory: Path) -> tuple[InheritedFds, ControlState]:
     """Reads what `hand_over` or `detach` has left in the pipe `fd`."""
     with open(fd, "rb") as pipe:
         lock_fd, page_fd, state = TypeAdapter(_Handover).validate_json(pipe.read())
     for each in (lock_fd, page_fd):
         os.set_inheritable(each, False)
     lock = os.fdopen(lock_fd, "a+b", buffering=0)
-    page = socket.socket(fileno=page_fd)
-    return InheritedFds(lock, page), state
+    listener = socket.socket(fileno=page_fd)
+    return InheritedFds(lock, listener, note_page(directory, listener.getsockname()[1])), state
 
 
 def _pipe_with(inherited: InheritedFds, state: ControlState) -> int:

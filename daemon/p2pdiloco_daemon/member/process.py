@@ -73,7 +73,7 @@ def run_join(options: JoinOptions) -> int:
 def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
     """Receives the directory from the previous process. Returns None if nothing is left to do."""
     configure_logging()
-    fds, state = receive_handover(handover_fd)
+    fds, state = receive_handover(handover_fd, options.directory)
     keep_log(options)
     was_started_to_deliver = bool(options.serve_until)
     if was_started_to_deliver and not is_undelivered(options.directory):

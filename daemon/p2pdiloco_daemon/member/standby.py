@@ -90,7 +90,7 @@ class Standby:
         control = self.control
         name = self.control.state.record.name
         builder = StatusBuilder.of_member(self.node_dir, self.peer_id, name)
-        builder.page_url = self.inherited.page_url
+        builder.page_url = self.inherited.page.url
         builder.sentence = "Starting: loading torch."
 
         def read() -> view.Status:
@@ -123,6 +123,7 @@ class Standby:
         with stop_signals(self.supervisor_fd) as signalled:
             page = build_app(
                 read,
+                self.inherited.page.token,
                 take_served=lambda _report: None,  # A standby has no merges to pace.
                 complete=refuse,
                 act=control.act,
@@ -131,9 +132,10 @@ class Standby:
             async with AsyncExitStack() as stack:
                 stack.callback(exit_if_importing)
                 await stack.enter_async_context(control.watching())
-                await stack.enter_async_context(serving_page(page, self.inherited.page))
+                await stack.enter_async_context(serving_page(page, self.inherited.listener))
                 if self.attaches:
-                    scripts = ScriptListener(lambda: read().sentence, self.inherited.page_url)
+                    url = self.inherited.page.url_with_token
+                    scripts = ScriptListener(lambda: read().sentence, url)
                     await self._listen_for_scripts(stack, scripts)
                 await first_of(
                     signalled.wait(),

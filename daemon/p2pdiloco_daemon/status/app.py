@@ -4,15 +4,19 @@ It serves the page's static files, and the status as JSON (`/api/status`), as a 
 (`/api/events`) and as Prometheus metrics (`/metrics`). POST routes under `/api/` control the node,
 and `api_routes.py` adds the routes of OpenAI's API.
 
-Only the person at this machine is meant to use it, but a foreign web page in their browser can
-reach a loopback port in two ways. Against DNS rebinding, every request must name a loopback host.
-Against cross-site requests, a POST needs a header or content type that a foreign page cannot send
-without asking first, and must not name another site as its origin. The page itself loads nothing
-from elsewhere, and writes only text into its document.
+Every account of the machine can reach a loopback port. The controls and the `Private` fields of the
+status therefore need the page's token, as `Authorization: Bearer TOKEN` or as `?token=TOKEN`. No
+cookie carries it, because a browser would send that to every other port of 127.0.0.1 too.
+
+A foreign web page in the user's browser can reach the port in two ways. Against DNS rebinding,
+every request must name a loopback host. Against cross-site requests, a POST needs a header or
+content type that a foreign page cannot send without asking first, and must not name another site as
+its origin. The page itself loads nothing from elsewhere, and writes only text into its document.
 """
 
 import asyncio
 import errno
+import hmac
 import json
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -60,6 +64,11 @@ SHUTDOWN_TIMEOUT_S = 2.0
 
 ACTIONS = ("pause", "resume", "leave", "limits")
 _CONNECTIONS = web.AppKey("connections", Connections)
+_TOKEN = web.AppKey("token", str)
+_NEEDS_TOKEN = (
+    "this request needs the page's token, which `p2pdiloco status` prints with the page's address; "
+    "send it as `Authorization: Bearer TOKEN`"
+)
 _RECONNECT_SOON = b"retry: 500\n\n"
 """The field of a server-sent event that makes the browser reconnect after 500 ms."""
 _PAGE = "page.html"
@@ -84,6 +93,7 @@ _SECURITY_HEADERS = {
 
 def build_app(
     read_status: ReadStatus,
+    token: str,
     *,
     settle: Settle | None = None,
     take_served: TakeServed | None = None,
@@ -101,13 +111,14 @@ def build_app(
     connections = Connections()
     app = web.Application(middlewares=[_guard, connections.limit], client_max_size=BODY_BYTES_MAX)
     app[_CONNECTIONS] = connections
+    app[_TOKEN] = token
     streams = _EventStreams(read_status, event_interval_s, goes_on)
     app.on_response_prepare.append(_add_security_headers)
     app.on_shutdown.append(streams.close)
     _add_static_files(app.router)
 
-    async def get_status(_request: web.Request) -> web.Response:
-        return web.json_response(read_status().to_json())
+    async def get_status(request: web.Request) -> web.Response:
+        return web.json_response(read_status().to_json(redact=not _has_token(request)))
 
     async def get_metrics(_request: web.Request) -> web.Response:
         body = metrics.metrics_text(read_status()).encode()
@@ -117,12 +128,12 @@ def build_app(
     app.router.add_get("/api/events", streams.handle, allow_head=False)
     app.router.add_get("/metrics", get_metrics)
     if settle is not None:
-        app.router.add_post("/api/settle", _acting(lambda _request: settle()))
+        app.router.add_post("/api/settle", _controlling(lambda _request: settle()))
     if take_served is not None:
         app.router.add_post("/api/served", _acting(partial(_post_served, take_served)))
     if act is not None:
         for action in ACTIONS:
-            app.router.add_post(f"/api/{action}", _acting(partial(_post_action, act, action)))
+            app.router.add_post(f"/api/{action}", _controlling(partial(_post_action, act, action)))
     add_api(app.router, complete or _no_worker)
     return app
 
@@ -136,7 +147,7 @@ async def serving_page(app: web.Application, port: int | socket.socket) -> Async
         listening = listen_for_page(port) if isinstance(port, int) else port.dup()
         assert runner.server
         async with app[_CONNECTIONS].accepting(listening, runner.server):
-            yield page_url(listening)
+            yield f"http://{LOOPBACK}:{listening.getsockname()[1]}/"
     finally:
         await runner.cleanup()
 
@@ -159,10 +170,6 @@ def listen_for_page(port: int) -> socket.socket:
         raise
 
 
-def page_url(listening: socket.socket) -> str:
-    return f"http://{LOOPBACK}:{listening.getsockname()[1]}/"
-
-
 class _EventStreams:
     """Serves the `/api/events` streams, which send the status and its figures once a second."""
 
@@ -174,8 +181,8 @@ class _EventStreams:
         self._interval_s = interval_s
         self._closing = asyncio.Event()
         self._num_clients = 0
-        self._frame = b""
-        self._frame_time = -1.0
+        self._frames: dict[bool, tuple[float, bytes]] = {}
+        """The time and the bytes of the last frame, by whether it is redacted."""
 
     async def close(self, _app: web.Application) -> None:
         self._closing.set()
@@ -195,33 +202,39 @@ class _EventStreams:
         """Sends frames until shutdown, and then tells the page to reconnect, or says goodbye."""
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         await response.prepare(request)
+        redact = not _has_token(request)
         with suppress(ConnectionError, TimeoutError):  # the client disconnected
             while not self._closing.is_set():
                 async with asyncio.timeout(EVENT_WRITE_TIMEOUT_S):
-                    await response.write(self._current_frame())
+                    await response.write(self._current_frame(redact))
                 await is_set_within(self._closing, self._interval_s)
             if self._goes_on():
-                await response.write(self._current_frame() + _RECONNECT_SOON)
+                await response.write(self._current_frame(redact) + _RECONNECT_SOON)
             else:
-                await response.write(self._last_frame() + b"event: bye\ndata: {}\n\n")
+                await response.write(self._last_frame(redact) + b"event: bye\ndata: {}\n\n")
         return response
 
-    def _last_frame(self) -> bytes:
+    def _last_frame(self, redact: bool) -> bytes:
         """Returns the status as of now if the run is finished, since the page keeps showing it."""
-        self._frame = b""
-        return self._current_frame() if self._read_status().state is NodeState.FINISHED else b""
+        status = self._read_status()
+        return _frame(status, redact) if status.state is NodeState.FINISHED else b""
 
-    def _current_frame(self) -> bytes:
+    def _current_frame(self, redact: bool) -> bytes:
         """Returns the encoded status, which is reused for half an interval."""
         now = asyncio.get_running_loop().time()
-        if not self._frame or now - self._frame_time > self._interval_s / 2:
-            status = self._read_status()
-            document = status.to_json()
-            document["figures"] = figures.render(type(status), document)
-            data = json.dumps(document, separators=(",", ":"), allow_nan=False)
-            self._frame = f"data: {data}\n\n".encode()
-            self._frame_time = now
-        return self._frame
+        made_at, frame = self._frames.get(redact, (now, b""))
+        if not frame or now - made_at > self._interval_s / 2:
+            frame = _frame(self._read_status(), redact)
+            self._frames[redact] = now, frame
+        return frame
+
+
+def _frame(status: Status, redact: bool) -> bytes:
+    """Encodes the status and its figures as a server-sent event."""
+    document = status.to_json(redact=redact)
+    document["figures"] = figures.render(type(status), document)
+    data = json.dumps(document, separators=(",", ":"), allow_nan=False)
+    return f"data: {data}\n\n".encode()
 
 
 @web.middleware
@@ -247,6 +260,12 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         allowed = ", ".join(sorted(error.allowed_methods))
         message = f"{request.path} takes {allowed}, not {request.method}"
         return refuse(405, message, {"Allow": allowed})
+
+
+def _has_token(request: web.Request) -> bool:
+    scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
+    given = credentials.strip() if scheme.lower() == "bearer" else request.query.get("token", "")
+    return given.isascii() and hmac.compare_digest(given, request.app[_TOKEN])
 
 
 def _is_loopback(host: str) -> bool:
@@ -286,6 +305,16 @@ def _static_handler(body: bytes, content_type: str) -> Handler:
         return web.Response(body=body, content_type=content_type, charset="utf-8")
 
     return get_static
+
+
+def _controlling(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:
+    """Wraps the handler of a route that controls the node, so that it also requires the token."""
+    act = _acting(handle)
+
+    async def post(request: web.Request) -> web.StreamResponse:
+        return await act(request) if _has_token(request) else _error(403, _NEEDS_TOKEN)
+
+    return post
 
 
 def _acting(handle: Callable[[web.Request], Awaitable[Control | None]]) -> Handler:

@@ -1,4 +1,4 @@
-"""The status section that shows a node's pause and its limits."""
+"""The status section that shows a node's pause and limits, and the headers that change them."""
 
 from dataclasses import dataclass, field
 from typing import Annotated
@@ -8,6 +8,11 @@ from p2pdiloco_daemon.status.figures import Metric
 ACTION_HEADER = "X-P2PDiloco"
 """The header that every request that changes something must have. A custom header makes a browser
 ask this server first, before it sends a request from another site."""
+
+
+def request_headers(token: str) -> dict[str, str]:
+    """Returns the headers with which a client may read the whole status, and control the node."""
+    return {ACTION_HEADER: "1", "Authorization": f"Bearer {token}"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,6 +1,7 @@
 """The annotations that publish a field of the status, and the formatting of such fields.
 
 `Metric` exports a field to Prometheus. `Figure` shows it to people, on one of the page's cards.
+`Private` keeps it from those who lack the page's token.
 """
 
 import re
@@ -10,7 +11,7 @@ from functools import cache, reduce
 from math import inf
 from string import Formatter
 from types import UnionType
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, TypeVar, get_args, get_origin
 
 from rich.filesize import decimal
 
@@ -63,6 +64,27 @@ class Figure:
     """The name of a field with the number of examples behind the value, which ends the note."""
     replaced_by: str = ""
     """The name of a field of the same class, which hides this figure while it has a value."""
+
+
+@dataclass(frozen=True)
+class Private:
+    """Marks a field that may quote the data, as rows, a model's answers and error messages do.
+
+    Without the page's token, the field is null, or else an empty list or string. It cannot be a
+    `Metric`, because metrics need no token.
+    """
+
+
+@cache
+def private_fields(section: type) -> dict[str, object]:
+    """Returns the section's own `Private` fields, each with the value that stands in for it."""
+    empty_by_type: dict[object, object] = {str: "", Sequence: ()}
+    empty_values = {}
+    for field in fields(section):
+        kind, *annotations = get_args(field.type) or [field.type]
+        if Private() in annotations:
+            empty_values[field.name] = empty_by_type.get(get_origin(kind) or kind)
+    return empty_values
 
 
 def in_unit(text: str, unit: str) -> str:

@@ -2,8 +2,9 @@
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Literal, Self
+from typing import Annotated, Literal, Self
 
+from p2pdiloco_daemon.status.figures import Private
 from p2pdiloco_daemon.status.states import NodeState
 
 Tone = Literal["good", "busy", "idle", "warn", "bad"]
@@ -86,9 +87,9 @@ class Finding:
     label: str
     tone: Tone
     headline: str
-    detail: str
-    """More about the cause. It is untrusted text, because it may quote peers and child processes.
-    Like `advice`, it may be empty."""
+    detail: Annotated[str, Private()]
+    """More about the cause. It is untrusted text, because it may quote peers and child processes,
+    which `headline` and `advice` never do. Like `advice`, it may be empty."""
     advice: str
 
     @classmethod

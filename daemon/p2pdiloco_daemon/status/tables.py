@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated
 
-from p2pdiloco_daemon.status.figures import Metric
+from p2pdiloco_daemon.status.figures import Metric, Private
 
 
 class FragmentSync(StrEnum):
@@ -39,7 +39,7 @@ class DispatchedWorker:
     failures: int
     lies: int
     """Turns that failed verification."""
-    last_problem: str | None = None
+    last_problem: Annotated[str | None, Private()] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,13 +1,14 @@
 """The schema of the status, from which the JSON, the metrics, the command and the page are made.
 
 The fields are the keys of `GET /api/status`. A `Metric` annotation exports a field, and a `Figure`
-shows it to people. Fields may be added, but none is ever renamed or changes its unit. Durations
-(`_s`) are monotonic seconds, and `None` means "not known yet". The sections that are not frozen are
-the base classes of reports, which are updated in place.
+shows it to people. Any field that may quote the data must be marked `Private`. Fields may be added,
+but none is ever renamed or changes its unit. Durations (`_s`) are monotonic seconds, and `None`
+means "not known yet". The sections that are not frozen are the base classes of reports, which are
+updated in place.
 
 Begin with `Status`, near the end. Its fields hold the sections, which are dataclasses too. Further
 sections are defined in `workers.py`, `whole_run.py`, `tables.py` and `plan.py`. `figures.py`
-explains the arguments of both annotations. The docstrings of the sections and their fields are
+explains the arguments of the annotations. The docstrings of the sections and their fields are
 published in docs/reference/status.md, and the glossary in ARCHITECTURE.md defines their terms.
 """
 
@@ -22,7 +23,7 @@ from p2pdiloco.limits.settings import WRITE_BYTES_PER_DAY_DEFAULT
 from p2pdiloco_daemon.status import whole_run
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.counters import Totals
-from p2pdiloco_daemon.status.figures import Figure, Metric
+from p2pdiloco_daemon.status.figures import Figure, Metric, Private, private_fields
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.findings import Finding
 from p2pdiloco_daemon.status.plan import Plan as Plan
@@ -47,6 +48,7 @@ from p2pdiloco_daemon.status.workers import Fit as Fit
 from p2pdiloco_daemon.status.workers import Learner as Learner
 from p2pdiloco_daemon.status.workers import Learning as Learning
 from p2pdiloco_daemon.status.workers import Rollouts as Rollouts
+from p2pdiloco_daemon.system.private_text import redacted, unmarked
 
 CURVE_POINTS_MAX = 500
 """The most points that are sent of a curve. That is enough for a chart, and only 10 kB of JSON."""
@@ -115,8 +117,8 @@ class Files:
     """Where the data and the base model come from. A field is None if the run has no such files."""
 
     base_source: Annotated[str | None, Figure("Base model", "text", "setup")] = None
-    data_source: Annotated[str | None, Figure("Data", "text", "setup")] = None
-    data_notes: Sequence[str] = ()
+    data_source: Annotated[str | None, Figure("Data", "text", "setup"), Private()] = None
+    data_notes: Annotated[Sequence[str], Private()] = ()
     """Notes on which parts of this member's own data were read, and which were skipped."""
     shards_held: Annotated[
         int | None,
@@ -126,7 +128,7 @@ class Files:
     shards_total: Annotated[int | None, Metric("shards_in_run", "Training shards in the run.")] = (
         None
     )
-    problem: str | None = None
+    problem: Annotated[str | None, Private()] = None
     """Why a required file is currently unavailable."""
 
 
@@ -334,7 +336,8 @@ class Status:
     run: Run
     state: NodeState
     sentence: str
-    """The node's activity and its reason, in words that a volunteer understands."""
+    """The node's activity and its reason, in words that a volunteer understands. Without the token,
+    it has only the headlines of `findings`."""
     findings: Sequence[Finding] = ()
     """The parts of `sentence`, each with its cause and advice. The most important comes first."""
     remaining: Remaining | None = None
@@ -378,7 +381,7 @@ class Status:
     """None unless the learner trains a mixture of experts."""
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share, or on the bootstrap peer of all)."""
-    recent_episodes: Sequence[Episode] = ()
+    recent_episodes: Annotated[Sequence[Episode], Private()] = ()
     """A sample of episodes, newest first. It comes from this node's rollout worker, or on the
     bootstrap peer from a member's."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
@@ -421,13 +424,16 @@ class Status:
     ] = field(default_factory=dict)
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
     network: Network = field(default_factory=Network)
-    events: Sequence[Event] = ()
+    events: Annotated[Sequence[Event], Private()] = ()
     """Newest first."""
     counters: Totals = field(default_factory=dict)
     """The values of the Prometheus counters; see `counters.py`. The JSON leaves them out."""
 
-    def to_json(self) -> JsonObject:
-        """Returns the document of `GET /api/status`, with plain types, bounded lists and no NaN."""
+    def to_json(self, *, redact: bool = False) -> JsonObject:
+        """Returns the document of `GET /api/status`, with plain types, bounded lists and no NaN.
+
+        With `redact`, the `Private` fields are empty, and other texts lose their marked parts.
+        """
         bounded = dataclasses.replace(
             self,
             loss_curve=self.loss_curve[-CURVE_POINTS_MAX:],
@@ -441,8 +447,11 @@ class Status:
             events=self.events[:EVENTS_MAX],
             counters={},
         )
-        document: JsonObject = _plain(bounded)
+        document: JsonObject = _plain(bounded, redact)
         del document["counters"]
+        document["is_redacted"] = redact
+        if redact:
+            document["sentence"] = " ".join(each["headline"] for each in document["findings"])
         document["num_members"] = len(self.members)
         document["tokens"] |= {
             "rejected_total": self.tokens.rejected_total,
@@ -460,18 +469,22 @@ def snapshot(section: type[_T], source: object, **values: object) -> _T:
     return section(**{name: getattr(source, name) for name in names}, **values)
 
 
-def _plain(value: object) -> Any:
+def _plain(value: object, redact: bool) -> Any:
     """Converts `value` to JSON types. NaN and infinity become null."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Enum):
         return value.value
-    if value is None or isinstance(value, int | str):
+    if isinstance(value, str):
+        return redacted(value) if redact else unmarked(value)
+    if value is None or isinstance(value, int):
         return value
     if dataclasses.is_dataclass(value):
-        return {f.name: _plain(getattr(value, f.name)) for f in dataclasses.fields(value)}
+        values = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
+        section: type = type(value)
+        return _plain(values | private_fields(section) if redact else values, redact)
     if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): _plain(item, redact) for key, item in value.items()}
     if isinstance(value, Sequence):
-        return [_plain(item) for item in value]
+        return [_plain(item, redact) for item in value]
     raise TypeError(f"a status holds no {type(value).__name__}")

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from p2pdiloco_daemon.status.figures import Figure, Metric
+from p2pdiloco_daemon.status.figures import Figure, Metric, Private
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,7 +162,7 @@ class Sample:
 class GeneralResult:
     """How the base and the exported model do on everyday chats that are not from the run's data."""
 
-    sample: Sample
+    sample: Annotated[Sample, Private()]
     words: str
     """The losses as a line of text."""
     loss_before: float | None = None
@@ -288,7 +288,7 @@ class Evaluation:
     """The share of the standard sample that the curves cover, which is below 1 in a short run."""
     schedule: str | None = None
     """Why an evaluation is running now, or why none is."""
-    problem: str | None = None
+    problem: Annotated[str | None, Private()] = None
     """Why the model is not being evaluated."""
     scorer: str | None = None
     """What the learner on this machine does for evaluation, if there is one."""
@@ -300,8 +300,8 @@ class Evaluation:
     """The losses before and after training, in words. Like `samples`, it is set only at the end."""
     earlier_model: str | None = None
     """Says which model is exported, if that is not the final one."""
-    samples: Sequence[Sample] = ()
-    comparison_problem: str | None = None
+    samples: Annotated[Sequence[Sample], Private()] = ()
+    comparison_problem: Annotated[str | None, Private()] = None
     """Why the loss before training or the samples are missing."""
 
 

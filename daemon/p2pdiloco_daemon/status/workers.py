@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Self
 
-from p2pdiloco_daemon.status.figures import Figure, Metric
+from p2pdiloco_daemon.status.figures import Figure, Metric, Private
 from p2pdiloco_daemon.status.states import LearnerState, RolloutState
 from p2pdiloco_daemon.status.tables import DispatchedWorker
 
@@ -132,7 +132,7 @@ class Learner:
     restarts: Annotated[
         int, Metric("learner_restarts_total", "Restarts of a dead learner."), Figure("Restarts")
     ] = 0
-    last_error: Annotated[str | None, Figure("Last error", "text")] = None
+    last_error: Annotated[str | None, Figure("Last error", "text"), Private()] = None
 
 
 @dataclass(kw_only=True)
@@ -248,7 +248,7 @@ class Rollouts:
     ] = None
     """It is unset if a core is free, and in RL."""
     restarts: Annotated[int, Metric("rollout_restarts_total", "Restarts of a dead worker.")] = 0
-    last_error: str | None = None
+    last_error: Annotated[str | None, Private()] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,11 +1,10 @@
-"""Reads from a node's directory whether the node runs, its port, and whether it has delivered.
+"""Reads from a node's directory whether the node runs, and whether it has delivered.
 
 It also names the directory's files. Commands import this module often, so it needs only the
 standard library.
 """
 
 import fcntl
-import json
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +14,6 @@ CERTIFICATE_FILE = "certificate.bin"
 NODE_FILE = "node.json"
 SPEC_FILE = "run.spec"
 OPTIONS_FILE = "join-options.json"
-PAGE_FILE = "node-page.json"
 UNDELIVERED_FILE = "fragments/undelivered"
 """A file that exists until the bootstrap peer is seen to have the final model."""
 
@@ -32,13 +30,3 @@ def is_in_use(directory: Path) -> bool:
 
 def is_undelivered(directory: Path) -> bool:
     return os.path.exists(directory / UNDELIVERED_FILE)
-
-
-def page_port(directory: Path) -> int | None:
-    """Returns the status page's port, if the process that locked the directory last has noted
-    it."""
-    with suppress(OSError, ValueError, RecursionError):
-        match json.loads((directory / PAGE_FILE).read_bytes()):
-            case {"pid": int(pid), "port": int(port)} if 0 < port < 1 << 16:
-                return port if pid == int((directory / "lock").read_bytes()) else None
-    return None

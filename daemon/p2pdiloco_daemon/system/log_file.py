@@ -23,6 +23,7 @@ DRAIN_S = 1.0
 """How long an exit or an exec waits for the last lines to be written."""
 
 _INVITE = re.compile(r"p2pdiloco:[\w-]{40,}", re.IGNORECASE)
+_PAGE_TOKEN = re.compile(r"\?token=[0-9a-f]+")
 
 logger = logging.getLogger(__name__)
 
@@ -76,9 +77,9 @@ def log_file_path() -> Path | None:
 
 
 def write_to_log_file(text: str) -> None:
-    """Logs the text with the time, without invites or data, as people attach logs to reports."""
-    without_invites = _INVITE.sub("(an invite)", redacted(text))
-    line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {without_invites}\n"
+    """Logs the text with the time, without secrets or data, as people attach logs to reports."""
+    without_secrets = _PAGE_TOKEN.sub("", _INVITE.sub("(an invite)", redacted(text)))
+    line = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {without_secrets}\n"
     _queue.put(line.encode(errors="backslashreplace"))
 
 

@@ -35,7 +35,9 @@ from p2pdiloco_daemon.status.view import (
     TokenLedger,
 )
 from p2pdiloco_daemon.storage import directories
+from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.page_file import note_page
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.training import rollout_backends as backends
 from p2pdiloco_daemon.workflows.demo.display import Display
@@ -301,7 +303,9 @@ def test_a_node_may_listen_on_ipv6() -> None:
         require_free("2001:db8::7", 0, "--listen")
 
 
-def test_status_prints_what_the_node_tells(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_prints_what_the_node_tells(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     told = Status(
         protocol_version=1,
         app_version="0.1.0",
@@ -311,18 +315,21 @@ def test_status_prints_what_the_node_tells(capsys: pytest.CaptureFixture[str]) -
         state=NodeState.TRAINING,
         sentence="Training, 2 other nodes.",
         uptime_s=5.0,
+        directory=str(tmp_path),
         tokens=TokenLedger(processed=9, merged=4, pending=2, rejected={"late": 2}, lost={"x": 1}),
     )
-    with answering(200, json.dumps(told.to_json()).encode()) as port:
+    with lock_directory(tmp_path), answering(200, json.dumps(told.to_json()).encode()) as port:
+        token = note_page(tmp_path, port).token
         assert main(["status", "--port", str(port), "--all"]) == 0
         text = capsys.readouterr().out
         assert main(["status", "--port", str(port), "--json"]) == 0
     assert text.startswith("Training, 2 other nodes.\nrun           kjv (")
     assert "9 processed = 4 merged + 2 pending + 2 rejected + 1 lost" in text
-    assert json.loads(capsys.readouterr().out) == told.to_json()
+    assert json.loads(capsys.readouterr().out) == told.to_json() | {"page_token": token}
 
 
 def test_status_says_what_keeps_the_learner_from_starting(
+    tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     told = Status(
@@ -334,9 +341,11 @@ def test_status_says_what_keeps_the_learner_from_starting(
         state=NodeState.ISOLATED,
         sentence="The learner process has stopped, and is being restarted.",
         uptime_s=5.0,
+        directory=str(tmp_path),
         learner=Learner(state=LearnerState.RESTARTING, last_error="no text here"),
     )
-    with answering(200, json.dumps(told.to_json()).encode()) as port:
+    with lock_directory(tmp_path), answering(200, json.dumps(told.to_json()).encode()) as port:
+        note_page(tmp_path, port)
         assert main(["status", "--port", str(port)]) == 0
     assert "\nproblem       no text here\n" in capsys.readouterr().out
 

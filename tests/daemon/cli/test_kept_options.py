@@ -20,7 +20,8 @@ from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.member.process import _train
 from p2pdiloco_daemon.member.standby import StandbyOutcome
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, page_port
+from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.page_file import noted_page
 
 Join = Callable[[str], set[str]]
 
@@ -139,7 +140,8 @@ def test_a_taken_port_fails_only_if_it_was_asked_for(
         port = other.getsockname()[1]
         set_default_port(monkeypatch, JoinOptions, port)
         start("--forget port")
-        assert page_port(node) not in (None, port) and f"port {port} is taken" in caplog.text
+        page = noted_page(node)
+        assert page and page.port != port and f"port {port} is taken" in caplog.text
         start(f"--unless-ended --port {port}")
         assert main(["join", "--port", str(port)]) == 2
 

@@ -18,9 +18,8 @@ from p2pdiloco_daemon.storage.files import lock_directory
 
 @pytest.fixture(autouse=True)
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The node joined last. Nothing reaches the person's own directory or port."""
+    """The node joined last. Nothing reaches the person's own directory."""
     monkeypatch.setattr(directories, "data_directory", lambda: tmp_path / "data")
-    monkeypatch.setattr(node_client, "STATUS_PORT", probe_port("127.0.0.1", 0))
     directory = tmp_path / "node"
     directory.mkdir()
     (directory / "join.json").write_text(json.dumps({"run_id": "", "owner": "", "bootstraps": []}))

@@ -16,7 +16,7 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.limits.files import BOOTSTRAP_TRAFFIC_FILE, load_record, note_page, save_usage
+from p2pdiloco_daemon.limits.files import BOOTSTRAP_TRAFFIC_FILE, load_record, save_usage
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.service.job import RELAY
 from p2pdiloco_daemon.status.whole_run import Overview
@@ -24,6 +24,7 @@ from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, local_peers, take_directory
 from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE, UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.page_file import note_page
 from tests.daemon.status.test_view import status as page_status
 
 pytestmark = pytest.mark.usefixtures("data")
@@ -190,16 +191,17 @@ def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
         | {"sentence": "Following."},
         2: page_status().to_json() | of_run | {"sentence": "Training."},
     }
-    monkeypatch.setattr(status, "read_status", pages.__getitem__)
-    monkeypatch.setattr("p2pdiloco_daemon.cli.runs.node_client.is_listening", lambda port: True)
-    bootstrap_peer, node = MONDAY.bootstrap_peer(page_url="http://127.0.0.1:1/"), MONDAY.node()
+    monkeypatch.setattr(status, "read_status", lambda page: pages[page.port])
+    monkeypatch.setattr("p2pdiloco_daemon.storage.page_file.is_listening", lambda port: True)
+    bootstrap_peer, node = MONDAY.bootstrap_peer(), MONDAY.node()
 
     def shown(*words: str) -> str:
         assert main(["status", *words]) == 0
         return capsys.readouterr().out
 
     with lock_directory(bootstrap_peer):
-        assert shown().startswith("Following.")
+        token = note_page(bootstrap_peer, 1).token
+        assert shown().startswith("Following.") and f"/?token={token}\n" in shown()
         with lock_directory(node):
             note_page(node, 2)
             assert shown().startswith("Training.") and "whole run     Following." in shown()
@@ -209,5 +211,5 @@ def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
             assert (both["sentence"], both["first_peer"]["sentence"]) == ("Training.", "Following.")
             pages[1]["remaining"] = "export"
             assert json.loads(shown("--json"))["remaining"] == "export"
-            pages[1]["run"] = {"id": "of the peer that has this port now"}
+            note_page(bootstrap_peer, 0)  # Its page has closed, and anybody may have the port.
             assert "first_peer" not in json.loads(shown("--json"))

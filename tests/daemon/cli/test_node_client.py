@@ -1,6 +1,7 @@
 """All commands mean the same node, and those that ask a running one import little."""
 
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -13,15 +14,14 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli import doctor, export, leave, service
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.runs import node_client
-from p2pdiloco_daemon.limits.files import load_record, note_page
+from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.page_file import note_page
 from tests.daemon.status.test_view import status
 
 ASKING = ("status", "pause", "resume", "limit", "leave")
@@ -30,11 +30,12 @@ HEAVY |= {"prometheus_client", "rich.console", "p2pdiloco.spec", "p2pdiloco.node
 
 
 class Page(HTTPServer):
-    """A stand-in for a node's page, which counts the requests that act."""
+    """A stand-in for a node's page, which counts the requests that act, and keeps their tokens."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.directory, self.port, self.num_actions = directory, self.server_address[1], 0
+        self.tokens: set[str] = set()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -49,6 +50,7 @@ class Handler(BaseHTTPRequestHandler):
         self._answer(asdict(Control()) | {"added_by_a_later_release": 1})
 
     def _answer(self, document: object) -> None:
+        self.server.tokens.update(self.headers["Authorization"].split()[1:])
         self.send_response(200)
         self.end_headers()
         self.wfile.write(json.dumps(document).encode())
@@ -73,11 +75,10 @@ def running(directory: Path) -> Iterator[Page]:
 
 @pytest.fixture(autouse=True)
 def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Page]:
-    """A node that was started with --dir, on the default port."""
+    """A node that was started with --dir."""
     monkeypatch.setattr(directories, "data_directory", lambda: tmp_path / "data")
     monkeypatch.setattr(leave, "is_listening", lambda port: False)
     with running(tmp_path / "other") as page:
-        monkeypatch.setattr(node_client, "STATUS_PORT", page.port)
         yield page
 
 
@@ -132,42 +133,46 @@ def test_the_commands_that_read_a_directory_mean_that_node_too(
 
 
 @pytest.mark.parametrize("command", ASKING)
-def test_the_default_port_is_asked_if_no_run_was_joined(
-    command: str, other: Page, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert_reached(other, command, capsys)
+def test_a_port_leads_to_the_node_whose_directory_confirms_it(command: str, other: Page) -> None:
+    assert main([command, f"--port={other.port}"]) == 0
+    assert other.tokens == {note_page(other.directory, other.port).token}
 
 
 @pytest.mark.parametrize("command", ASKING)
-def test_beside_a_stopped_node_the_running_one_is_meant_as_in_0_2_and_named(
-    command: str, last: Path, other: Page, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("claimed", ["a stopped node", "a node on another port", "nothing"])
+def test_a_page_that_only_claims_to_be_our_node_gets_no_token_and_is_not_believed(
+    command: str, claimed: str, last: Path, other: Page, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    before = load_record(last)
-    assert main([command]) == 0
-    assert f"port {other.port}; name the other with --dir {last}" in capsys.readouterr().err
-    assert load_record(last) == before and bool(other.num_actions) == (command != "status")
+    with running(last.with_name("ours")) as ours:
+        with lock_directory(last):
+            note_page(last, other.port)
+        places = {"a stopped node": last, "a node on another port": ours.directory}
+        other.directory = places.get(claimed, last / "missing")
+        assert main([command, f"--port={other.port}"]) == 2
+    said = capsys.readouterr()
+    assert "not that of a node which this account runs" in said.err and not said.out
+    assert not (other.tokens or other.num_actions or ours.num_actions)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another account")
 @pytest.mark.parametrize("command", ASKING)
-def test_a_node_that_could_not_note_its_port_is_found_on_the_default_one(
-    command: str, other: Page, capsys: pytest.CaptureFixture[str]
-) -> None:
-    directories.remember_last_node(other.directory)
-    (other.directory / "node-page.json").unlink()
-    assert_reached(other, command, capsys)
+def test_the_node_of_another_account_is_left_alone(command: str, other: Page) -> None:
+    for path in (other.directory, *other.directory.iterdir()):
+        os.chown(path, 65534, 65534)
+    assert main([command, f"--port={other.port}"]) == 2
+    assert not (other.tokens or other.num_actions)
 
 
 def test_a_stopped_node_is_not_mistaken_for_the_one_that_has_its_port_now(
-    last: Path, other: Page, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    last: Path, other: Page, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(node_client, "STATUS_PORT", probe_port("127.0.0.1", 0))
     with lock_directory(last):
         note_page(last, other.port)
     for words in (["--dir", str(last)], []):
         assert main(["status", *words]) == 2
         assert f"{last} does not answer" in capsys.readouterr().err
         assert main(["pause", *words]) == 0
-    assert load_record(last).standing.is_paused and not other.num_actions
+    assert load_record(last).standing.is_paused and not other.num_actions and not other.tokens
 
 
 def imports_of(directory: Path, *words: str) -> set[str]:

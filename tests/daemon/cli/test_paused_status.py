@@ -17,6 +17,7 @@ from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.member.standby import build_standby
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.page_file import note_page
 
 pytestmark = pytest.mark.usefixtures("data")
 
@@ -27,11 +28,12 @@ def paused_status(directory: Path) -> JsonObject:
     arguments = join.parse_options([f"--dir={directory}"])
 
     async def ask(page: socket.socket) -> JsonObject:
-        url = f"http://127.0.0.1:{page.getsockname()[1]}/"
+        noted = note_page(directory, page.getsockname()[1])
+        url = f"{noted.url}api/status?token={noted.token}"
         await control.act("pause", {})
-        standby = build_standby(arguments, Mock(page=page, page_url=url), control)
+        standby = build_standby(arguments, Mock(listener=page, page=noted), control)
         serving = asyncio.create_task(standby._serve(Mock(is_under_way=False)))
-        async with aiohttp.ClientSession() as session, session.get(f"{url}api/status") as answer:
+        async with aiohttp.ClientSession() as session, session.get(url) as answer:
             status: JsonObject = await answer.json()
         await control.act("leave", {})
         await serving

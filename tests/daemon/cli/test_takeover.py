@@ -72,7 +72,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
             revoke_lease(directory)
 
         monkeypatch.setattr(node_claim, "revoke_lease", exit_and_revoke)
-        yield Server(directory, claim.fds.port, listen_port)
+        yield Server(directory, claim.fds.page.port, listen_port)
 
 
 def run_join(server: Server, *words: str) -> int:

@@ -13,10 +13,8 @@ from polling import until
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.runs import node_client
 from p2pdiloco_daemon.limits import bootstrap_limits, controller
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
 from p2pdiloco_daemon.limits.controller import Controller
@@ -38,7 +36,6 @@ from p2pdiloco_daemon.storage.local_runs import LocalPeer
 @pytest.fixture
 def peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalPeer:
     monkeypatch.setattr(directories, "data_directory", lambda: tmp_path / "data")
-    monkeypatch.setattr(node_client, "STATUS_PORT", probe_port("127.0.0.1", 0))
     for module in (limiters, controller):
         monkeypatch.setattr(module, "POLL_S", 0.001)
     monkeypatch.setattr(controller, "LIMITED_SAVE_S", 0.0)

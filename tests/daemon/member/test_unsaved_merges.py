@@ -13,6 +13,8 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.member.context import act_and_warn
 from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.page_file import note_page
 from p2pdiloco_daemon.system.disk_space import SaveFailure
 from tests.daemon.training.reporting.test_run_status import Reported
 
@@ -42,10 +44,16 @@ def test_a_command_that_stops_a_node_on_a_full_disk_says_that_merges_are_dropped
     controller.begin()
 
     async def run_command() -> int:
-        page = build_app(reporter.status, act=partial(act_and_warn, controller, reporter.status))
+        token = note_page(node, 0).token
+        act = partial(act_and_warn, controller, reporter.status)
+        page = build_app(reporter.status, token, act=act)
         async with controller.watching(), serving_page(page, 0) as url:
-            arguments = build_parser([command]).parse_args([command, f"--port={URL(url).port}"])
+            note_page(node, URL(url).port or 0)
+            arguments = build_parser([command]).parse_args([command, f"--dir={node}"])
             return int(await asyncio.to_thread(arguments.run, arguments))
 
-    assert asyncio.run(run_command()) == (1 if is_warned else 0)
+    node = tmp_path / "node"
+    with lock_directory(node):
+        (node / "join.json").touch()
+        assert asyncio.run(run_command()) == (1 if is_warned else 0)
     assert ("drops any merges that it could not save" in capsys.readouterr().err) is is_warned

@@ -21,6 +21,7 @@ from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, build_app, serving_page
 from p2pdiloco_daemon.status.connections import CONNECTIONS_MAX
 from p2pdiloco_daemon.system.log import drop_malformed_requests
 
+TOKEN = "0123456789abcdef" * 2
 STATIC = resources.files("p2pdiloco_daemon.status").joinpath("static")
 SCRIPTS = "".join(file.read_text() for file in STATIC.iterdir() if file.name.endswith(".js"))
 
@@ -60,13 +61,16 @@ class Node:
 async def browsing(node: Node, *, settle: bool = True) -> AsyncIterator[aiohttp.ClientSession]:
     application = build_app(
         node.read,
+        TOKEN,
         settle=node.settle if settle else None,
         take_served=node.take_served,
         event_interval_s=0.01,
     )
     async with (
         serving_page(application, 0) as url,
-        aiohttp.ClientSession(url, timeout=aiohttp.ClientTimeout(total=300)) as session,
+        aiohttp.ClientSession(
+            url, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=aiohttp.ClientTimeout(300)
+        ) as session,
     ):
         yield session
 
@@ -151,7 +155,7 @@ def test_an_open_stream_says_goodbye_and_does_not_hold_up_the_shutdown(
     monkeypatch.setattr(status_app, "SHUTDOWN_TIMEOUT_S", 1e6)
 
     async def run() -> None:
-        application = build_app(Node().read, event_interval_s=3600.0)
+        application = build_app(Node().read, TOKEN, event_interval_s=3600.0)
         async with aiohttp.ClientSession() as session:
             async with serving_page(application, 0) as url:
                 response = await session.get(f"{url}api/events")
@@ -284,10 +288,10 @@ def test_unknown_paths_and_wrong_methods_are_errors_in_json() -> None:
 
 def test_a_port_in_use_is_named_with_the_way_out() -> None:
     async def run() -> None:
-        async with serving_page(build_app(Node().read), 0) as url:
+        async with serving_page(build_app(Node().read, TOKEN), 0) as url:
             port = int(url.rstrip("/").rpartition(":")[2])
             with pytest.raises(UserError, match=rf"port {port} .*in use.*--port"):
-                async with serving_page(build_app(Node().read), port):
+                async with serving_page(build_app(Node().read, TOKEN), port):
                     pass
 
     asyncio.run(run())

@@ -43,9 +43,9 @@ def test_each_of_a_burst_gets_its_answer_or_a_429_and_the_page_stays_open(
     async def run() -> None:
         async with (
             asyncio.timeout(300),
-            serving_page(build_app(any_status, complete=complete), 0) as node,
+            serving_page(build_app(any_status, "token", complete=complete), 0) as node,
             serving_page(
-                build_app(any_status, complete=partial(forward, lambda: node)), 0
+                build_app(any_status, "token", complete=partial(forward, lambda: node)), 0
             ) as train,
             aiohttp.ClientSession(
                 train if through_train else node, connector=aiohttp.TCPConnector(limit=0)

@@ -44,9 +44,9 @@ def rows(shown: view.Status) -> dict[str, view.JsonObject]:
 
 async def first_event(shown: view.Status = EXTENDED) -> view.JsonObject:
     async with (
-        serving_page(build_app(lambda: shown), 0) as url,
+        serving_page(build_app(lambda: shown, "token"), 0) as url,
         aiohttp.ClientSession(url) as session,
-        session.get("/api/events") as response,
+        session.get("/api/events?token=token") as response,
     ):
         return (await next_event(response))[1]
 

@@ -37,6 +37,7 @@ from tests.daemon.status.test_view import status
 from tests.daemon.training.reporting.test_run_status import Reported, bootstrap_peer
 from tests.daemon.training.rl.openai.test_routes import Worker, node_page, part
 
+TOKEN = "0123456789abcdef" * 2
 PHONE = {"viewport": {"width": 360, "height": 740}, "has_touch": True}
 
 
@@ -62,13 +63,15 @@ class Served:
     def start(self) -> None:
         app = build_app(
             self.read,
+            TOKEN,
             act=self.control.act,
             complete=self._complete,
             goes_on=lambda: self.goes_on,
             event_interval_s=0.3,
         )
-        self.url = self._run(self._page.enter_async_context(serving_page(app, self._port)))
-        self._port = int(self.url.rstrip("/").rpartition(":")[2])
+        bare = self._run(self._page.enter_async_context(serving_page(app, self._port)))
+        self.url = f"{bare}?token={TOKEN}"
+        self._port = int(bare.rstrip("/").rpartition(":")[2])
 
     def stop(self) -> None:
         self._run(self._page.aclose())
@@ -254,7 +257,7 @@ def test_a_node_that_waits_for_the_others_offers_to_train_alone(page: Page, node
     told = diagnose(facts_of("alone", "offline", "waits"))
     shows(page, node, replace(status(), state=told.state, findings=told.findings))
     expect(page.locator("#state")).to_have_text("Waiting for the others")
-    with page.expect_response("**/api/resume"):
+    with page.expect_response("**/api/resume?*"):
         button(page, "Train alone").tap()
     assert asked.is_set()
     shows(page, node, status())
@@ -264,7 +267,7 @@ def test_a_node_that_waits_for_the_others_offers_to_train_alone(page: Page, node
 def test_each_pause_button_pauses_and_resume_resumes(page: Page, node: Served) -> None:
     expect(button(page, "Resume")).to_be_hidden()
     for name, hours in (("Pause 1 hour", 1), ("Pause 2 hours", 2), ("Pause until I resume", None)):
-        with page.expect_response("**/api/pause") as answer:
+        with page.expect_response("**/api/pause?*") as answer:
             button(page, name).tap()
         until = answer.value.json()["pause"]["until"]
         assert hours == (until and round((until - time.time()) / 3600))
@@ -340,7 +343,7 @@ def test_leave_asks_first_and_the_end_is_no_alarm(page: Page, node: Served) -> N
     expect(page.get_by_role("dialog")).to_be_hidden()
     assert not node.control.has_left
     button(page, "Leave the run…").tap()
-    with page.expect_response("**/api/leave"):
+    with page.expect_response("**/api/leave?*"):
         button(page, "Leave").tap()
     assert node.control.has_left
     node.stop()
@@ -402,6 +405,26 @@ def test_the_owner_sees_each_members_result_as_text(page: Page, node: Served) ->
     assert MARKUP not in shows(page, node, replace(running, results=rows))
     expect(page.locator("#own-results tr")).to_contain_text(["2.000 → 3.000", "Has not shared"])
     expect(page.locator("#own-results-warnings")).to_contain_text("its loss has risen")
+
+
+def test_the_bare_address_shows_the_progress_and_how_to_open_the_rest(
+    browser: Browser, node: Served
+) -> None:
+    node.shown = replace(node.shown, events=[view.Event(seconds_ago=1, text="a quoted row")])
+    bare = node.url.partition("?")[0]
+    with opened(browser, node.url) as page:
+        page.reload()
+        expect(page.locator("#events")).to_contain_text("a quoted row")
+        expect(page.locator("#controls")).to_be_visible()
+        expect(page.locator("#locked")).to_be_hidden()
+        assert not page.context.cookies(), "they would go to every port"
+        for url, is_wrong in (bare, False), (f"{bare}?token=stale", True):
+            page.goto(url)
+            expect(page.locator("#locked")).to_be_visible()
+            expect(page.locator("#wrong-token")).to_be_visible(visible=is_wrong)
+            expect(page.locator("#headline")).to_be_visible()
+            expect(page.locator("#controls")).to_be_hidden()
+            assert "a quoted row" not in page.content()
 
 
 @pytest.mark.exhaustive

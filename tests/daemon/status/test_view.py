@@ -60,7 +60,7 @@ members[].alive members[].is_self members[].is_synchronizer members[].last_heard
 members[].peer members[].ready members[].role members[].step_s members[].tokens_per_s
 members[].versions_behind members[].has_left
 members[].processed_tokens_per_s learner.processed_tokens_per_s
-merges_total network.connected network.last_error
+is_redacted merges_total network.connected network.last_error
 network.num_dependents network.reach network.restarts network.tunnel
 network.paths[].kind network.paths[].peer network.paths[].words
 node_name num_members page_url

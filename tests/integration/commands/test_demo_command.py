@@ -80,7 +80,7 @@ def outcome_with_a_kill(tmp_path: Path, *arguments: str, gain: float = 1.0) -> J
 
     assert demo.returncode == 0
     for offset in range(3):
-        assert f"http://127.0.0.1:{port + offset}/" in (tmp_path / "said").read_text()
+        assert f"http://127.0.0.1:{port + offset}/?token=" in (tmp_path / "said").read_text()
     assert [status_of(port + offset) for offset in range(3)] == [None, None, None]
     assert sockets_of(tmp_path / "demo" / "node-2" / SCORES_SOCKET) == []
     outcome: JsonObject = json.loads(output.splitlines()[-1])

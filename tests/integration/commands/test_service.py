@@ -25,16 +25,16 @@ from p2pdiloco_daemon.cli.runs.node_client import read_status
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, Job
 from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options
-from p2pdiloco_daemon.storage.lock_probe import page_port
+from p2pdiloco_daemon.storage.page_file import running_page
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
 
 
 def node_in(directory: Path, other_than: int) -> psutil.Process | None:
     """The node there, once it has loaded its run."""
-    pid, port = int((directory / "lock").read_text() or other_than), page_port(directory)
+    pid, page = int((directory / "lock").read_text() or other_than), running_page(directory)
     try:
-        has_model = pid != other_than and port and read_status(port)["fragments"]
+        has_model = pid != other_than and page and read_status(page)["fragments"]
     except UserError:
         return None
     return psutil.Process(pid) if has_model else None

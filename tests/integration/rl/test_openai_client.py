@@ -104,7 +104,9 @@ async def serving(
         completions.model, completions.rollouts = spec.name, worker
         async with asyncio.timeout(300):
             await installed.wait()
-        app = build_app(lambda: pytest.fail("no status is read"), complete=completions.handle)
+        app = build_app(
+            lambda: pytest.fail("no status is read"), "token", complete=completions.handle
+        )
         yield await stack.enter_async_context(serving_page(app, 0))
 
 

@@ -143,7 +143,7 @@ def test_a_run_ends_with_one_model_whoever_is_killed_or_comes_late(
 
         final = r"the final model \(held-out loss (\S+), on \d+ examples?\): p2pdiloco export .*"
         loss = float(said(first, final))
-        with urllib.request.urlopen(f"{page}api/status") as answer:
+        with urllib.request.urlopen(page.replace("/?", "/api/status?")) as answer:
             status = json.load(answer)
         assert (status["state"], status["completion"]["percent"]) == ("finished", 100)
         assert loss < 5.5, "that of random bytes"

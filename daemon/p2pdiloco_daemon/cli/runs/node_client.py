@@ -3,15 +3,12 @@
 `status`, `pause`, `resume`, `limit` and `leave` use this. A request to a stopped node is stored in
 its directory instead.
 
-The node answers on the port of its status page, which it records in its directory. `STATUS_PORT` is
-that port's default.
+The node answers on the port of its status page, which it notes in its directory with the page's
+token. Whatever else listens on a port never gets that token, and is not taken for the node.
 """
 
 import argparse
 import json
-import os
-import shlex
-import socket
 import sys
 import time
 from collections.abc import Mapping
@@ -25,19 +22,18 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.network.ports import port_number
-from p2pdiloco_daemon.status.control import ACTION_HEADER, Control, LimitTexts, Pause
+from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause, request_headers
 from p2pdiloco_daemon.status.figures import JsonObject
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
+from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.local_runs import (
     LocalRun,
     Need,
-    NoRunError,
     Purpose,
     choose_run,
-    run_of,
 )
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use, page_port
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
+from p2pdiloco_daemon.storage.page_file import Page, running_page
 
 STATUS_S = 5.0
 """The timeout for a status. A node answers in milliseconds, or in seconds if the machine swaps."""
@@ -57,19 +53,13 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The node that a command addresses.
+    """The node that a command addresses. `page` is None unless the node is running."""
 
-    `port` is that of its status page, and is set only if the node is taken to be running. Otherwise
-    `directory` is always set.
-    """
-
-    port: int | None = None
-    directory: Path | None = None
+    directory: Path
+    page: Page | None = None
 
     def __str__(self) -> str:
-        return (
-            f"the node in {self.directory}" if self.directory else f"the node on port {self.port}"
-        )
+        return f"the node in {self.directory}"
 
 
 def add_target_options(parser: argparse.ArgumentParser) -> None:
@@ -78,8 +68,7 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--port",
         type=port_number,
-        help="port of the status page (default: that of the run's node, or "
-        f"{STATUS_PORT} if it is not running)",
+        help="port of the status page of a node of yours (default: that of the run's node)",
     )
     group.add_argument("--dir", type=directory_path, help="directory of the node")
     add_run_choice(group)
@@ -88,7 +77,7 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
 def find_target(port: int | None, directory: Path | None, wanted_run: str | None) -> Target:
     """Returns the node that `--port` or `--dir` names, or else the one of `default_target`."""
     if port is not None:
-        return Target(port=port)
+        return on_port(port, ANSWER_S)
     if directory is not None:
         refuse_relay(directory)
         return in_directory(directory)
@@ -103,48 +92,32 @@ def default_target(
     """Returns the chosen run's node, or None if it has none on this machine, and the run itself.
 
     `wanted` is the value of `--run`. The choice is printed on stderr.
-
-    If no running node is found that way, this asks `STATUS_PORT`. A node that answers there is
-    returned in two cases:
-
-    - It is the chosen run's own node, which could not record its port.
-    - `--run` was not given, and the chosen run has no running node or there is no run at all. This
-      finds a node that was started with `--dir`.
     """
-    try:
-        run = choose_run(wanted, need, purpose)
-    except NoRunError:  # This is raised only without `--run`.
-        other = _status_or_none(STATUS_PORT)
-        if not other:
-            raise
-        return _on_default_port(other)
-    # `node` describes the run's directory, and `other` is the status from the default port.
+    run = choose_run(wanted, need, purpose)
     node = run.peer(Need.NODE)
     target = in_directory(node.directory) if node else None
-    is_up = target and target.port
-    other = None if is_up else _status_or_none(STATUS_PORT)
-    # A bootstrap peer's page may be on that port too, but its status has no learner.
-    if other and other.get("learner"):
-        if node and os.path.realpath(str(other.get("directory"))) == str(node.directory):
-            target = Target(STATUS_PORT, node.directory)  # A full disk left its port unrecorded.
-        elif wanted is None:
-            if node:
-                print(
-                    "p2pdiloco: the node joined last is stopped, so this is the node on port "
-                    f"{STATUS_PORT}; name the other with --dir {shlex.quote(str(node.directory))}",
-                    file=sys.stderr,
-                )
-            return _on_default_port(other)
     run.announce(node)
     return target, run
 
 
-def read_status(port: int) -> JsonObject:
-    """Returns the status document of the node whose page is on `port`. Raises UserError."""
-    code, status = _request(port, "/api/status", None, STATUS_S)
-    if code != 200 or not isinstance(status, dict) or "peer_id" not in status:
-        raise _not_a_node(port, "its answer is not a node's status", code)
-    return status
+def on_port(port: int, timeout_s: float = STATUS_S) -> Target:
+    """Returns this account's peer whose page is on `port`. Raises UserError if there is none.
+
+    The page is asked for its directory without a token, and that directory must confirm the port.
+    """
+    directory = Path(str(_status(port, "", timeout_s).get("directory")))
+    page = running_page(directory)
+    if page is None or page.port != port:
+        raise UserError(
+            f"the page on port {port} is not that of a node which this account runs on this "
+            f"machine; {_NAME_IT}"
+        )
+    return Target(directory, page)
+
+
+def read_status(page: Page) -> JsonObject:
+    """Returns the whole status document behind a page. Raises UserError."""
+    return _status(page.port, page.token, STATUS_S)
 
 
 def send_request(
@@ -156,11 +129,10 @@ def send_request(
     refused, and StoreError if it cannot be stored.
     """
     deadline = time.monotonic() + NOTE_S
-    while target.port is None:
+    while target.page is None:
         # Imported late, because asking a running node needs neither pydantic nor the storage.
         from p2pdiloco_daemon.limits.requests import store_request
 
-        assert target.directory
         # A locked directory means that a node is running there, so we wait for it to record its
         # port.
         with suppress(DirectoryInUseError):
@@ -168,11 +140,11 @@ def send_request(
         if time.monotonic() > deadline:
             raise DirectoryInUseError(
                 f"{target} has not recorded its port: its disk is full, or it runs an older "
-                "p2pdiloco; name the port of its status page with --port"
+                "p2pdiloco; use its status page, or stop it with Ctrl-C"
             )
         time.sleep(RETRY_S)
         target = in_directory(target.directory)
-    return target, _post(target.port, action, fields)
+    return target, _post(target.page, action, fields)
 
 
 def exit_code(control: Control) -> int:
@@ -182,47 +154,27 @@ def exit_code(control: Control) -> int:
     return 1 if control.problem else 0
 
 
-def is_listening(port: int) -> bool:
-    """Returns whether any program listens on this loopback port."""
-    try:
-        socket.create_connection(("127.0.0.1", port), RETRY_S).close()
-    except OSError as error:
-        return isinstance(error, TimeoutError)  # A timeout means that its backlog is full.
-    return True
-
-
 def in_directory(directory: Path) -> Target:
-    """Returns the directory's node, with its port if it is running. Raises UserError if none."""
+    """Returns the directory's node, with its page if it is running. Raises UserError if none."""
     if not (directory / JOIN_FILE).exists():
         raise UserError(
             f"there is no node in {directory}; name its directory with --dir, or the page of a "
             "bootstrap peer with --port"
         )
-    port = page_port(directory)
-    # Test the lock last. The test holds a free lock for a moment, which could make a starting
-    # `join` fail.
-    if port and is_listening(port) and is_in_use(directory):
-        return Target(port, directory)
-    return Target(directory=directory)
+    return Target(directory, running_page(directory))
 
 
-def _on_default_port(status: JsonObject) -> tuple[Target, LocalRun | None]:
-    """Returns the node on `STATUS_PORT`, and its run if its `status` names a directory."""
-    run = run_of(Path(status["directory"])) if status.get("directory") else None
-    if run:
-        run.announce()
-    return Target(port=STATUS_PORT), run
+def _status(port: int, token: str, timeout_s: float) -> JsonObject:
+    code, status = _request(port, token, "/api/status", None, timeout_s)
+    if code != 200 or not isinstance(status, dict) or "peer_id" not in status:
+        raise _not_a_node(port, "its answer is not a node's status", code)
+    return status
 
 
-def _status_or_none(port: int) -> JsonObject | None:
-    with suppress(UserError):
-        return read_status(port)
-    return None
-
-
-def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
+def _post(page: Page, action: str, fields: Mapping[str, object]) -> Control:
     """Posts an action to a running node, and returns its limits and pause. Raises UserError."""
-    code, answer = _request(port, f"/api/{action}", json.dumps(fields), ANSWER_S)
+    port = page.port
+    code, answer = _request(port, page.token, f"/api/{action}", json.dumps(fields), ANSWER_S)
     match code, answer:
         case 200, {"limits": dict(), "pause": dict() | None}:
             with suppress(TypeError):  # A field is missing.
@@ -233,8 +185,8 @@ def _post(port: int, action: str, fields: Mapping[str, object]) -> Control:
             raise UserError(printable(message))
         case 404, {"error": str()}:
             raise UserError(
-                f"port {port} belongs to a bootstrap peer or to an older p2pdiloco, which cannot "
-                f"be paused or limited through its page; {_NAME_IT}"
+                f"port {port} belongs to a bootstrap peer, which cannot be paused or limited "
+                f"through its page; {_NAME_IT}"
             )
     raise _not_a_node(port, "its answer is not a node's", code)
 
@@ -245,16 +197,18 @@ def _section(kind: type[_T], document: JsonObject) -> _T:
     return kind(**{name: document[name] for name in names if name in document})
 
 
-def _request(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, Any]:
+def _request(
+    port: int, token: str, path: str, body: str | None, timeout_s: float
+) -> tuple[int, Any]:
     """Returns the HTTP status and the JSON of the answer. Raises UserError.
 
     The request is a GET if `body` is None, and otherwise a POST.
     """
     try:
         try:
-            code, answer = _exchange(port, path, body, timeout_s)
+            code, answer = _exchange(port, token, path, body, timeout_s)
         except ConnectionResetError:  # A node that pauses or starts drops unread requests.
-            code, answer = _exchange(port, path, body, timeout_s)
+            code, answer = _exchange(port, token, path, body, timeout_s)
     except TimeoutError as error:
         raise UserError(
             f"the program on port {port} takes connections but said nothing for {timeout_s:.0f} "
@@ -273,9 +227,11 @@ def _request(port: int, path: str, body: str | None, timeout_s: float) -> tuple[
         raise _not_a_node(port, "it answers with something other than JSON", code) from error
 
 
-def _exchange(port: int, path: str, body: str | None, timeout_s: float) -> tuple[int, bytes]:
+def _exchange(
+    port: int, token: str, path: str, body: str | None, timeout_s: float
+) -> tuple[int, bytes]:
     with closing(HTTPConnection("127.0.0.1", port, timeout=timeout_s)) as connection:
-        connection.request("GET" if body is None else "POST", path, body, {ACTION_HEADER: "1"})
+        connection.request("GET" if body is None else "POST", path, body, request_headers(token))
         response = connection.getresponse()
         return response.status, response.read(_ANSWER_BYTES_MAX)
 

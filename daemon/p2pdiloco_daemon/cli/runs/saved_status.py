@@ -38,8 +38,8 @@ def show_saved(run: LocalRun, as_json: bool) -> int:
         )
     directory = saved.peer.directory
     raise UserError(
-        f"the node in {directory} does not answer; start it with `p2pdiloco join`, or "
-        "name the port of its status page with --port"
+        f"the node in {directory} does not answer; start it with `p2pdiloco join`, or name "
+        "another node's directory with --dir"
     )
 
 

@@ -13,6 +13,7 @@ which runs the owner's own node and the export.
 """
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -44,10 +45,11 @@ from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_delivery import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_watcher import OrderWatcher
 from p2pdiloco_daemon.owner.bootstrap_peer.own_control import OwnControl
-from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.app import build_app, listen_for_page, serving_page
 from p2pdiloco_daemon.storage.directories import limits_directory
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.page_file import Page, note_page
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
@@ -96,8 +98,10 @@ async def _serve(
                     "warning: new members are not waited for, and add nothing to an epoch"
                 )
         else:
-            page_url = await _open_page(peer, stack, lambda: observer)
-            peer.status.page_url = page_url
+            page = await _open_page(peer, stack, lambda: observer)
+            peer.status.page_url = page.url
+            # A supervisor keeps the output in a log, which must not hold the token.
+            page_url = page.url_with_token if options.flags.supervisor_fd is None else page.url
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(
                 options, page_url, observer.why_not_evaluated, observer.no_room
@@ -267,8 +271,8 @@ async def _limited_network(
 
 async def _open_page(
     peer: BootstrapPeer, stack: AsyncExitStack, observer: Callable[[], Observer | None]
-) -> str:
-    """Serves the status page on the first free port, and returns its URL.
+) -> Page:
+    """Serves the status page until `stack` closes.
 
     `observer` is a getter, because the page opens before the observer starts.
     """
@@ -285,12 +289,22 @@ async def _open_page(
         await stack.enter_async_context(in_background(own.watch(), "the node's pause"))
         peer.status.own_control = lambda: own.control
         act = own.act
-    app = partial(build_app, peer.status.build, complete=complete, act=act)
-    *preferred, last = peer.options.status_ports
+    directory = peer.options.directory
+    listener = stack.enter_context(_listen_on_first_free(peer.options.status_ports))
+    page = await asyncio.to_thread(note_page, directory, listener.getsockname()[1])
+    # The directory stays locked after the port is free for others to take.
+    stack.push_async_callback(asyncio.to_thread, note_page, directory, 0)
+    app = build_app(peer.status.build, page.token, complete=complete, act=act)
+    await stack.enter_async_context(serving_page(app, listener))
+    return page
+
+
+def _listen_on_first_free(ports: tuple[int, ...]) -> socket.socket:
+    *preferred, last = ports
     for port in preferred:
         with suppress(UserError):  # the welcome names the port that was taken instead
-            return await stack.enter_async_context(serving_page(app(), port))
-    return await stack.enter_async_context(serving_page(app(), last))
+            return listen_for_page(port)
+    return listen_for_page(last)
 
 
 async def _on_the_network(
@@ -305,7 +319,7 @@ async def _on_the_network(
     add_files(app, options.files, peer.traffic)
     peer.stages.add_route(app)
     async with host.serving(app), asyncio.TaskGroup() as tasks:
-        peer.registry.update_run(peer=host.peer_id, page_url=peer.status.page_url)
+        peer.registry.update_run(peer=host.peer_id)
         tasks.create_task(addresses.keep(host), name="invite addresses")
         if observer:
             await observer.discover(host)

@@ -10,9 +10,8 @@ from pydantic import TypeAdapter
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.limits.controller import POLL_S
 from p2pdiloco_daemon.limits.probe import LimitsProbe
-from p2pdiloco_daemon.status.app import LOOPBACK
-from p2pdiloco_daemon.status.control import ACTION_HEADER, Control
-from p2pdiloco_daemon.storage.lock_probe import page_port
+from p2pdiloco_daemon.status.control import Control, request_headers
+from p2pdiloco_daemon.storage.page_file import running_page
 
 ANSWER_S = 25.0
 """The time in which the node must answer, which is less than the page waits."""
@@ -37,15 +36,15 @@ class OwnControl:
 
     async def act(self, action: str, fields: Mapping[str, object]) -> Control:
         """Posts the request to the node's page. Raises UserError if it is refused or lost."""
-        port = await asyncio.to_thread(page_port, self._directory)
-        if port is None or self.control is None:
+        page = await asyncio.to_thread(running_page, self._directory)
+        if page is None or self.control is None:
             raise UserError("this machine's node is not running")
         try:
             async with aiohttp.request(
                 "POST",
-                f"http://{LOOPBACK}:{port}/api/{action}",
+                f"{page.url}api/{action}",
                 json=fields,
-                headers={ACTION_HEADER: "1"},
+                headers=request_headers(page.token),
                 timeout=aiohttp.ClientTimeout(ANSWER_S),
             ) as response:
                 answer = await response.json()

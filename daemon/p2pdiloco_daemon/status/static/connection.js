@@ -1,6 +1,7 @@
 // The event stream. Hidden tabs give their place up, and a lost one is tried again for ever.
 
 import { byId, setText } from "./text.js";
+import { withToken } from "./token.js";
 
 const LOST_AFTER_MS = 4000;
 const RETRY_MS = 500;
@@ -38,7 +39,7 @@ export class Connection {
 
   #open() {
     this.#close();
-    this.#source = new EventSource("/api/events");
+    this.#source = new EventSource(withToken("/api/events"));
     this.#source.addEventListener("message", (event) => this.#heard(JSON.parse(event.data)));
     this.#source.addEventListener("bye", () => this.#lost("The node has stopped."));
     this.#source.addEventListener("error", () => this.#close());

@@ -2,6 +2,7 @@
 
 import { announce } from "./hero.js";
 import { byId, bytes, onlyServes, setText } from "./text.js";
+import { withToken } from "./token.js";
 
 const ANSWER_MS = 30000;
 const LIMITS = {
@@ -54,7 +55,7 @@ export function drawControls(status) {
   isOwners = !status.control;
   byId("leave").hidden = isOwners;
   const isDone = status.state === "finished" && !onlyServes(status);
-  byId("controls").hidden = !control || hasLeft || isDone;
+  byId("controls").hidden = !control || hasLeft || isDone || status.is_redacted;
   directory = status.directory || directory;
   setText("leave-directory", directory || "its directory");
   isCutOff = status.findings.some(({ cause }) => cause === "cut_off");
@@ -142,7 +143,7 @@ async function post(action, fields) {
   isBusy = true;
   byId("controls").setAttribute("aria-busy", true);
   try {
-    const response = await fetch(`/api/${action}`, {
+    const response = await fetch(withToken(`/api/${action}`), {
       method: "POST",
       headers: { "Content-Type": "application/json", "X-P2PDiloco": "1" },
       body: JSON.stringify(fields),

@@ -5,7 +5,7 @@ import { whole, plural, byId, el, fill } from "./text.js";
 const rewards = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 
 export function drawEpisodes(status) {
-  byId("episodes-card").hidden = !status.learning;
+  byId("episodes-card").hidden = !status.learning || status.is_redacted;
   if (byId("episodes-hold").checked) return;
   const rows = status.recent_episodes.map(row);
   fill(byId("episodes"), rows.length ? rows : [el("li", "empty", status.overview ? "No episode has been merged yet." : "This node has ended no episode yet.")]);

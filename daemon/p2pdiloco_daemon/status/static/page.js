@@ -15,6 +15,7 @@ import {
   whole, NONE, count, plural, bytes, span, ago, share, byId, el, withAttributes, fill, setText, clean, shortPeer, namer, inUnit,
   inviteNames, withInviteNames, onlyServes,
 } from "./text.js";
+import { hasToken, withToken } from "./token.js";
 
 // ---------------------------------------------------------------------------------------- words
 
@@ -348,13 +349,15 @@ function drawEvents(status) {
   const named = withInviteNames(status);
   const rows = status.events.map((event) => (
     el("li", "", el("span", "soft", ago(event.seconds_ago)), el("span", "", named(event.text)))));
-  fill(byId("events"), rows.length ? rows : [el("li", "empty", "Nothing yet.")]);
+  fill(byId("events"), rows.length ? rows : [el("li", "empty", status.is_redacted ? "The events need the token." : "Nothing yet.")]);
 }
 
 function drawFrame(status) {
   for (const each of document.querySelectorAll("[data-words]")) fill(each, [new Text(inUnit(each.dataset.words, status.run))]);
   byId("page").classList.toggle("bare", !status.fragments.length);
   byId("page").classList.toggle("has-tokens", status.tokens?.processed > 0);
+  byId("locked").hidden = !status.is_redacted;
+  byId("wrong-token").hidden = !hasToken;
   byId("on").hidden = !status.run.name;
   setText("run-name", clean(status.run.name));
   setText("node-name", status.overview ? "the owner’s machine" : clean(status.node_name));
@@ -398,6 +401,7 @@ function draw(status) {
   drawEvents(status);
 }
 
+byId("json").href = withToken("/api/status");
 chart.start();
 accuracy.start();
 experts.start();

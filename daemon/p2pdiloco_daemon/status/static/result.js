@@ -11,10 +11,10 @@ export function drawResult({ overview, run, general }) {
   fill(byId("result-warnings"), general?.warning ? [el("li", "warn", sentence(general.warning))] : []);
   const kinds = [
     samples.length && `prompts of the ${run.scored_on === "training-set" ? "training" : "held-out"} data`,
-    general && "a general prompt",
+    general?.sample && "a general prompt",
   ].filter(Boolean);
   setText("result-why", problem || (kinds.length ? sentence(`${kinds.join(" and ")}, with the likeliest answer of each model`) : ""));
-  fill(byId("samples"), [...samples.map((each) => sample("Prompt", each)), ...(general ? [sample("General prompt", general.sample)] : [])]);
+  fill(byId("samples"), [...samples.map((each) => sample("Prompt", each)), ...(general?.sample ? [sample("General prompt", general.sample)] : [])]);
 }
 
 function sample(title, { prompt, before, after, earlier }) {

@@ -165,7 +165,7 @@ def _state(node: NodeProcess, status: JsonObject | None) -> Text:
 
 
 def _page(node: NodeProcess) -> Text:
-    return Text(f"127.0.0.1:{node.port}" if node.end is None else "", style="blue")
+    return Text(f"127.0.0.1:{node.page.port}" if node.end is None else "", style="blue")
 
 
 def _number(value: float | None, digits: int) -> str:

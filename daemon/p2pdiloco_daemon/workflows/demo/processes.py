@@ -9,7 +9,9 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import remove_leftovers
+from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET
+from p2pdiloco_daemon.storage.page_file import Page, note_page
 from p2pdiloco_daemon.system.processes.child_command import ChildCommand
 from p2pdiloco_daemon.system.processes.command import CommandOutput, Event
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
@@ -28,8 +30,7 @@ class NodeProcess:
     """A running or ended node of the demo, which is named after its directory."""
 
     directory: Path
-    port: int
-    """The port of its status page."""
+    page: Page
     process: ChildCommand
 
     @property
@@ -93,8 +94,9 @@ async def start_node(
     where = ["--dir", str(directory), "--port", str(port), "--listen", f"{home.listen}:0"]
     # Each node gets one thread, because they all share this machine.
     arguments = ["join", *where, "--threads", "1", *options]
+    page = await asyncio.to_thread(_prepare_page, directory, port)
     process = await _start(arguments, directory.with_suffix(".log"), home, invite=invite)
-    return NodeProcess(directory, port, process)
+    return NodeProcess(directory, page, process)
 
 
 async def end(nodes: Sequence[NodeProcess]) -> None:
@@ -105,6 +107,12 @@ async def end(nodes: Sequence[NodeProcess]) -> None:
     for node in nodes:
         remove_leftovers(node.directory / IDENTITY_FILE)
         remove_leftovers(node.directory / SCORES_SOCKET)
+
+
+def _prepare_page(directory: Path, port: int) -> Page:
+    """Gives a node its token before it starts, so that its address can be printed at once."""
+    with lock_directory(directory):
+        return note_page(directory, port)
 
 
 async def _start(

@@ -13,8 +13,9 @@ import aiohttp
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.status.control import ACTION_HEADER
+from p2pdiloco_daemon.status.control import request_headers
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.page_file import running_page
 from p2pdiloco_daemon.system.signals import calling_on_signals
 from p2pdiloco_daemon.system.waiting import is_set_within
 from p2pdiloco_daemon.workflows.demo.display import Display
@@ -126,7 +127,7 @@ async def _train(
         aiohttp.ClientSession() as session,
     ):
         for node in nodes:
-            display.say(f"{node.name}: http://127.0.0.1:{node.port}/ (process {node.process.pid})")
+            display.say(f"{node.name}: {node.page.url_with_token} (process {node.process.pid})")
         reader = StatusReader(session, nodes)
         requests.hurry.clear()
         await _watch(nodes, reader, requests, options.minutes, display)
@@ -181,17 +182,25 @@ class StatusReader:
                     tasks.create_task(request(node), name=f"request to {node.name}")
 
     async def _read(self, node: NodeProcess) -> None:
-        with suppress(aiohttp.ClientError, TimeoutError, ValueError):  # starting, busy or dying
-            async with self._session.get(_url(node, "status"), timeout=_READ_TIMEOUT) as response:
-                if response.status == 200:
-                    self.latest[node.name] = await response.json()
+        status = await self._ask(node, "GET", "status")
+        if status:
+            self.latest[node.name] = status
 
     async def _settle(self, node: NodeProcess) -> None:
-        url = _url(node, "settle")
-        headers = {ACTION_HEADER: "1"}
-        with suppress(aiohttp.ClientError, TimeoutError):  # the verdict reports it as unsettled
-            async with self._session.post(url, headers=headers, timeout=_READ_TIMEOUT):
-                pass
+        await self._ask(node, "POST", "settle")  # If it fails, the verdict says "unsettled".
+
+    async def _ask(self, node: NodeProcess, method: str, name: str) -> JsonObject | None:
+        """Returns the answer of the node's page, or None if the node is starting, busy or dying."""
+        page = await asyncio.to_thread(running_page, node.directory)
+        if page is None:
+            return None
+        url = f"{page.url}api/{name}"
+        headers = request_headers(page.token)
+        request = self._session.request(method, url, headers=headers, timeout=_READ_TIMEOUT)
+        with suppress(aiohttp.ClientError, TimeoutError, ValueError):
+            async with request as response:
+                return await response.json() if response.ok else None
+        return None
 
 
 @contextlib.asynccontextmanager
@@ -275,7 +284,3 @@ def _heads(status: JsonObject) -> list[tuple[int, int, str | None]]:
         (fragment["version"], fragment["head_version"], fragment["record_digest"])
         for fragment in status["fragments"]
     ]
-
-
-def _url(node: NodeProcess, name: str) -> str:
-    return f"http://127.0.0.1:{node.port}/api/{name}"

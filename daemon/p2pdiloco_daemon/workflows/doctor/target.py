@@ -101,7 +101,7 @@ def run_finding(target: Target, now: float) -> Finding:
         return _state_finding(name, target.status)
     if target.is_running:
         text = f"{name}; the node runs, but has noted no port: it is older, or its disk is full"
-        return Finding("run", Level.WARNING, text, "ask it with `p2pdiloco status`")
+        return Finding("run", Level.WARNING, text, "make room, and start it again")
     if target.has_joined:
         state = f"has {target.ended}" if target.ended else "is stopped"
         return Finding("run", Level.OK, f"{name}; the node {state}")

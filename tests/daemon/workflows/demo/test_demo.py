@@ -25,6 +25,7 @@ from p2pdiloco_daemon.status.view import (
     Synchronizer,
     TokenLedger,
 )
+from p2pdiloco_daemon.storage.page_file import Page
 from p2pdiloco_daemon.workflows.demo.display import newest_round, plain_line, view
 from p2pdiloco_daemon.workflows.demo.evaluation import Findings
 from p2pdiloco_daemon.workflows.demo.outcome import APART_MAX, NodeOutcome, all_is_well, result
@@ -86,7 +87,7 @@ class FakeProcess:
 
 def node(index: int, returncode: int | None = None) -> NodeProcess:
     process = cast("asyncio.subprocess.Process", FakeProcess(returncode))
-    return NodeProcess(Path(f"/d/node-{index}"), 8700 + index, process)
+    return NodeProcess(Path(f"/d/node-{index}"), Page(8700 + index, "token"), process)
 
 
 def test_identical_nodes_whose_ledgers_add_up_are_well() -> None:

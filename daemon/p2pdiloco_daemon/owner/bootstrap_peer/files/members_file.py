@@ -87,7 +87,6 @@ class MembersFile(BaseModel, frozen=True):
     """The dedicated relays that are connected."""
     narrow_audience: str | None = None
     """A description of who can reach `addresses`, or None if anybody can."""
-    page_url: str | None = None
     versions: tuple[int, ...] = ()
     """The newest version of each fragment; empty unless the bootstrap peer follows the merges."""
     tokens_merged: int = 0

@@ -94,14 +94,14 @@ async def asking(worker: Worker | None) -> AsyncIterator[aiohttp.ClientSession]:
 async def node_page(worker: Worker) -> AsyncIterator[str]:
     dialect = Completions()
     dialect.rollouts, dialect.model = cast("Rollouts", worker), "kjv"
-    async with serving_page(build_app(any_status, complete=dialect.handle), 0) as url:
+    async with serving_page(build_app(any_status, "token", complete=dialect.handle), 0) as url:
         yield url
 
 
 @asynccontextmanager
 async def asking_train(node_url: str | None) -> AsyncIterator[aiohttp.ClientSession]:
     """Asks the page of a bootstrap peer whose own node has this one."""
-    app = build_app(any_status, complete=partial(forward, lambda: node_url))
+    app = build_app(any_status, "token", complete=partial(forward, lambda: node_url))
     async with serving_page(app, 0) as url, aiohttp.ClientSession(url) as session:
         yield session
 
