@@ -4,13 +4,17 @@ The rows are parsed by this package, because `datasets` makes a row of every lin
 and turns the CSV cells "NA" and "007" into null and 7.
 """
 
+import glob
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.formats.arrow_rows import BATCH_ROWS
 from p2pdiloco.data.formats.arrow_values import RowValues
+from p2pdiloco.data.paths import shown, skipped_lines, without_private
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
 
@@ -43,6 +47,34 @@ def dataset_files(name: str, data: DataSpec) -> list[str]:
     return [str(file) for split in wanted for file in splits[split]]
 
 
+def local_files(folder: Path, data: DataSpec, report: DataReport) -> dict[str, list[str]] | None:
+    """Returns the `data_files` with which `datasets` reads a folder without its private files.
+
+    Returns None if there is no such folder, or nothing to leave out. Where a table of metadata
+    names the pictures, the library reads only those.
+    """
+    import datasets
+
+    if not folder.is_dir():
+        return None
+    with explained(shown(folder)):
+        builder = datasets.load_dataset_builder(str(folder.absolute()), data.dataset_config)
+    splits = {str(split): list(files) for split, files in builder.config.data_files.items()}
+    names = [name for files in splits.values() for name in files]
+    if any(Path(name).name in getattr(builder, "METADATA_FILENAMES", ()) for name in names):
+        return None
+    kept = set(without_private(names, folder, report))
+    if kept.issuperset(names):
+        return None
+    if not kept:
+        raise UserError(f"{shown(folder)}: the folder has no data files{skipped_lines(report)}")
+    return {
+        split: [glob.escape(name) for name in files if name in kept]
+        for split, files in splits.items()
+        if kept.intersection(files)
+    }
+
+
 def is_selection(split: str) -> bool:
     """Returns whether the split is a slice such as `train[:10%]`, or `all`."""
     return "[" in split or split == "all"
@@ -56,7 +88,10 @@ def selected_rows(name: str, data: DataSpec, *, keeps_pictures: bool = False) ->
     import datasets
 
     with explained(f'data.dataset "{name}"'):
-        dataset = datasets.load_dataset(name, data.dataset_config, split=data.split)
+        files = local_files(Path(name), data, DataReport())
+        dataset = datasets.load_dataset(
+            name, data.dataset_config, data_files=files, split=data.split
+        )
         table = dataset.with_format("arrow")
         values = RowValues(dataset.features.arrow_schema, keeps_pictures=keeps_pictures)
         rows = (row for batch in table.iter(BATCH_ROWS) for row in batch.to_pylist())

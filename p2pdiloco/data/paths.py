@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
-from p2pdiloco.data.ignored import IGNORED, IgnoredFiles, warn_of_named
+from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
@@ -18,14 +18,6 @@ FOLDER_DEPTH_MAX = 100
 _MOSTLY_LEFT_OUT = (
     "the files that are left out as logs, test data or workbooks are larger than all that is read; "
     "to train on them, name them in --data (data.paths)"
-)
-_ALL_IGNORED = (
-    "nothing is read from this path, because git ignores its files (.gitignore); to train on them, "
-    "name them in --data (data.paths)"
-)
-_UNFILTERED = (
-    "the folder is read as a dataset, which may include what git ignores (.gitignore); move out "
-    "what must not be trained on"
 )
 
 
@@ -47,42 +39,50 @@ def find_files(
     """Returns each matching file once, in the order of the patterns and then of the names.
 
     From a folder that `DatasetDict.save_to_disk` wrote, only `split` is taken. With `sifts`, the
-    models, logs and test splits that a folder or pattern includes are left out, and so are the
-    files that git ignores.
+    models, logs and test splits that a folder or pattern includes are left out, and so are its
+    private files: those that git ignores, and those named like secrets.
     """
     located = (locate(pattern, base) for pattern in patterns)
     named = {path for path in located if path}
-    ignored = IgnoredFiles(named, split) if sifts else None
-
-    def walk(notes: DataReport) -> Iterator[Path]:
-        for pattern in patterns:
-            yield from _expand(pattern, base, notes, split, ignored)
-
-    if ignored:
-        warn_of_named(sorted(named), report)
-        for folder in filter(os.path.isdir, named):
-            ignored.rules.add_root(folder)
-        ignored.keep_data(lambda: walk(DataReport()), report)
+    if sifts:
+        warn_of_named(named, report)
+    found = (
+        path
+        for pattern in patterns
+        for path in _expand(pattern, base, report, split, PrivateFiles(named) if sifts else None)
+    )
     files: dict[tuple[int, int], Path] = {}
-    for path in walk(report):
+    for path in found:
         identity = _identity(path)
         if identity in files:
             report.skip("the same file a second time", shown(path))
         else:
             files[identity] = path
-    if patterns and not files:
-        raise _not_found(patterns[0], base, report)
     return list(files.values())
 
 
-def warn_if_unfiltered(folder: Path, report: DataReport) -> None:
-    """Warns of the ignored files in a folder whose files the library `datasets` chooses."""
-    ignored = IgnoredFiles()
-    ignored.rules.add_root(folder)
-    notes = DataReport()
-    list(Search(notes, "train", ignored).below(folder, ()))
-    if IGNORED in notes.skipped:
-        report.warnings[_UNFILTERED] = notes.skipped[IGNORED]
+def without_private(names: Sequence[str], folder: Path, report: DataReport) -> list[str]:
+    """Returns those of some files in a folder that are not private, and reports the others."""
+    private = PrivateFiles()
+    root = Path(os.path.abspath(folder))
+    paths = {name: Path(os.path.abspath(name)) for name in names}
+
+    def kept() -> dict[str, Path]:
+        return {name: path for name, path in paths.items() if not private.covers(path, root)}
+
+    private.add_root(root, lambda: kept().values())
+    taken = kept()
+    for name in names:
+        if name not in taken:
+            report.skip(PRIVATE, shown(name))
+    return list(taken)
+
+
+def glob_root(pattern: str, base: Path) -> tuple[Path, tuple[str, ...]]:
+    """Splits a pattern into the folder at which it begins, and the components below that."""
+    whole = base / os.path.expanduser(pattern)
+    root = next(parent for parent in whole.parents if os.path.isdir(parent))
+    return root, whole.relative_to(root).parts
 
 
 def shown(path: PurePath | str) -> str:
@@ -96,12 +96,11 @@ def skipped_lines(report: DataReport) -> str:
 
 
 def _expand(
-    pattern: str, base: Path, report: DataReport, split: str, ignored: IgnoredFiles | None
+    pattern: str, base: Path, report: DataReport, split: str, private: PrivateFiles | None
 ) -> list[Path]:
     """Returns the data files of one path, folder or glob pattern.
 
-    Without the filter `ignored`, nothing is sifted out. Raises UserError if there are no files,
-    unless the filter has left some out.
+    Without the filter `private`, nothing is sifted out. Raises UserError if there are no files.
     """
     path = locate(pattern, base)
     if path is not None and not path.is_dir():
@@ -109,14 +108,29 @@ def _expand(
         if cause:
             raise UserError(f"{shown(path)}: {cause}; name another file")
         return [path]
-    search = Search(report, split, ignored)
-    found = list(search.below(path, ())) if path else search.glob(pattern, base)
-    files = _data_files_among(found, pattern, report, split, sifts=ignored is not None)
+    root, parts = (path, ()) if path else _start_of(pattern, base)
+
+    def walk(notes: DataReport) -> list[Path]:
+        below = Search(notes, split, private).below(root, parts)
+        found = sorted(set(below)) if parts else list(below)
+        return _data_files_among(found, pattern, notes, split, sifts=private is not None)
+
+    if private:
+        private.add_root(root, lambda: walk(DataReport()))
+    files = walk(report)
     if not files:
-        if not search.has_ignored:
-            raise _not_found(pattern, base, report)
-        report.warn(_ALL_IGNORED, shown(pattern))
+        raise _not_found(pattern, base, report)
     return files
+
+
+def _start_of(pattern: str, base: Path) -> tuple[Path, tuple[str, ...]]:
+    """Splits a pattern that matches relative to `base`, or else to the working directory."""
+    if not _is_glob(pattern):
+        raise _not_found(pattern, base, DataReport())
+    root, parts = glob_root(pattern, base)
+    if next(Search(DataReport(), "train").below(root, parts), None):
+        return root, parts
+    return glob_root(pattern, Path())
 
 
 def _data_files_among(
@@ -163,27 +177,16 @@ def _not_found(pattern: str, base: Path, report: DataReport) -> UserError:
 class Search:
     """One walk through folders. Unlike `glob`, it follows links without running in circles."""
 
-    def __init__(self, report: DataReport, split: str, ignored: IgnoredFiles | None = None) -> None:
+    def __init__(self, report: DataReport, split: str, private: PrivateFiles | None = None) -> None:
         self._report = report
         self._split = split
-        self._ignored = ignored
-        self.has_ignored = False
-        """Whether the walk has left out anything because git ignores it."""
+        self._private = private
+        self._left_out: set[Path] = set()
         self._visited: set[tuple[tuple[int, int], tuple[str, ...]]] = set()
 
     def glob(self, pattern: str, base: Path) -> list[Path]:
         """Returns the files that match, relative to `base` or else to the working directory."""
-        if not _is_glob(pattern):
-            return []
-        for root in (base, Path()):
-            whole = root / os.path.expanduser(pattern)
-            start = next(parent for parent in whole.parents if os.path.isdir(parent))
-            if self._ignored:
-                self._ignored.rules.add_root(start)
-            found = set(self.below(start, whole.relative_to(start).parts))
-            if found or self.has_ignored:
-                return sorted(found)
-        return []
+        return sorted(set(self.below(*_start_of(pattern, base)))) if _is_glob(pattern) else []
 
     def below(self, path: Path, parts: tuple[str, ...]) -> Iterator[Path]:
         """Yields the files below `path` that match the glob's `parts`, or all files without
@@ -214,18 +217,18 @@ class Search:
                 self._report.skip(f'not part of data.split "{self._split}"', shown(folder / name))
             else:
                 remaining_parts = parts if part == "**" else parts[1:]
-                if not self.ignores(folder / name, remaining_parts):
+                if not self.leaves_out(folder / name, remaining_parts):
                     yield from self.below(folder / name, remaining_parts)
 
-    def ignores(self, path: Path, parts: tuple[str, ...] = ()) -> bool:
-        """Returns whether a path that could match is left out because git ignores it."""
-        if self._ignored is None or (parts and parts != ("**",) and not os.path.isdir(path)):
+    def leaves_out(self, path: Path, parts: tuple[str, ...] = ()) -> bool:
+        """Returns whether a path that could match is left out as private, and reports it once."""
+        could_match = not parts or parts == ("**",) or os.path.isdir(path)
+        if not (could_match and self._private and self._private.leaves_out(path)):
             return False
-        is_ignored = self._ignored.leaves_out(
-            path, self._report, lambda: Search(DataReport(), self._split).below(path, parts)
-        )
-        self.has_ignored |= is_ignored
-        return is_ignored
+        if path not in self._left_out:
+            self._left_out.add(path)
+            self._report.skip(PRIVATE, shown(path))
+        return True
 
     def names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
         """Returns the sorted names in a folder, or reports why it is skipped and returns none."""

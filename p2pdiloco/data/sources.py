@@ -10,9 +10,8 @@ from typing import Literal
 
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import evenly_spaced
-from p2pdiloco.data.hub import dataset_files, is_selection, remote_size
-from p2pdiloco.data.ignored import IGNORED, IgnoredFiles
-from p2pdiloco.data.paths import Search, find_files, locate, shown, warn_if_unfiltered
+from p2pdiloco.data.hub import dataset_files, is_selection, local_files, remote_size
+from p2pdiloco.data.paths import find_files, locate, shown, without_private
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
@@ -64,7 +63,7 @@ def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]
         raise UserError(f"data.dataset: {shown(name)}: no such folder; correct the path")
     if is_selection(data.split):
         if path:
-            warn_if_unfiltered(path, report)
+            local_files(path, data, report)  # This reports the private files.
         return [_slice_source(name, path, data)]
     if path is None:
         return [Source("hub", url, remote_size(url)) for url in dataset_files(name, data)]
@@ -72,7 +71,7 @@ def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]
     if is_saved or not path.is_dir():
         return file_sources([name], base, report, data.split)
     names = dataset_files(str(path.absolute()), data)
-    return file_sources(_not_ignored(names, path, report, data.split), base, report, data.split)
+    return file_sources(without_private(names, path, report), base, report, data.split)
 
 
 def file_sources(
@@ -125,23 +124,6 @@ def require_within_limit(sources: Sequence[Source], data: DataSpec, *, are_bytes
 
 def unreadable(name: str, error: OSError) -> UserError:
     return UserError(f"{shown(name)}: cannot be read: {error.strerror}")
-
-
-def _not_ignored(names: list[str], folder: Path, report: DataReport, split: str) -> list[str]:
-    """Returns those of a local dataset's files that the ignore rules of git leave in."""
-    by_path = {Path(name).resolve(): name for name in names}
-    ignored = IgnoredFiles(split=split)
-    ignored.rules.add_root(folder)
-
-    def walk(sieve: IgnoredFiles | None) -> set[Path]:
-        files = Search(DataReport(), "train", sieve).below(folder, ())
-        return by_path.keys() & {file.resolve() for file in files}
-
-    ignored.keep_data(lambda: walk(ignored), report)
-    left_out = walk(None) - walk(ignored)
-    for path in sorted(left_out):
-        report.skip(IGNORED, shown(by_path[path]))
-    return [name for path, name in by_path.items() if path not in left_out]
 
 
 def _slice_source(name: str, path: Path | None, data: DataSpec) -> Source:

@@ -47,16 +47,12 @@ _INCIDENTAL_KEYS = ("use_cache", "dtype", "architectures", "transformers_version
 
 
 def keep_module_origin(layout: ModuleLayout, files: RunFiles) -> None:
-    """Adds the original checkpoint's files of a script's model to the run's files.
-
-    The owner has not named the checkpoint's folder, so only a checkpoint's usual files are
-    included.
-    """
+    """Adds the original checkpoint's files of a script's model to the run's files."""
     if layout.source is None:
         return
     with suppress(UserError):  # the name may be a mere label; an export says what it lacks
         model = _skeleton(layout) if _is_its_checkpoint(layout) else None
-        keep_origin(layout.source, files, model, lambda _: None, is_private=lambda _: True)
+        keep_origin(layout.source, files, model, lambda _: None)
 
 
 def write_adapter(

@@ -1,7 +1,7 @@
 """Writes an export's model card, which is its README.md with the hub's metadata.
 
-The card may be published, so it has no paths, ids or addresses. It names only the members who asked
-to be named, and its sample answers are to a general prompt, never to one from the run's data.
+The card may be published, so it has no paths, ids, addresses or names of files, and no answer of
+the model, which could repeat a row. It names only the members who asked to be named.
 """
 
 import json
@@ -37,9 +37,6 @@ class GeneralChats:
     losses: str
     """Both models' losses, in words."""
     has_forgotten: bool
-    prompt: str
-    answer_before: str
-    answer: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,15 +70,16 @@ def lineage_of(origin: Origin) -> dict[str, Any]:
     return lineage
 
 
+def title_of(origin: Origin) -> str:
+    """Returns the model's name in metadata. It is not the run's, which is often the data's."""
+    base = lineage_of(origin).get("base_model")
+    return f"{PurePath(base).name} fine-tuned" if base else "A model trained with p2pdiloco"
+
+
 def write_card(
-    folder: Path,
-    spec: RunSpec,
-    origin: Origin,
-    outcome: Outcome,
-    base: str | None,
-    system: str | None = None,
+    folder: Path, spec: RunSpec, origin: Origin, outcome: Outcome, system: str | None = None
 ) -> None:
-    """Writes the card. `base` is the checkpoint as the owner named it."""
+    """Writes the card, and beside it those of the checkpoint and its ancestors."""
     _write_earlier_cards(folder, origin)
     metadata = lineage_of(origin)
     library = _library_of(folder)
@@ -91,12 +89,11 @@ def write_card(
     if spec.traits.pipeline_tag:
         metadata["pipeline_tag"] = spec.traits.pipeline_tag
     head = ModelCardData(library_name=library, tags=["p2pdiloco"], **metadata).to_yaml()
-    base_name = PurePath(base).name if base else None
-    facts = _facts(spec, origin.repository or base_name, outcome)
+    facts = _facts(spec, origin.repository, outcome)
     settings = "\n".join(_settings(spec))
     parts = [
         f"---\n{head}\n---",
-        f"# {spec.name}",
+        f"# {title_of(origin)}",
         f"Trained with p2pdiloco, and exported by its version {version('p2pdiloco')}.",
         "\n".join(f"- **{name}:** {value}" for name, value in facts),
         *([_system_section(system)] if system else []),
@@ -127,10 +124,12 @@ def _write_earlier_cards(folder: Path, origin: Origin) -> None:
             return
 
 
-def _facts(spec: RunSpec, base: str | None, outcome: Outcome) -> Iterator[tuple[str, str]]:
+def _facts(spec: RunSpec, repository: str | None, outcome: Outcome) -> Iterator[tuple[str, str]]:
     """Yields the name and the value of each item in the card's list of facts."""
-    if base:
-        yield "Base", f"{_code(base)}, whose licence applies"
+    if repository:
+        yield "Base", f"{_code(repository)}, whose licence applies"
+    elif spec.model.checkpoint:
+        yield "Base", "a checkpoint on the owner's machine, whose licence applies"
     elif spec.model.module:
         yield "Base", "the owner's script"
     else:
@@ -160,13 +159,7 @@ def _general_section(general: GeneralChats) -> Iterator[str]:
     yield "## Everyday questions"
     yield f"{general.losses[:1].upper()}{general.losses[1:]}."
     if general.has_forgotten:
-        # Its answer is not shown, because it is likely to be one from the training data.
         yield "The model is specialized in its task, and no longer answers them as its base does."
-        return
-    yield f"The base's likeliest answer to {_code(general.prompt)}"
-    yield _block(general.answer_before)
-    yield "This model's answer:"
-    yield _block(general.answer)
 
 
 def _block(text: str) -> str:
@@ -176,17 +169,21 @@ def _block(text: str) -> str:
 
 
 def _data(spec: RunSpec) -> str:
-    """Describes the run's data without revealing local paths."""
+    """Describes the run's data without the names of local files and folders."""
     data = spec.data
     if spec.traits.rolls_out:
         return "the model's own rollouts"
     if data.source == "own":
         return "each member's own, which stayed on their machines"
-    if data.dataset:
-        name = PurePath(data.dataset).name if data.dataset[0] in "./~" else data.dataset
-        return ", ".join(_code(part) for part in (name, data.dataset_config, data.split) if part)
-    names = [_code(PurePath(path).name or "a folder") for path in data.paths]
-    return ", ".join(names) or "the King James Bible"
+    if data.dataset and _is_on_hub(data.dataset):
+        parts = (data.dataset, data.dataset_config, data.split)
+        return ", ".join(_code(part) for part in parts if part)
+    return "the owner's files" if data.paths or data.dataset else "the King James Bible"
+
+
+def _is_on_hub(dataset: str) -> bool:
+    """Returns whether a dataset is named as OWNER/NAME, and is no folder on this machine."""
+    return bool(re.fullmatch(r"\w[\w.-]*/[\w.-]+", dataset)) and not Path(dataset).exists()
 
 
 def _settings(spec: RunSpec) -> Iterator[str]:

@@ -4,15 +4,16 @@ A run trains only the tensors that its model loads, whereas an export should loo
 checkpoint that the run began with. On the owner's machine, `keep_origin` therefore adds the rest to
 the run's files, which members download. An export reads them with `Origin`.
 
-`model/origin.zip` holds the small files beside the weights byte for byte, such as the config, the
-tokenizer and the licence, and a list of the checkpoint's tensors. `model/unused.safetensors` holds
+`model/origin.zip` holds the model's own files beside the weights, which `files/model_files.py`
+lists, and a list of the checkpoint's tensors. `model/unused.safetensors` holds
 the tensors that the model does not load, unless the run carries the whole checkpoint as the base of
 an adapter.
 """
 
+import json
+import re
 import shutil
 from collections.abc import Callable, Collection, Iterable, Mapping
-from fnmatch import fnmatchcase
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile, ZipInfo
 
@@ -25,81 +26,31 @@ from safetensors.torch import save_file
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.data.cells import abridged
+from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.tensor_names import TensorNames
-from p2pdiloco.files.gitignore import IgnoreRules
+from p2pdiloco.files.model_files import is_model_file, is_tokenizer_file, model_files
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
 from p2pdiloco.models.frozen_base.four_bit import unpacked
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import PICTURE_RECORD_FILE, RunFiles, listed
+from p2pdiloco.spec.files import RunFiles, listed
 
 ARCHIVE_FILE = "origin.zip"
 UNUSED_FILE = "unused.safetensors"
-TEMPLATES_FOLDER = "additional_chat_templates"
 FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 FILES_BYTES_MAX = 128 << 20
 """The limit for all small files together. The largest tokenizers take 40 MB."""
 
-TOKENIZER_FILES = (
-    "tokenizer*",
-    "vocab*",
-    "merges.txt",
-    "*.model",
-    "*.tiktoken",
-    "tekken.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "chat_template*",
-    f"{TEMPLATES_FOLDER}/*",
-)
-LICENCE_FILES = ("licen[cs]e*", "notice*", "copying*", "*policy*")
-_OF_THE_MODEL = (
-    *TOKENIZER_FILES,
-    "licen[cs]e*",
-    "notice*",
-    "copying*",
-    "*use_policy*",
-    "config.json",
-    "generation_config.json",
-    "*processor_config.json",
-    "quant*_config.json",
-    PICTURE_RECORD_FILE,
-    "params.json",
-    "*.index.json",
-    "*readme.md",
-    "configuration_*.py",
-    "modeling_*.py",
-    "tokenization_*.py",
-    "*processing_*.py",
-)
-"""The files that are kept even if git ignores them."""
-_USUAL = (*_OF_THE_MODEL, *LICENCE_FILES, "*config.json")
-"""The files that checkpoints usually have. Any other file in a local folder may be private."""
-_STALE = (
-    "*.safetensors",
-    "*.bin",
-    "*.pt",
-    "*.pth",
-    "*.ckpt",
-    "*.gguf",
-    "*.onnx*",
-    "*.h5",
-    "*.ot",
-    "*.msgpack",
-    "*.tflite",
-    "*.bin.index.json",
-    "*.h5.index.json",
-    "*.msgpack.index.json",
-    "trainer_state.json",
-    "*_results.json",
-    "events.out.*",
-    "system_message.txt",
-)
-"""Files that training makes obsolete: the old weights in any format, and a trainer's records of
-them."""
-_PRIVATE = (".*", "*.key", "*.pem", "*.toml", "*.log")
-"""Files that are never kept, because they may hold secrets."""
+STRAYS_CHARACTERS_MAX = 200
+"""The longest list of the files that stay in a model's folder, which fills two or three lines."""
+
+_NOT_MISSED = re.compile(r"\..*|.*\.(safetensors|bin|pth?|gguf|toml)|system_message\.txt")
+"""The files whose absence from an export surprises nobody, so that the owner is not told of it."""
+_NAMES_A_PATH = re.compile(r".*name_or_path|.*_file")
+"""The keys under which transformers and peft record where they have loaded something from."""
+_LOCAL_PATH = re.compile(r"[/~.]|[A-Za-z]:|.*\\|.*/.*/")
 _CONTENTS = ".origin.json"
 """The archive's entry that holds the `_Contents`."""
 
@@ -139,13 +90,14 @@ class Origin:
         """The names of the 4-bit weights. The name of each scale begins with that of its weight."""
 
     def write_files(self, folder: Path, but: Collection[str] = ()) -> None:
-        """Writes the checkpoint's small files unchanged, except those that match a pattern in
-        `but`."""
+        """Writes the model's own files without local paths, except those named in `but`."""
         if self._has_archive:
             with ZipFile(self._archive) as archive:
-                names = [n for n in archive.namelist() if _is_kept(n) and not matches(n, but)]
-                archive.extractall(folder, names)
-        elif self.has_base and not matches("config.json", but):
+                for name in filter(is_model_file, archive.namelist()):
+                    if name not in but:
+                        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+                        (folder / name).write_bytes(without_local_paths(name, archive.read(name)))
+        elif self.has_base and "config.json" not in but:
             shutil.copyfile(self._files.base / "config.json", folder / "config.json")
 
     def text_of(self, name: str) -> str | None:
@@ -192,26 +144,22 @@ def keep_origin(
     warn: Callable[[str], None],
     *,
     with_tokenizer: bool = True,
-    is_private: Callable[[Path], bool] = lambda _: False,
 ) -> None:
     """Writes the files that `Origin` reads, on the owner's machine, once `source` is loaded.
 
     `source` is a folder or a name on the hub. Without `model`, the run keeps nothing of the
-    weights. If `source` is a local folder, `is_private` is asked about each file in it that
-    checkpoints do not usually have. `with_tokenizer` is False if the run uses another tokenizer
-    than the checkpoint's.
+    weights. `with_tokenizer` is False if the run uses another tokenizer than the checkpoint's.
     """
     folder = checkpoint_folder(source)
     is_on_hub = not Path(source).expanduser().is_dir()
     if is_on_hub:
         # In the hub's cache, a checkpoint's folder is named after its revision.
         _download_small_files(source, folder.name, warn)
-    paths = _small_files(folder)
-    if not with_tokenizer:
-        paths = {name: paths[name] for name in paths if not matches(name, TOKENIZER_FILES)}
+    paths = model_files(folder)
     if not is_on_hub:
-        paths = _without_ignored(paths, folder, warn)
-        paths = _without_private(paths, is_private, warn)
+        _tell_of_strays(folder, paths, warn)
+    if not with_tokenizer:
+        paths = {name: path for name, path in paths.items() if not is_tokenizer_file(name)}
     tensors = stored_tensors(folder) if model is not None else {}
     contents = _Contents(repository=source if is_on_hub else None, tensors=tensors)
     files.model.mkdir(parents=True, exist_ok=True)
@@ -231,8 +179,26 @@ def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
     return _tensors_in(folder, (n for n in weight_files(folder) if n.endswith(".safetensors")))
 
 
-def matches(name: str, patterns: Iterable[str]) -> bool:
-    return any(fnmatchcase(name.lower(), pattern) for pattern in patterns)
+def without_local_paths(name: str, content: bytes) -> bytes:
+    """Returns a model's file without the paths that a library has left in its settings.
+
+    A file that has none keeps its bytes.
+    """
+    if not name.endswith("config.json"):
+        return content
+    removed = []
+
+    def cleaned(table: dict[str, object]) -> dict[str, object]:
+        for key, value in list(table.items()):
+            if _NAMES_A_PATH.fullmatch(key) and isinstance(value, str) and _LOCAL_PATH.match(value):
+                removed.append(table.pop(key))
+        return table
+
+    try:
+        settings = json.loads(content, object_hook=cleaned)
+    except (ValueError, RecursionError):  # No library has written this file.
+        return content
+    return f"{json.dumps(settings, indent=2)}\n".encode() if removed else content
 
 
 def _tensors_in(folder: Path, names: Iterable[str]) -> dict[str, StoredTensor]:
@@ -251,18 +217,6 @@ def _read(path: Path, name: str) -> Tensor:
         return tensor
 
 
-def _is_kept(name: str) -> bool:
-    """Returns whether a checkpoint's file is kept. Stale, private and most nested files are not."""
-    own = name.removeprefix(f"{TEMPLATES_FOLDER}/")
-    return "/" not in own and not matches(own, (*_STALE, *_PRIVATE))
-
-
-def _small_files(folder: Path) -> dict[str, Path]:
-    paths = sorted([*folder.iterdir(), *folder.glob(f"{TEMPLATES_FOLDER}/*")])
-    named = {path.relative_to(folder).as_posix(): path for path in paths if path.is_file()}
-    return {name: path for name, path in named.items() if _is_kept(name)}
-
-
 def _download_small_files(repository: str, revision: str, warn: Callable[[str], None]) -> None:
     """Downloads the files that transformers skips, such as the licence and processor settings.
 
@@ -277,7 +231,7 @@ def _download_small_files(repository: str, revision: str, warn: Callable[[str], 
                 "licence allows that, and ask members to get access and to set HF_TOKEN"
             )
         for entry in info.siblings or ():
-            if _is_kept(entry.rfilename):
+            if is_model_file(entry.rfilename):
                 hf_hub_download(repository, entry.rfilename, revision=revision)
     except (OSError, HTTPError) as error:
         warn(
@@ -286,47 +240,22 @@ def _download_small_files(repository: str, revision: str, warn: Callable[[str], 
         )
 
 
-def _without_ignored(
-    paths: Mapping[str, Path], folder: Path, warn: Callable[[str], None]
-) -> dict[str, Path]:
-    """Drops the files that git ignores, with a warning, unless they are the model's own."""
-    rules = IgnoreRules()
-    rules.add_root(folder)
-    # A rule that matches any name, such as `models/**`, is there because the model is large.
-    while rule := rules.excluding(folder / "any name"):
-        rules.waived.add(rule)
-    strays = (name for name in paths if not matches(name, _OF_THE_MODEL))
-    ignored = [name for name in strays if rules.excluding(paths[name])]
-    if ignored:
+def _tell_of_strays(folder: Path, own: Collection[str], warn: Callable[[str], None]) -> None:
+    files = sorted(path.name for path in folder.iterdir() if path.is_file())
+    strays = [name for name in files if name not in own and not _NOT_MISSED.fullmatch(name)]
+    if strays:
         warn(
-            "members and exports do not get the files in the checkpoint's folder that git ignores "
-            f"(.gitignore): {', '.join(ignored)}"
+            "members and exports get only the model's own files, so these stay in its folder: "
+            f"{abridged(escaped(', '.join(strays)), STRAYS_CHARACTERS_MAX)}"
         )
-    return {name: path for name, path in paths.items() if name not in ignored}
-
-
-def _without_private(
-    paths: Mapping[str, Path], is_private: Callable[[Path], bool], warn: Callable[[str], None]
-) -> dict[str, Path]:
-    """Drops the unusual files that are private, and warns of the unusual files that remain."""
-    kept = {
-        name: path for name, path in paths.items() if matches(name, _USUAL) or not is_private(path)
-    }
-    unusual = [name for name in kept if not matches(name, _USUAL)]
-    if unusual:
-        warn(
-            f"the checkpoint's folder also has {', '.join(unusual)}; its files go to every member "
-            "and into every export, so move away what is private"
-        )
-    return kept
 
 
 def _within_limit(paths: Mapping[str, Path], warn: Callable[[str], None]) -> dict[str, Path]:
-    """Returns the files that fit `FILES_BYTES_MAX`, preferring usual and then small files."""
+    """Returns the files that fit `FILES_BYTES_MAX`, preferring the small ones."""
     sizes = {name: path.stat().st_size for name, path in paths.items()}
     kept = {}
     total_bytes = 0
-    for name in sorted(paths, key=lambda name: (not matches(name, _USUAL), sizes[name], name)):
+    for name in sorted(paths, key=lambda name: (sizes[name], name)):
         total_bytes += sizes[name]
         if total_bytes <= FILES_BYTES_MAX:
             kept[name] = paths[name]

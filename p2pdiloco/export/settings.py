@@ -21,7 +21,7 @@ from transformers import (
 )
 
 from p2pdiloco.data.tokenizing.tokenizer import save_tokenizer
-from p2pdiloco.export.origin import TEMPLATES_FOLDER
+from p2pdiloco.files.model_files import TEMPLATES_FOLDER
 
 SENTENCEPIECE_FILE = "tokenizer.model"
 """transformers does not save this file again, but llama.cpp's converter needs it."""

@@ -22,6 +22,10 @@ _METADATA = re.compile(
 )
 _BESIDE_CHATGPT = {"chat.html", "model_comparisons.json", "message_feedback.json"}
 TABLE_ENDINGS = {".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arrow", ".zip"}
+IMAGE_ENDINGS = {
+    *(".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".bmp", ".gif"),
+    *(".ppm", ".pgm", ".jp2", ".heic", ".heif"),
+}
 
 
 def is_hidden(name: str) -> bool:

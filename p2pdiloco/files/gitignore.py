@@ -1,4 +1,4 @@
-"""Finds the rule of a `.gitignore` that excludes a file or folder. Git itself is not needed.
+"""Tells whether a `.gitignore` excludes a file or folder. Git itself is not needed.
 
 pathspec matches the patterns. This module finds the files that hold them, and applies git's order:
 a later line outranks an earlier one, and a folder's file outranks those above it.
@@ -6,11 +6,17 @@ a later line outranks an earlier one, and a folder's file outranks those above i
 
 import os
 import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path, PurePath
 
 from pathspec import GitIgnoreSpec, Pattern
+
+from p2pdiloco.errors import UserError
+
+IGNORE_FILE = ".gitignore"
 
 _END = "/\0"
 """A last component that is added to both a pattern and a path. Without it, pathspec also matches
@@ -22,25 +28,29 @@ class Rule:
     """One line of a file of ignore rules."""
 
     text: str
-    file: Path
     prefix: str
     """The path of the folder to which the rule applies, with a final slash."""
-    pattern: Pattern = field(compare=False)
+    pattern: Pattern
 
-    def matches(self, path: str, *, is_folder: bool) -> bool:
-        if self.text.endswith("/") and not is_folder:
+    def matches(self, path: PurePath, is_folder: bool) -> bool:
+        name = str(path)
+        if not name.startswith(self.prefix) or (self.text.endswith("/") and not is_folder):
             return False
-        return self.pattern.match_file(path.removeprefix(self.prefix) + _END) is not None
+        return self.pattern.match_file(name.removeprefix(self.prefix) + _END) is not None
+
+
+Waiver = Callable[[Rule, PurePath, bool], bool]
+"""Says whether a rule is passed over for a path. The last argument is whether that is a folder."""
+
+
+def no_waiver(_rule: Rule, _path: PurePath, _is_folder: bool) -> bool:
+    return False
 
 
 class IgnoreRules:
     """The rules for one walk through folders, which must not enter a folder that is excluded."""
 
     def __init__(self) -> None:
-        self.waived: set[Rule] = set()
-        """The rules that are treated as if they were not there."""
-        self.unreadable: list[Path] = []
-        """The files of rules that exist, but could not be read."""
         self._roots: set[Path] = set()
         self._towards_roots: set[Path] = set()
         self._rules: dict[Path, tuple[Rule, ...]] = {}
@@ -53,63 +63,88 @@ class IgnoreRules:
             self._towards_roots.update([root, *root.parents])
             self._rules.clear()
 
-    def leads_to_root(self, path: PurePath) -> bool:
-        """Returns whether the path is a root, or a folder above one."""
-        return _real(path) in self._towards_roots
+    def excludes(self, path: Path, waiver: Waiver) -> bool:
+        """Returns whether the rules exclude this very entry or, for a link, cover its target."""
+        entries = [_real(path.parent) / path.name]
+        if os.path.islink(path):
+            entries += [_real(path), *self._folders_above(_real(path))]
+        return any(
+            _is_excluded(each, os.path.isdir(each), self._rules_in(each.parent), waiver)
+            for each in entries
+        )
 
-    def excluding(self, path: Path) -> Rule | None:
-        """Returns the rule that excludes this very entry or, for a link, covers its target."""
-        is_folder = os.path.isdir(path)
-        rule = self._deciding(_real(path.parent) / path.name, is_folder)
-        if rule is None and os.path.islink(path):
-            return self._deciding(_real(path), is_folder) or self.covering(_real(path).parent)
-        return rule
-
-    def covering(self, path: Path) -> Rule | None:
-        """Returns the rule that excludes the path, or a folder above it in its repository.
-
-        The roots and the folders above them do not count, because the walk is already within them.
-        """
-        real = _real(path)
-        for each in (real, *real.parents):
+    def _folders_above(self, path: Path) -> Iterable[Path]:
+        """Yields the folders above a path in its repository, until one that the walk is within."""
+        for each in path.parents:
             if each in self._towards_roots or _is_repository(each) or not self._inherits(each):
-                break
-            if rule := self._deciding(each, os.path.isdir(each)):
-                return rule
-        return None
-
-    def _deciding(self, path: Path, is_folder: bool) -> Rule | None:
-        name = str(path)
-        for rule in reversed(self._rules_in(path.parent)):
-            if rule.matches(name, is_folder=is_folder) and rule not in self.waived:
-                return None if rule.text.startswith("!") else rule
-        return None
+                return
+            yield each
 
     def _rules_in(self, folder: Path) -> tuple[Rule, ...]:
         """Returns the rules for the entries of a folder, the weakest first."""
         if folder not in self._rules:
             outer: tuple[Rule, ...] = ()
             if _is_repository(folder):
-                outer = self._read(_git_directory(folder) / "info" / "exclude", folder)
+                outer = _read(_git_directory(folder) / "info" / "exclude", folder)
             elif self._inherits(folder):
                 outer = self._rules_in(folder.parent)
-            self._rules[folder] = outer + self._read(folder / ".gitignore", folder)
+            self._rules[folder] = outer + _read(folder / IGNORE_FILE, folder)
         return self._rules[folder]
 
     def _inherits(self, path: Path) -> bool:
         return any(each in self._roots or _is_repository(each) for each in path.parents)
 
-    def _read(self, file: Path, folder: Path) -> tuple[Rule, ...]:
-        try:
-            lines = _text_of(file).split("\n")
-        except OSError:
-            self.unreadable.append(file)
-            return ()
-        rules = (_parsed(line, file, folder) for line in lines)
-        return tuple(rule for rule in rules if rule)
+
+def excluded_among(
+    files: Iterable[PurePath], ignore_files: Mapping[PurePath, str], waiver: Waiver
+) -> set[PurePath]:
+    """Returns the excluded ones of files that are not on disk, given the text of each `.gitignore`.
+
+    All paths begin with a slash.
+    """
+    by_folder = {file.parent: _rules_of(text, file.parent) for file, text in ignore_files.items()}
+
+    @cache
+    def is_covered(path: PurePath, is_folder: bool) -> bool:
+        if path == path.parent:
+            return False
+        rules = [rule for folder in reversed(path.parents) for rule in by_folder.get(folder, ())]
+        return _is_excluded(path, is_folder, rules, waiver)
+
+    return {
+        file
+        for file in files
+        if any(is_covered(each, each != file) for each in (file, *file.parents))
+    }
 
 
-def _parsed(line: str, file: Path, folder: Path) -> Rule | None:
+def _is_excluded(path: PurePath, is_folder: bool, rules: Sequence[Rule], waiver: Waiver) -> bool:
+    """Returns what the last rule says that matches the path and is not waived."""
+    for rule in reversed(rules):
+        if rule.matches(path, is_folder):
+            if rule.text.startswith("!"):
+                return False
+            if not waiver(rule, path, is_folder):
+                return True
+    return False
+
+
+def _read(file: Path, folder: Path) -> tuple[Rule, ...]:
+    try:
+        return _rules_of(_text_of(file), folder)
+    except OSError as error:
+        raise UserError(
+            f"{file} cannot be read ({error.strerror}), so it is unknown which files are private; "
+            "make it readable"
+        ) from error
+
+
+def _rules_of(text: str, folder: PurePath) -> tuple[Rule, ...]:
+    rules = (_parsed(line, folder) for line in re.split("\r?\n", text))
+    return tuple(rule for rule in rules if rule)
+
+
+def _parsed(line: str, folder: PurePath) -> Rule | None:
     """Returns the rule of a line. Like git, it passes over an invalid pattern."""
     text = line if line.endswith("\\ ") else line.rstrip(" ")
     glob = text.removeprefix("!").removesuffix("/")
@@ -123,7 +158,7 @@ def _parsed(line: str, file: Path, folder: Path) -> Rule | None:
         [pattern] = GitIgnoreSpec.from_lines([glob + _END]).patterns
     except (ValueError, re.error):
         return None
-    return Rule(text, file, os.path.join(folder, ""), pattern)
+    return Rule(text, os.path.join(folder, ""), pattern)
 
 
 def _is_repository(folder: Path) -> bool:

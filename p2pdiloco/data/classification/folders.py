@@ -16,11 +16,12 @@ import unicodedata
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
-from p2pdiloco.data.ignored import IgnoredFiles, warn_of_named
-from p2pdiloco.data.paths import Search, locate, shown
+from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
+from p2pdiloco.data.paths import Search, glob_root, locate, shown, skipped_lines
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
@@ -39,10 +40,6 @@ WRAPPERS_MAX = 3
 """The most nested wrappers that are skipped. A wrapper is a folder that holds only one other
 folder, as unpacking an archive often leaves."""
 
-_ENDINGS = frozenset(
-    {".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".bmp", ".gif"}
-    | {".ppm", ".pgm", ".jp2", ".heic", ".heif"}
-)
 _UNLABELLED = ("pred", "predict", "prediction", "predictions", "unlabeled", "unlabelled")
 _SPLITS = (*TRAINING_SPLITS, *IMAGE_EVALUATION_SPLITS, *_UNLABELLED)
 _WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
@@ -65,14 +62,14 @@ def folder_images(
     paths: Sequence[Path],
     report: DataReport,
     known: Collection[str],
-    ignored: IgnoredFiles | None = None,
+    private: PrivateFiles | None = None,
 ) -> ImageSource:
     """Finds the images under `paths`, and their classes.
 
     Each path is a folder of classes, a folder of splits, a single class or a single split. A folder
     with the name of a `known` class is never taken for anything else.
     """
-    search = Search(report, "train", ignored)
+    search = Search(report, "train", private)
     folders = _FolderLayout(search, report, known).class_folders(paths)
     _warn_of_doubtful_classes(folders, report, known)
     splits = {folder.split for folder in folders}
@@ -109,29 +106,28 @@ def expand(patterns: Sequence[str], base: Path) -> list[Path]:
     return paths
 
 
-def without_ignored(
+def sifted(
     patterns: Sequence[str], base: Path, report: DataReport
-) -> tuple[list[Path], IgnoredFiles]:
-    """Returns the patterns' paths that git does not ignore, and the filter for what is in them."""
-    paths = expand(patterns, base)
+) -> tuple[list[Path], PrivateFiles]:
+    """Returns the patterns' paths that are not private, and the filter for what is in them."""
     located = (locate(pattern, base) for pattern in patterns)
     named = {path for path in located if path}
-    ignored = IgnoredFiles(named)
-    for path in paths:
-        ignored.rules.add_root(path if path in named else path.parent)
-
-    def walk() -> Iterator[Path]:
-        trial = Search(DataReport(), "train", ignored)
-        return (file for path in paths if not trial.ignores(path) for file in trial.below(path, ()))
-
-    def holds_images(name: str) -> bool:
-        return is_named_like_image(name) or name.lower().endswith(".parquet")
-
-    ignored.keep_data(walk, report, holds_images)
-    search = Search(report, "train", ignored)
-    kept = [path for path in paths if not search.ignores(path)]
-    warn_of_named(kept, report)
-    return kept, ignored
+    warn_of_named(named, report)
+    private = PrivateFiles(named)
+    kept = []
+    for pattern in patterns:
+        paths = expand([pattern], base)
+        start = base if _matches(pattern, base) else Path()
+        root = locate(pattern, base) or glob_root(pattern, start)[0]
+        private.add_root(root, partial(_first_images, paths, root, private))
+        for path in paths:
+            if private.covers(path, root):
+                report.skip(PRIVATE, shown(path))
+            else:
+                kept.append(path)
+    if not kept:
+        raise UserError(f"{shown(', '.join(patterns))}: no path is left{skipped_lines(report)}")
+    return kept, private
 
 
 def glance(paths: Sequence[Path]) -> Counter[str]:
@@ -171,7 +167,7 @@ def look_like_images(patterns: Sequence[str], base: Path) -> bool:
 
 
 def is_named_like_image(name: str) -> bool:
-    return os.path.splitext(name)[1].lower() in _ENDINGS
+    return os.path.splitext(name)[1].lower() in exclusions.IMAGE_ENDINGS
 
 
 def split_named(name: str) -> str | None:
@@ -289,7 +285,7 @@ class _FolderLayout:
         for name in self._search.names(folder, ()):
             if exclusions.is_hidden(name):
                 self._report.skip(exclusions.HIDDEN, shown(folder / name))
-            elif not self._search.ignores(folder / name):
+            elif not self._search.leaves_out(folder / name):
                 visible.append(folder / name)
         return self._folders_among(visible)
 
@@ -298,6 +294,14 @@ class _FolderLayout:
             if not os.path.isdir(path):
                 self._report.skip("a file that is in no class folder", shown(path))
         return [path for path in paths if os.path.isdir(path)]
+
+
+def _first_images(paths: Sequence[Path], root: Path, private: PrivateFiles) -> Iterator[Path]:
+    """Yields the first images and Parquet files in the paths that the filter leaves in."""
+    search = Search(DataReport(), "train", private)
+    kept = (path for path in paths if not private.covers(path, root))
+    files = (file for path in kept for file in search.below(path, ()))
+    return islice((file for file in files if _ending(file) in ("", ".parquet")), GLANCE_FILES)
 
 
 def _ending(file: Path) -> str:

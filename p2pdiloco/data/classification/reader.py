@@ -24,11 +24,11 @@ from p2pdiloco.data.classification.folders import (
     folder_images,
     glance,
     has_metadata,
-    without_ignored,
+    sifted,
 )
 from p2pdiloco.data.classification.tables import dataset_images, is_saved_dataset, parquet_images
 from p2pdiloco.data.limits import RowError
-from p2pdiloco.data.paths import locate, shown, skipped_lines, warn_if_unfiltered
+from p2pdiloco.data.paths import locate, shown, skipped_lines
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource, Pixels, Progress
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
@@ -80,11 +80,10 @@ def open_images(
     paths = expand(patterns, base)
     endings = glance(paths)
     if all(path.is_file() and path.suffix.lower() == ".parquet" for path in paths):
-        kept, _ = without_ignored(patterns, base, report)
+        kept, _ = sifted(patterns, base, report)
         return parquet_images(kept, data, report)
     is_table = endings[".parquet"] > endings[""] or data.label_column or data.image_column
     if len(paths) == 1 and (is_table or is_saved_dataset(paths[0]) or has_metadata(paths[0])):
-        warn_if_unfiltered(paths[0], report)
         return dataset_images(str(paths[0].absolute()), data, report)
     if not any(path.is_dir() for path in paths):
         raise UserError(
@@ -96,8 +95,8 @@ def open_images(
             f'data.split "{data.split}" is for datasets; remove it, and name the folder of that '
             "split in data.paths"
         )
-    kept, ignored = without_ignored(patterns, base, report)
-    return folder_images(kept, report, known, ignored)
+    kept, private = sifted(patterns, base, report)
+    return folder_images(kept, report, known, private)
 
 
 def prepare_images(

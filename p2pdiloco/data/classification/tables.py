@@ -5,13 +5,14 @@ The library `datasets` streams the rows. The images are left undecoded.
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from p2pdiloco.data.cells import column_name
 from p2pdiloco.data.classification.folders import class_name
 from p2pdiloco.data.column_names import SPLIT_COLUMNS
-from p2pdiloco.data.hub import explained, is_selection
+from p2pdiloco.data.hub import explained, is_selection, local_files
 from p2pdiloco.data.marks import mark_meaning
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
@@ -39,10 +40,11 @@ def dataset_images(name: str, data: DataSpec, report: DataReport) -> ImageSource
             saved = datasets.load_from_disk(name, keep_in_memory=False)
             splits = saved if isinstance(saved, dict) else {data.split: saved}
         else:
-            splits = dict(datasets.load_dataset(name, data.dataset_config, streaming=True))
+            files = local_files(Path(name), data, report)
+            load = partial(datasets.load_dataset, name, data.dataset_config, data_files=files)
+            splits = dict(load(streaming=True))
             if is_selection(data.split):
-                part = datasets.load_dataset(name, data.dataset_config, split=data.split)
-                splits = {data.split: part}  # Any other split may overlap it.
+                splits = {data.split: load(split=data.split)}  # Any other split may overlap it.
     return _images_of(splits, name, data, report, is_local=Path(name).exists())
 
 

@@ -19,10 +19,12 @@ from contextlib import contextmanager, suppress
 from pathlib import PurePath, PurePosixPath
 from typing import IO, Any, cast
 
+from p2pdiloco.data.ignored import PRIVATE, private_in_archive
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import by_products
+from p2pdiloco.files.gitignore import IGNORE_FILE
 
 UNPACKED_RATIO_MAX = 200
 """The most that a file may expand when it is unpacked. Real text packs to a third, and repetitive
@@ -205,7 +207,7 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) ->
         if any(name.endswith("/data.pkl") for name in names):
             raise NotDataError(place, "a PyTorch file, not text")
         size.declare(sum(MEMBER_BYTES + entry.file_size for entry in entries))
-        causes = _excluded(names, split)
+        causes = _excluded(names, split, archive.open)
         for entry in sorted(entries, key=lambda entry: entry.filename):
             cause = causes.get(entry.filename)
             if not cause and _is_link(entry):
@@ -234,7 +236,8 @@ def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Me
         if file.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
             raise tarfile.ReadError("the end of the archive is missing")
         entries = {entry.name: entry for entry in archive if not entry.isdir()}
-        causes = _excluded(list(entries), split)
+        regular = [name for name, entry in entries.items() if entry.isfile()]
+        causes = _excluded(regular, split, archive.extractfile)
         for name, entry in sorted(entries.items()):
             content = archive.extractfile(entry) if entry.isfile() else None
             cause = causes.get(name)
@@ -246,7 +249,9 @@ def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Me
                 yield name, entry.size, _LINK
 
 
-def _excluded(names: list[str], split: str) -> dict[str, str]:
+def _excluded(
+    names: list[str], split: str, open_file: Callable[[str], IO[bytes] | None]
+) -> dict[str, str]:
     """Returns the files of an archive to skip, with the causes. The rules are those for folders."""
     paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
     peer_folders = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
@@ -261,7 +266,26 @@ def _excluded(names: list[str], split: str) -> dict[str, str]:
             cause = exclusions.private_name(path.name) or metadata.get(path.name)
             if cause:
                 causes[name] = cause
+    causes |= dict.fromkeys(_private_names(paths, causes, open_file), PRIVATE)
     return causes | _by_product_causes(paths, causes, split)
+
+
+def _private_names(
+    paths: Mapping[str, PurePath],
+    skipped: Container[str],
+    open_file: Callable[[str], IO[bytes] | None],
+) -> list[str]:
+    """Returns the files that a `.gitignore` in the archive excludes, or that are named like
+    secrets."""
+    ignore_files = {}
+    for name, path in paths.items():
+        file = open_file(name) if path.name == IGNORE_FILE else None
+        if file:
+            with file:
+                ignore_files["/" / path] = file.read(CHUNK_BYTES).decode("utf-8-sig", "replace")
+    remaining = {name: "/" / path for name, path in paths.items() if name not in skipped}
+    private = private_in_archive(remaining.values(), ignore_files)
+    return [name for name, path in remaining.items() if path in private]
 
 
 def _by_product_causes(

@@ -1,7 +1,9 @@
 """An export is the checkpoint with new weights, also at a member who never had that checkpoint."""
 
+import re
 import shutil
 from collections.abc import Callable
+from itertools import filterfalse
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -19,6 +21,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 import p2pdiloco
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.origin import keep_origin
+from p2pdiloco.files.model_files import is_model_file
 from p2pdiloco.models.attached import module_file
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
@@ -144,32 +147,60 @@ def test_only_the_type_changes_in_the_config_and_bf16_halves_the_size() -> None:
     assert {tensor.dtype for tensor in tensors_in(out).values()} == {torch.bfloat16}
 
 
-def test_data_keys_and_old_weights_in_the_folder_stay_with_the_owner() -> None:
-    write_checkpoint(BASE)
-    for name in ("run.key", ".env", "pytorch_model.bin", "trainer_state.json", "notes.txt"):
-        (BASE / name).write_text("mine")
-    shutil.move("chats.jsonl", BASE)
-    member = member_of(LORA, DataSpec(source="own", paths=("base/chats.jsonl",)))
-    assert any("also has notes.txt;" in warning for warning in member.warnings)
-    files = small_files(member.export())
-    assert [name for name in files if files[name] == b"mine"] == ["notes.txt"]
-    assert "chats.jsonl" not in files
+STRAYS = [
+    *("run.key", ".env", "pytorch_model.bin", "trainer_state.json", "notes.txt", "train.jsonl"),
+    *("credentials.json", "cloud_config.json", "wandb/config.json", "tokenizer_notes.txt"),
+    *(
+        "vocab_of_clients.csv",
+        "churn.model",
+        "hr_policy.md",
+        "LICENSE_KEY.txt",
+        "notice_to_bob.txt",
+    ),
+    *("private_readme.md", "modeling_ideas.py", "additional_chat_templates/todo.txt"),
+]
+OWN = [
+    *("LICENSE-APACHE-2.0", "Notice.txt", "USE_POLICY.md", "Tongyi Qianwen LICENSE AGREEMENT"),
+    *("tokenizer.model.v3", "qwen.tiktoken", "video_preprocessor_config.json", "merges.txt"),
+]
 
 
-@pytest.mark.parametrize("rule", ["", "base/", "base/**", "*", "*.json"])
-def test_ignored_strays_stay_with_the_owner_even_if_the_model_is_ignored(rule: str) -> None:
+def test_only_the_models_own_files_go_to_members_and_into_exports() -> None:
     write_checkpoint(BASE)
-    Path(".git").mkdir()
-    Path(".gitignore").write_text(f"*.yaml\ncloud_config.json\n{rule}")
-    for name in ("local.yaml", "cloud_config.json", "notes.txt"):
-        (BASE / name).write_text("mine")
+    for name in STRAYS:
+        (BASE / name).parent.mkdir(exist_ok=True)
+        (BASE / name).write_text("Private words.")
+    (BASE / "NOTICE").symlink_to("credentials.json")
+    edit_json(BASE / "config.json", lambda table: table.update(_name_or_path="/home/ada/base"))
+    member = member_of(LORA)
+    assert any("stay in its folder: LICENSE_KEY.txt" in warning for warning in member.warnings)
+    with ZipFile(member.task.files.model / "origin.zip", "a") as archive:
+        assert not {*STRAYS, "NOTICE"} & set(archive.namelist())
+        archive.writestr("notes.txt", "Private words.")  # as in a run that 0.8.0 has signed
+    for out in (member.export(), member.export("adapter", adapter_only=True)):
+        contents = b"".join(path.read_bytes() for path in out.rglob("*") if path.is_file())
+        assert b"Private words." not in contents and b"/home/ada" not in contents
+
+
+def test_the_models_own_files_are_sent_even_if_git_ignores_them() -> None:
+    write_checkpoint(BASE)
+    (BASE / ".gitignore").write_text("*")
+    for name in (*OWN, "configuration_own.py"):
+        (BASE / name).write_text("Its own.")
+    (BASE / "modeling_own.py").write_text("from .configuration_own import Config")
+    edit_json(BASE / "config.json", lambda table: table.update(auto_map={"A": "modeling_own.A"}))
     files = RunFiles.in_directory(Path("run"))
-    warnings: list[str] = []
-    keep_origin(str(BASE), files, None, warnings.append)
+    keep_origin(str(BASE), files, None, pytest.fail)
     with ZipFile(files.model / "origin.zip") as archive:
         left_out = {path.name for path in BASE.iterdir()} - set(archive.namelist())
-    assert left_out == {"local.yaml", "cloud_config.json", "model.safetensors"}
-    assert warnings[0].endswith(": cloud_config.json, local.yaml")
+    assert left_out == {".gitignore", "model.safetensors"}
+
+
+def test_the_vocabulary_of_every_tokenizer_in_transformers_is_a_models_own_file() -> None:
+    sources = Path(transformers.__file__).parent.glob("models/*/tokenization_*.py")
+    tables = (re.findall(r"VOCAB_FILES_NAMES = {[^}]*}", each.read_text()) for each in sources)
+    names = set(re.findall(r': "([^"]+)"', str(list(tables))))
+    assert "spiece.model" in names and sorted(filterfalse(is_model_file, names)) == []
 
 
 def test_the_template_of_the_run_replaces_that_of_the_checkpoint_everywhere() -> None:
@@ -217,7 +248,7 @@ def test_a_run_signed_without_its_origin_exports_the_older_keys(
 def test_the_card_has_the_facts_and_only_the_members_who_agreed() -> None:
     as_of_transformers_4(write_checkpoint(BASE))
     data = DataSpec(source="files", paths=(str(Path("chats.jsonl").absolute()),))
-    member = Member(fine_tuning("a", str(BASE.absolute()), data, LORA, 128), Path.cwd())
+    member = Member(fine_tuning("chats", str(BASE.absolute()), data, LORA, 128), Path.cwd())
     members = (
         MemberEntry(peer="p1", name="anna", wants_credit=True, tokens_merged=5),
         MemberEntry(peer="p2", name="bert", invite_name="cousin", tokens_merged=5),
@@ -228,9 +259,10 @@ def test_the_card_has_the_facts_and_only_the_members_who_agreed() -> None:
     card, model = ModelCard.load("out/README.md"), member.task.model()
     set_weights(model, member.spec, member.anchors)
     loss = f"{member.task.score(model).nats_per_token:.4f} nats"
-    for fact in ("`base`", "`chats.jsonl`", "adapter.rank = 8", "Tokens:** 0", loss, "`anna`"):
+    for fact in ("the owner's files", "adapter.rank = 8", "Tokens:** 0", loss, "`anna`"):
         assert fact in card.text
-    assert not any(word in card.content for word in ("bert", "cousin", "idle", str(Path.cwd())))
+    private = ("bert", "cousin", "idle", "chats", str(Path.cwd()))
+    assert not any(word in card.content for word in private)
     assert (card.data.license, card.data.library_name) == ("mit", "transformers")
     assert Path("out/BASE_README.md").read_bytes() == (BASE / "README.md").read_bytes()
 

@@ -12,7 +12,6 @@ from p2pdiloco.data.chat.general_chats import general_chats
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, with_defaults
 from p2pdiloco.data.chat.reasoning import open_think_block
 from p2pdiloco.data.chat.thinking import thinking_on
-from p2pdiloco.export.card import GeneralChats, _general_section
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.training.learner.answers import responses_of, sample_prompts
 from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, compare, write_general
@@ -105,14 +104,8 @@ def test_a_card_has_the_general_answers_of_exactly_its_weights(run: Run, tmp_pat
     assert len(samples) == 2 and general.loss != general.loss_before
     write_general(tmp_path, StoredGeneral(model=1, weights=digest_of(run.trained), result=general))
     shown = _general_chats(tmp_path, Exported(()), run.trained)
-    assert (shown.prompt, shown.losses) == (general_chats()[0].question, general.words)
+    assert shown.losses == general.words
     assert _general_chats(tmp_path, Exported(()), run.base) is None
-
-
-@pytest.mark.parametrize("has_forgotten", [False, True])
-def test_a_card_has_no_answer_of_a_model_that_answers_from_its_data(has_forgotten: bool) -> None:
-    general = GeneralChats("losses", has_forgotten, "Why?", "Because.", answer="a private row")
-    assert ("a private row" in "".join(_general_section(general))) != has_forgotten
 
 
 def test_the_benchmark_does_not_train_on_what_it_measures() -> None:

@@ -1,4 +1,4 @@
-"""The files that git ignores are left out of the data, unless they are the data."""
+"""Files that git ignores or that are named like secrets are left out, unless they are named."""
 
 import os
 import random
@@ -8,13 +8,17 @@ from itertools import product
 from pathlib import Path
 
 import pytest
+from PIL import Image
 
 from p2pdiloco.data.classification.reader import open_images
-from p2pdiloco.data.ignored import IGNORED
+from p2pdiloco.data.ignored import PRIVATE
 from p2pdiloco.data.image_chat.reader import list_picture_sources
+from p2pdiloco.data.prompts import read_prompts
+from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sources import list_sources
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.secret_names import is_named_like_secret
 from p2pdiloco.spec import DataSpec
 
 needs_git = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
@@ -89,7 +93,7 @@ def test_folders_and_patterns_obey_the_rules_above_them(path: str) -> None:
     Path("src/link.txt").symlink_to("secret.txt")
     names, report = found(path)
     assert names == ["src/a.txt"]
-    assert sorted(report.skipped[IGNORED].places) == ["src/link.txt", "src/secret.txt", "src/venv"]
+    assert sorted(report.skipped[PRIVATE].places) == ["src/link.txt", "src/secret.txt", "src/venv"]
 
 
 def test_outside_a_repository_only_the_rules_within_the_folder_count() -> None:
@@ -110,12 +114,12 @@ def test_a_named_file_is_read_with_a_warning_if_a_shell_may_have_named_it() -> N
 @pytest.mark.parametrize(
     "rule", ["data/", "data/*", "*.jsonl", "*", "chats.jsonl", "*.jsonl data/**"]
 )
-def test_ignored_data_is_read_with_a_warning_and_without_the_secrets(rule: str) -> None:
+def test_ignored_data_is_read_without_the_secrets(rule: str) -> None:
     repository(f"secrets.yaml *.env {rule}", "data/chats.jsonl", "data/README.md", "data/run.toml")
     write("data/secrets.yaml", "data/local.env", text="password: " * 100)
     names, report = found("data")
     assert set(names) - {"data/run.toml"} == {"data/chats.jsonl"}
-    assert any("git ignores" in warning for warning in report.warnings)
+    assert report.skipped[PRIVATE].count == 2 and not report.warnings
 
 
 def test_a_secret_is_not_taken_for_the_data_if_there_is_none() -> None:
@@ -134,32 +138,92 @@ def test_ignored_images_and_classes_are_left_out(path: str, rules: str) -> None:
     assert [record.origin for record in source.records] == kept
 
 
-def test_the_owner_is_told_that_rows_may_name_ignored_pictures() -> None:
+def test_a_folder_of_pictures_without_rows_obeys_the_rules() -> None:
+    kept = ["photos/cats/1.jpg", "photos/keys/2.png"]
+    repository("me.jpg", *kept, "photos/cats/me.jpg", "photos/cats/passwords.png")
+    write("photos/secrets/3.jpg")
+    data = DataSpec(source="files", paths=("photos",))
+    assert [each.origin for each in open_images(data, Path(), DataReport()).records] == kept
+    assert found("photos")[0] == kept
+
+
+def test_ignored_pictures_are_left_to_the_rows_that_name_them() -> None:
     repository("images/ private.csv", "labels.csv", "private.csv", "images/1.jpg")
     report = DataReport()
     [source] = list_picture_sources(DataSpec(source="files", paths=(".",)), Path(), report)
     assert source.name == "labels.csv"
-    assert "even if git ignores it" in str(report.problems())
 
 
-def test_a_local_dataset_obeys_the_rules() -> None:
-    repository("b.txt", "set/a.txt", "set/b.txt")
-    [source] = list_sources(DataSpec(source="datasets", dataset="./set"), Path(), DataReport())
-    assert source.name.endswith("a.txt")
+@pytest.mark.parametrize("split", ["train", "train[:100%]"])
+def test_images_that_datasets_chooses_obey_the_rules(split: str) -> None:
+    repository("me.png")
+    for name in ("cats/1[a].png", "cats/me.png", "dogs/2.png", "secrets/3.png"):
+        Path("set", name).parent.mkdir(parents=True, exist_ok=True)
+        Image.new("RGB", (4, 4)).save(Path("set", name))
+    data = DataSpec(source="datasets", dataset="./set", label_column="label", split=split)
+    assert [each.label for each in open_images(data, Path(), DataReport()).records] == [
+        "cats",
+        "dogs",
+    ]
 
 
-@pytest.mark.parametrize("rules", ["", "*.jsonl"])
-@pytest.mark.parametrize(
-    "paths", ["logs/chats.jsonl config", "config logs", "logs/* config/*", "*"]
-)
-def test_no_rule_is_waived_for_a_path_if_another_has_the_data(paths: str, rules: str) -> None:
-    folder = "data" if paths == "*" else "logs"
-    repository(f"*.env *.yaml *.csv {rules}", "config/prod.env", "config/a.yaml")
-    write(f"{folder}/chats.jsonl", text="{}\n" * 100)
-    write("config/users.csv")
-    names, report = found(*paths.split())
-    assert names == [f"{folder}/chats.jsonl"]
-    assert ("nothing is read from this path" in str(report.warnings)) == (paths != "*")
+@pytest.mark.parametrize("split", ["train", "train[:100%]"])
+def test_a_local_dataset_obeys_the_rules(split: str) -> None:
+    repository("b.txt", "set/a.txt")
+    write("set/b.txt", "set/passwords.txt", text="Private.")
+    report = DataReport()
+    records = read_records(
+        DataSpec(source="datasets", dataset="./set", split=split), Path(), report
+    )
+    assert [record.text for record in records] == ["Some text."]
+    assert report.skipped[PRIVATE].count == 2
+
+
+SECRETS = [
+    *("passwords.txt", "Chrome Passwords.csv", "passwords (1).csv", "password.md", "prod.env"),
+    *("credentials", "aws_credentials.json", "secrets.prod.yaml", "app.secrets.json", "secret.txt"),
+    *("client_secret_12-ab.apps.googleusercontent.com.json", "apiKeys.txt", "OPENAI_API_KEY"),
+    *(
+        "token.json",
+        "hf_token.txt",
+        "keys.json",
+        "vault.kdbx",
+        "passwords.txt.gz",
+        "Passwörter.txt",
+    ),
+    *("service-account.json", "passwords_backup_2024.xlsx", "credentials.jsonl"),
+]
+ORDINARY = [
+    *("tokens.jsonl", "tokens.txt", "secret_garden.txt", "The.Secret.Garden.txt", "key.jpg"),
+    *("reset-password.md", "password_policy.txt", "chamber_of_secrets.txt", "answer_keys.json"),
+    *("keys.csv", "monkeys.txt", "environment.txt", "secretary.txt", "keywords.json", "env.md"),
+]
+
+
+def test_a_name_must_say_that_it_is_a_secret() -> None:
+    assert list(filter(is_named_like_secret, SECRETS + ORDINARY)) == SECRETS
+
+
+@pytest.mark.parametrize("path", ["data", "data/*", "data/**/*.txt", "d*/**"])
+def test_secrets_stay_at_home_without_git_unless_they_are_named(path: str) -> None:
+    write("data/a.txt", "data/passwords.txt", "data/secrets/bank.txt", "api_key.txt")
+    Path("data/link.txt").symlink_to("../api_key.txt")
+    names, report = found(path)
+    assert names == ["data/a.txt"]
+    assert report.skipped[PRIVATE].count == 3 and len(report.problems()) == 1
+    assert len(list(read_prompts(path, DataSpec(), Path(), DataReport(), needs_prompt=True))) == 1
+    assert found("data/passwords.txt") == (["data/passwords.txt"], DataReport())
+    assert found("data/secrets")[0] == ["data/secrets/bank.txt"]
+
+
+@pytest.mark.parametrize("kind", ["zip", "tar"])
+@pytest.mark.parametrize("rules", ["", "*.txt", "*"])
+def test_an_archive_is_sifted_like_a_folder(kind: str, rules: str) -> None:
+    write("data/a.txt")
+    write("data/mine/b.txt", "data/c.txt", "data/passwords.txt", "data/secrets/d.txt", text="No.")
+    write("data/.gitignore", text=f"mine/\r\n/c.txt\n{rules}")
+    data = DataSpec(source="files", paths=(shutil.make_archive("all", kind, ".", "data"),))
+    assert [record.text for record in read_records(data, Path(), DataReport())] == ["Some text."]
 
 
 @pytest.mark.parametrize("first", ["a", "a/1.jsonl"])
@@ -169,26 +233,23 @@ def test_the_rule_of_the_data_is_waived_in_all_paths(first: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("rules", "data", "other", "other_bytes"),
+    ("rules", "data", "other"),
     [
-        ("*.txt users.csv", "book.txt", "users.csv", 100),
-        ("*.txt *.csv", "book.txt", "passwords.csv", 50_000),
-        ("*.rst local.json", "book.rst", "local.json", 20),
-        ("data/ venv/", "data/book.txt", "venv/iris.csv", 50_000),
-        ("data/ py/", "data/book.txt", "py/lib/site-packages/iris.csv", 50_000),
-        ("data/ build/*", "data/book.txt", "build/app.js", 50_000),
-        ("data/ wandb/", "data/book.txt", "wandb/history.jsonl", 50_000),
+        ("*.txt users.csv", "book.txt", "users.csv"),
+        ("diary.txt *.txt", "book.txt", "diary.txt"),
+        ("*.txt *.csv", "book.txt", "passwords.csv"),
+        ("*.jsonl *.yaml", "chats.jsonl", "local.yaml"),
+        ("* mine/", "book.rst", "mine/diary.rst"),
+        ("data/ local.yaml", "data/book.txt", "local.yaml"),
+        ("data/ venv/", "data/book.txt", "venv/iris.csv"),
+        ("data/ py/", "data/book.txt", "py/lib/site-packages/iris.csv"),
+        ("data/ build/*", "data/book.txt", "build/app.js"),
+        ("data/ wandb/", "data/book.txt", "wandb/history.jsonl"),
     ],
 )
-def test_only_the_rule_of_the_data_is_waived(
-    rules: str, data: str, other: str, other_bytes: int
-) -> None:
-    repository(rules)
-    write(data, text="x" * 10_000)
-    write(other, text="x" * other_bytes)
-    names, report = found(".")
-    assert names == [data]
-    assert len(report.warnings) == 1
+def test_rules_are_waived_only_for_the_data(rules: str, data: str, other: str) -> None:
+    repository(rules, data, other, "py/pyvenv.cfg" if "py/" in rules else data)
+    assert found(".")[0] == [data]
 
 
 @pytest.mark.parametrize("tracked", ["test.jsonl", "val/0.csv", "trainer_log.jsonl", "log.txt"])
@@ -199,13 +260,10 @@ def test_a_test_split_or_log_does_not_take_the_place_of_ignored_data(tracked: st
     assert found(".")[0] == ["train.jsonl"]
 
 
-def test_the_owner_is_warned_if_most_of_the_data_is_ignored() -> None:
+def test_nothing_is_waived_while_some_data_is_left() -> None:
     repository("all.jsonl", "sample.jsonl", "all.jsonl")
-    assert not found(".")[1].warnings
-    write("all.jsonl", text="{}\n" * 100)
     names, report = found(".")
-    assert names == ["sample.jsonl"]
-    assert [note.places for note in report.warnings.values()] == [["all.jsonl"]]
+    assert names == ["sample.jsonl"] and report.skipped[PRIVATE].places == ["all.jsonl"]
 
 
 def test_a_link_into_an_ignored_folder_is_left_out_unless_the_walk_began_there() -> None:
@@ -220,7 +278,6 @@ def test_a_link_into_an_ignored_folder_is_left_out_unless_the_walk_began_there()
     ("rule", "table", "script", "is_read"),
     [
         ("*.jsonl", "data/chats.jsonl", "data/prepare.py", True),
-        ("chats.jsonl", "chats.jsonl", "download.sh", True),
         ("*.csv", "data/answers.csv", "data/prepare.py", True),
         ("users.csv", "users.csv", "main.py", False),
         ("*.jsonl", "events.jsonl", "src/main.py", False),
@@ -231,8 +288,4 @@ def test_a_script_does_not_take_the_place_of_the_ignored_data_set_beside_it(
     rule: str, table: str, script: str, is_read: bool
 ) -> None:
     repository(rule, script, table)
-    assert found(".")[0] == [script]
-    write(table, text="{}\n" * 100)
-    names, report = found(".")
-    assert (table in names) == is_read
-    assert any("git ignores" in warning for warning in report.warnings)
+    assert (table in found(".")[0]) == is_read

@@ -93,7 +93,7 @@ def _try_converter(task: Task) -> None:
     with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
         source = Path(scratch)
         origin = Origin(task.spec, task.files)
-        origin.write_files(source, but=("*.index.json",))
+        origin.write_files(source, but=("model.safetensors.index.json",))
         if not (source / "config.json").exists():  # a new model
             config = _config_of(task)
             config.architectures = [type(meta_model(config)).__name__]

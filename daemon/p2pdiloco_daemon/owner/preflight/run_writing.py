@@ -10,7 +10,6 @@ import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 
@@ -18,8 +17,7 @@ import torch
 from rich.filesize import decimal
 from transformers import PretrainedConfig, PreTrainedModel
 
-from p2pdiloco.data.paths import find_files
-from p2pdiloco.data.records import DataReport, Example
+from p2pdiloco.data.records import Example
 from p2pdiloco.data.tokenizing.tokenizer import tokenizer_in_file
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.asking import tokenizer_as_trained
@@ -181,19 +179,9 @@ def _tokenizer_warnings(
 def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:
     """Copies the files of the checkpoint that an export will need.
 
-    An adapter's run needs no extra tensors, because its base has them all. Training data that lies
-    in the checkpoint's folder is left out, so that it is not sent to members.
+    An adapter's run needs no extra tensors, because its base has them all.
     """
     draft = inputs.draft
-
-    @cache
-    def data_files() -> set[Path]:
-        found = find_files(draft.data.paths, inputs.base, DataReport(), draft.data.split)
-        validation = inputs.data.validation if draft.data.eval_paths else None
-        if validation:
-            found += [Path(source.name) for source in validation.sources]
-        return {path.resolve() for path in found}
-
     # The checkpoint's tokenizer files are left out if the run uses another tokenizer.
     with_tokenizer = not draft.traits.has_sequences or inputs.tokenizer.name_or_path == checkpoint
     keep_origin(
@@ -202,7 +190,6 @@ def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTr
         None if draft.adapter else model,
         inputs.warnings.append,
         with_tokenizer=with_tokenizer,
-        is_private=lambda path: path.resolve() in data_files(),
     )
 
 

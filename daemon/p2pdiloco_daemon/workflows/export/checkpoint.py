@@ -28,7 +28,6 @@ from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, SYSTEM_FILE
 from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import dtype_of
-from p2pdiloco.models.attached.module_file import read_layout
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.run_model import set_weights
@@ -60,7 +59,6 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     showing_load,
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.status.samples import answer_text
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.kept_states import KeptStates
@@ -169,8 +167,7 @@ def export_checkpoint(
         if system:
             (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
         outcome = _outcome(node_directory, exported, anchors, held_out)
-        base = read_layout(files.model).source if spec.model.module else spec.model.checkpoint
-        write_card(folder, spec, Origin(spec, files), outcome, base, system)
+        write_card(folder, spec, Origin(spec, files), outcome, system)
     if held_out is None and evaluates:
         tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
         held_out = _evaluate_for_card(task, anchors, directory / CARD_FILE, device)
@@ -283,13 +280,7 @@ def _general_chats(
         general = read_scores(directory).general_of(known) if known else None
     if general is None:
         return None
-    return GeneralChats(
-        losses=general.words,
-        has_forgotten=general.warning is not None,
-        prompt=general.sample.prompt,
-        answer_before=answer_text(general.sample.before),
-        answer=answer_text(general.sample.after),
-    )
+    return GeneralChats(losses=general.words, has_forgotten=general.warning is not None)
 
 
 def _spec_in(directory: Path) -> RunSpec:

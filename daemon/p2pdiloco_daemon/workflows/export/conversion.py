@@ -15,7 +15,7 @@ from transformers import AutoConfig, GenerationConfig, PreTrainedModel
 
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
-from p2pdiloco.export.card import lineage_of
+from p2pdiloco.export.card import lineage_of, title_of
 from p2pdiloco.export.context import context_tokens
 from p2pdiloco.export.conventions import texts_of
 from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export, write_gguf
@@ -23,9 +23,10 @@ from p2pdiloco.export.gguf_requantizing import SOURCE_TYPE, requantize
 from p2pdiloco.export.gguf_types import estimated_bytes
 from p2pdiloco.export.llama_cpp_template import template_for_llama_cpp
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
-from p2pdiloco.export.origin import LICENCE_FILES, Origin, matches
+from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, replace_template
 from p2pdiloco.export.streaming import trained_model
+from p2pdiloco.files.model_files import is_licence
 from p2pdiloco.models.earlier import ADAPTER_CONFIG
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.optim.merge import Vector
@@ -70,7 +71,7 @@ def _source_beside(folder: Path) -> Iterator[Path]:
     with TemporaryDirectory(dir=folder.parent) as scratch:
         yield Path(scratch)
         for path in Path(scratch).iterdir():
-            if path.is_file() and matches(path.name, LICENCE_FILES):
+            if path.is_file() and is_licence(path.name):
                 path.rename(folder / path.name)
 
 
@@ -104,7 +105,7 @@ def _write(
     return warnings + write_gguf(
         source,
         folder,
-        task.spec.name,
+        title_of(origin),
         kind,
         merged,
         task.on_export,
@@ -168,7 +169,8 @@ def _run_converter(task: Task, model: PreTrainedModel, source: Path, file: Path,
         kind, model.num_parameters(), model.get_output_embeddings().weight.numel()
     )
     task.on_export(0, size)
-    convert(source, file, f"--outtype={kind}", f"--model-name={task.spec.name}")
+    title = title_of(Origin(task.spec, task.files))
+    convert(source, file, f"--outtype={kind}", f"--model-name={title}")
     task.on_export(size, size)
 
 
