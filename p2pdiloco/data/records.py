@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from itertools import pairwise
 from pathlib import Path
-from typing import Literal, NamedTuple, get_args
+from typing import Annotated, Literal, NamedTuple, get_args
 
 import numpy as np
 import numpy.typing as npt
-from pydantic import JsonValue
+from pydantic import Field, JsonValue
 
 from p2pdiloco.data.cells import NAME_CHARACTERS_MAX, abridged
 from p2pdiloco.display import escaped
@@ -303,7 +303,7 @@ class LongChats:
 
 @dataclass(slots=True)
 class DataReport:
-    """A report of what was read, left out or changed. Its size is bounded."""
+    """A report of what was read, left out or changed. Its notes are bounded."""
 
     read: dict[str, Note] = field(default_factory=dict)
     """Files, by how they were understood: "JSON Lines in UTF-8, columns question and answer"."""
@@ -334,6 +334,8 @@ class DataReport:
     """Rows and pictures that are changed by design, by the kind of change."""
     unused_fields: dict[str, Note] = field(default_factory=dict)
     """Nested fields that the model does not see as they are, by their path."""
+    picture_paths: Annotated[set[str], Field(exclude=True)] = field(default_factory=set)
+    """The files that rows name as pictures, and the places where a missing one was looked for."""
 
     def note_long(self, num_tokens: int, num_characters: int) -> None:
         """Counts a record that is longer than the sequence length, in `lengths`."""

@@ -213,6 +213,11 @@ class _CommandParser(argparse.ArgumentParser):
             "-h", "--help", action="help", help="-h shows the usual options, and --help shows all"
         )
 
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Also keeps the command's words in `words`, so that a message can repeat them."""
+        self.set_defaults(words=tuple(args or ()))
+        return super().parse_known_args(args, namespace)
+
 
 def _require_working_directory() -> None:
     """Raises UserError if the working directory was deleted, which makes torch fail obscurely."""

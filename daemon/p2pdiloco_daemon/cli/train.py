@@ -5,6 +5,7 @@ This module defines the flags, which are for the spec, the bootstrap peer and th
 """
 
 import argparse
+from dataclasses import replace
 from pathlib import Path
 
 from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
@@ -26,8 +27,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         description="Does the owner's whole job: writes a run's description and key as `new` "
         "does, checks and serves the run as `bootstrap` does, prints the invites, trains here as "
         "`join` does, and at the end shows what was learnt and exports the model. Typed again "
-        "after Ctrl-C or a crash, it resumes. Other options, or an edited or copied FILE, start a "
-        "new run. Exit status 0 means that the model is written.",
+        "after Ctrl-C or a crash, it resumes. Other options, an edited or copied FILE, or a change "
+        "of the data or the model that the options name, make it another run. `train FILE` alone "
+        "always resumes. Exit status 0 means that the model is written.",
         allow_abbrev=False,
     )
     parser.add_argument(
@@ -111,4 +113,9 @@ def _add_node_options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    return run_train(TrainOptions.parsed(vars(arguments)))
+    options = TrainOptions.parsed(vars(arguments))
+    flags = [word for word in arguments.words if word != "--" and Path(word) != options.file]
+    draft_parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    add_draft_options(draft_parser)
+    _, other_flags = draft_parser.parse_known_args(flags)
+    return run_train(replace(options, flags=tuple(flags), other_flags=tuple(other_flags)))

@@ -11,10 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import sha256_of
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
@@ -38,6 +36,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
+from p2pdiloco_daemon.owner.preflight.input_record import changed_input
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.signing import (
@@ -149,7 +148,7 @@ def opened_run(
         draft_with_wait = _waiting_for(options.wait_for, file.draft, resumed_spec)
         resolved_draft = resolve_draft(draft_with_wait, resumed_spec)
         if signed_before:
-            doing = f"resuming the run in {directory}; its model and data are not read again"
+            doing = f"resuming the run in {directory}"
         else:
             doing = "checking the run and making its first weights ..."
         say(doing, file=sys.stderr)
@@ -169,7 +168,13 @@ def opened_run(
                 hardware,
                 partial(_keep_length, file.path),
             )
-        _show_code(signed.spec, base)
+        if signed_before:
+            _tell_of_change(resolved_draft, file.path, directory)
+        if signed.spec.task_code:
+            digest = signed.spec.code_digest
+            say(
+                f"members agree to the run's code with: join --allow-code {digest}", file=sys.stderr
+            )
         with logging_store_errors():
             if not signed_before:
                 OwnerFiles(directory, signed).note_new_run()
@@ -290,16 +295,15 @@ def _show(
     say("\n".join([*lines, ""]), brief="\n".join(brief), file=sys.stderr)
 
 
-def _show_code(spec: RunSpec, base: Path) -> None:
-    """Prints how members agree to the run's code, and warns if the signed file has changed."""
-    if not spec.task_code:
-        return
-    lines = [f"members agree to the run's code with: join --allow-code {spec.code_digest}"]
-    with suppress(OSError):
-        path = locate(spec.task_code, base)
-        if path and sha256_of(path) != spec.code_digest:
-            lines.append(f"warning: {path} has changed, but the run keeps the code that it signed")
-    say("\n".join(lines), file=sys.stderr)
+def _tell_of_change(draft: RunSpec, file: Path, directory: Path) -> None:
+    """Says so if a run that is resumed by its file alone was built from other inputs."""
+    change = changed_input(draft, file.absolute().parent, directory, asks_hub=False)
+    if change:
+        say(
+            f"{change} since the run was signed, but {file} alone always resumes that run; for a "
+            "new run, copy that file and give the copy to `p2pdiloco train`",
+            file=sys.stderr,
+        )
 
 
 def _prepare_peer(

@@ -132,7 +132,12 @@ class _PictureReader(RecordReader):
         return super()._archive(file, place, size, layers)
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
-        files = PictureFiles(self._folder, self._side_max, looks_above=self._data.has_rules_of_0_7)
+        files = PictureFiles(
+            self._folder,
+            self._side_max,
+            self._report.picture_paths,
+            looks_above=self._data.has_rules_of_0_7,
+        )
         rows = flat_rows(rows, self._shapes, self._report)
         if self._quota:
             scanned = islice(rows, EXCERPT_ROWS)

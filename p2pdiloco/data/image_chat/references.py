@@ -54,9 +54,13 @@ class PictureFiles:
 
     `folder` is that file's folder. It is None for data in an archive or on the hub, whose paths do
     not refer to this machine. With `looks_above`, a path may also begin at a folder above it.
+    `paths` gets each file that is loaded, and each place where a missing one was looked for.
     """
 
-    def __init__(self, folder: Path | None, side_max: int, *, looks_above: bool) -> None:
+    def __init__(
+        self, folder: Path | None, side_max: int, paths: set[str], *, looks_above: bool
+    ) -> None:
+        self._paths = paths
         self._looks_above = looks_above
         self._folder = folder
         self._side_max = side_max
@@ -94,18 +98,19 @@ class PictureFiles:
                 "a path, which is not followed from an archive or the hub; unpack or download the "
                 "data first"
             )
-        for name in _spellings(written):
-            for folder in (self._folder, self._folder / SUBFOLDER):
-                file = self._lookup.find(folder / name)
-                if file:
-                    return file
-        name = _spellings(written)[-1]
+        names = _spellings(written)
+        folders = (self._folder, self._folder / SUBFOLDER)
+        places = [folder / name for name in names for folder in folders]
         # A bare name could meet an unrelated picture up there.
-        if self._looks_above and len(Path(name).parts) > 1:
-            for folder in self._folder.resolve().parents[:LEVELS_ABOVE]:
-                file = self._lookup.find(folder / name)
-                if file:
-                    return file
+        if self._looks_above and len(Path(names[-1]).parts) > 1:
+            above = self._folder.resolve().parents[:LEVELS_ABOVE]
+            places += [folder / names[-1] for folder in above]
+        for place in places:
+            file = self._lookup.find(place)
+            if file:
+                self._paths.add(str(file))
+                return file
+        self._paths.update(map(str, places))
         if _WINDOWS_DRIVE.match(written):
             raise RowError("on a drive of Windows; give its path from the folder of the data file")
         raise RowError("missing; a relative path begins at the folder of the data file")

@@ -1,7 +1,6 @@
 """`train` finds its run again, and two runs never share a file, a directory or a port."""
 
 import json
-import os
 from operator import attrgetter
 from pathlib import Path
 
@@ -14,7 +13,6 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli import join, train
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.workflows.train import job as train_job
@@ -161,25 +159,6 @@ def test_an_option_sets_its_key_of_a_new_job_or_of_a_copy_of_a_file(
 def test_a_persons_own_file_of_that_name_is_left_alone(name: str) -> None:
     Path(name).write_text("mine")
     assert (spec_file(JOB), Path(name).read_text()) == ("chats-2.toml", "mine")
-
-
-@pytest.mark.parametrize("data", ["more/chats.jsonl", "more", "more/*.jsonl", "."])
-def test_a_finished_run_is_not_taken_for_one_on_data_that_has_changed_since(data: str) -> None:
-    job = f"--model base --data {data} --dir .peer"
-    first = Path(spec_file(job))
-    (note := Path(".peer", EXPORTED_FILE)).parent.mkdir(parents=True)
-    (signed := Path(".peer/run.spec")).touch()
-    later = (signed.stat().st_mtime + 10,) * 2
-    (export := Path(f"{first.stem}-model/config.json")).parent.mkdir()
-    for path in (note, export):
-        path.touch()
-        os.utime(path, later)
-    assert spec_file(job) == first.name
-    os.utime("more/chats.jsonl", later)
-    note.unlink()
-    assert spec_file(job) == first.name, "an unfinished one goes on"
-    note.touch()
-    assert spec_file(job) == f"{first.stem}-2.toml"
 
 
 def test_a_mistake_in_the_edited_file_starts_no_second_run() -> None:

@@ -192,9 +192,12 @@ def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None
     assert [path.name for path in tmp_path.glob("result*")] == ["result"]
 
 
-def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> None:
+def test_ctrl_c_stops_every_process_and_says_how_to_go_on(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = command(tmp_path, "--epochs", "1000", "--dir", str(tmp_path / "peer"))
     with ExitStack() as stack:
-        owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
+        owner = started(stack, tmp_path, "owner", words)
         owner.until("merges", lambda status: (status["completion"] or {}).get("tokens_merged"))
         owner.children()
         owner.process.send_signal(signal.SIGINT)
@@ -202,6 +205,10 @@ def test_ctrl_c_stops_every_process_and_says_how_to_go_on(tmp_path: Path) -> Non
         wait_until("its children to end", owner.left_nothing)
     assert "type the same command again" in owner.words().splitlines()[-1]
     assert not (tmp_path / "sums-model").exists()
+    with (tmp_path / "chats.jsonl").open("a") as file:
+        file.write("\n")
+    assert main(words) == 2
+    assert "chats.jsonl has changed since the run" in capsys.readouterr().err
 
 
 @pytest.mark.exhaustive

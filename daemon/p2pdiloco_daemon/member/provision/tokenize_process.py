@@ -30,6 +30,7 @@ from p2pdiloco_daemon.member.provision.child_calls import (
     TokenizeRequest,
     batched_progress,
 )
+from p2pdiloco_daemon.storage.directories import is_owners
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.priority import work_in_background
@@ -52,13 +53,19 @@ def update_shards(
     `data.paths` must be absolute. `settings` are the member's own, as `data.KEY=VALUE`.
     """
     receipt_path = files.root / RECEIPT_FILE
-    inputs = _fingerprint(data, files.root, settings)
+    try:
+        inputs = _fingerprint(data, files.root, settings)
+    except UserError:
+        # `train FILE` resumes even without the owner's files. Other members can name theirs anew.
+        if not (is_owners(files.root.parent) and _has_shards(files)):
+            raise
+        return ["the files are gone, so the node trains on the examples that it has made of them"]
     kept = _kept(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         # Shards from before ignore rules were honoured stay valid, so that a run keeps its data.
         is_same = receipt["inputs"] == inputs and receipt.get("kept", kept) == kept
-        if is_same and receipt["shards"] == _digests(files.data):
+        if is_same and _has_shards(files):
             done = "read" if TRAITS[kind].classifies_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]
     data, notes = own_data_spec(data, definition_of_format(kind), settings)
@@ -72,6 +79,14 @@ def update_shards(
         receipt = {"inputs": inputs, "kept": kept, "shards": _digests(files.data), "lines": lines}
     write_whole(receipt_path, json.dumps(receipt).encode(), ())
     return lines
+
+
+def _has_shards(files: RunFiles) -> bool:
+    """Returns whether the shards that were made last are all there, and intact."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        receipt = json.loads((files.root / RECEIPT_FILE).read_bytes())
+        return bool(receipt["shards"] == _digests(files.data))
+    return False
 
 
 def _write_tokens(

@@ -149,7 +149,10 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
     inputs = Inputs(request.draft, request.base, segments, machine)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
+        record = inputs.begin_record() if request.is_kept else None
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
+        if record:
+            inputs.keep_record(record, built.spec, request.directory)
         if built.data:
             machine.require_most_targets(built.data.num_targets)
         keep_unsigned_keys(request.draft, request.directory)

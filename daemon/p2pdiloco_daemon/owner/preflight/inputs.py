@@ -1,5 +1,7 @@
 """Loads the model, tokenizer and data that a draft names, on the owner's machine."""
 
+import glob
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -15,13 +17,22 @@ from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.conventions import recorded_system_message
-from p2pdiloco.models.checkpoint import load_config, refuse_other_formats
-from p2pdiloco.models.earlier import adapter_folder
+from p2pdiloco.export.conventions import SYSTEM_FILE, recorded_system_message
+from p2pdiloco.export.origin import TOKENIZER_FILES
+from p2pdiloco.models.checkpoint import load_config, refuse_other_formats, weight_files
+from p2pdiloco.models.earlier import ADAPTER_WEIGHTS, adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
+from p2pdiloco.spec.files import listed
+from p2pdiloco_daemon.owner.preflight.input_record import InputRecord, begin_record, keep_record
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
+
+_MODEL_INPUTS = (
+    *TOKENIZER_FILES,
+    *("*config.json", "model*.safetensors", "model*.index.json", ADAPTER_WEIGHTS, SYSTEM_FILE),
+)
+"""The files of a model's folder that decide what is trained, unlike its licence and its README."""
 
 
 class Inputs:
@@ -141,6 +152,22 @@ class Inputs:
     def survey(self) -> DataSurvey:
         """Samples of the data, for advice on what else the draft could learn of it."""
         return DataSurvey(self.draft.data, self.base)
+
+    def begin_record(self) -> InputRecord:
+        """Lists the files that the run will be built from. Call it before any of them is read."""
+        weights: list[str] = []
+        if self.model.checkpoint:
+            with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+                # The loader reports a damaged index, and a name on the hub has none here.
+                weights = [glob.escape(name) for name in weight_files(Path(self.model.checkpoint))]
+        return begin_record(self.draft, self.base, (*_MODEL_INPUTS, *weights))
+
+    def keep_record(self, begun: InputRecord, built: RunSpec, directory: Path) -> None:
+        """Completes and saves the record, once the run is built."""
+        pictures = self.report.picture_paths
+        if self.draft.traits.takes_pictures and self.draft.data.eval_paths and self.data.validation:
+            pictures = pictures | self.data.validation.report.picture_paths
+        keep_record(begun, self.draft, listed(built, "base/"), pictures, self.base, directory)
 
     def positions(self, config: PretrainedConfig) -> int | None:
         """Returns the checkpoint's longest input. A new model is made to suit any length."""

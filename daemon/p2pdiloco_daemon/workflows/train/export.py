@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from pydantic import BaseModel
-
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.export.architectures import why_no_gguf
@@ -60,29 +58,12 @@ from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress
 from p2pdiloco_daemon.workflows.export.launch import PUSH
 from p2pdiloco_daemon.workflows.export.ollama import import_command, in_shell
+from p2pdiloco_daemon.workflows.train.export_note import ExportNote
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.spec import numbered
 
 CARD_EVALUATION_S = 600.0
 """The longest wait for the loss in the model card. The model is complete without it."""
-
-
-class _Note(BaseModel, frozen=True):
-    """A record of which model was exported last, and to which folder.
-
-    The note is written before the export starts, because the export's process may go on and finish
-    after `train` has been killed.
-    """
-
-    path: str
-    """The absolute path of the export's folder."""
-    merges: tuple[int, int]
-    """The number of the last rollback that the model follows, and the model's number of merges."""
-    tokens: int | None = None
-    """The model's merged tokens, which tell apart two lineages with the same number of merges.
-
-    It is None in a note of release 0.4.0 or earlier.
-    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +108,7 @@ class FinalExport:
         If `out` holds an earlier run's model, it is changed to a numbered folder beside that one.
         If this run was exported to such a folder before, `out` is changed to that folder.
         """
-        note = read_json(self._note_path, _Note)
+        note = read_json(self._note_path, ExportNote)
         if note:  # What a killed export has left there must not be taken for the model.
             remove_killed_exports(Path(note.path))
         if self.out and note and _is_numbered(Path(note.path), self.out.absolute()):
@@ -175,6 +156,8 @@ class FinalExport:
             failed = await self._pass_on(model, options)
         lacks_import = self.ollama is not None and not self.ollama.is_done
         self.exit_code = 1 if failed or lacks_import else 0
+        if not self.exit_code:
+            await asyncio.to_thread(self._note_done)
         if failed:
             closing = f"{failed}; type the same command again to retry"
         absent = await asyncio.to_thread(self._absent)
@@ -231,7 +214,7 @@ class FinalExport:
         run = run_of(self.directory)
         source = newest_peer(run)
         model = saved_progress(source, run)
-        note = read_json(self._note_path, _Note)
+        note = read_json(self._note_path, ExportNote)
         if note and self._is_exported(model, note):
             closing = (
                 f"this run had ended before, and its model is in {note.path}\n"
@@ -241,11 +224,19 @@ class FinalExport:
         out = _first_free(self.out or self.file.with_name(f"{self.file.stem}-model"))
         merges = (model.epoch, model.num_merges)  # This epoch counts rollbacks, not data passes.
         with logging_store_errors():
-            new_note = _Note(path=str(out.absolute()), merges=merges, tokens=model.tokens)
+            new_note = ExportNote(
+                path=str(out.absolute()), merges=merges, tokens=model.tokens, is_done=False
+            )
             write_json(self._note_path, new_note)
         signed = read_signed_spec(self.directory)
         closing = self._further_exports(run.id, out, signed.spec if signed else None)
         return _Model(source.directory, out, model.num_merges), closing
+
+    def _note_done(self) -> None:
+        note = read_json(self._note_path, ExportNote)
+        if note and not note.is_done:
+            with logging_store_errors():
+                write_json(self._note_path, note.model_copy(update={"is_done": True}))
 
     def _further_exports(self, run_id: str, model: Path, spec: RunSpec | None) -> str:
         """Gives the commands that export the folder `model` in the other forms that its run has."""
@@ -264,7 +255,7 @@ class FinalExport:
             lines.append(f"for Ollama: {command(f'gguf-{smallest}', *flags)}")
         return "\n".join(lines) or f"to export it again: {command('again')}"
 
-    def _is_exported(self, model: SavedProgress, note: _Note) -> bool:
+    def _is_exported(self, model: SavedProgress, note: ExportNote) -> bool:
         """Returns whether the noted export is of this model, still exists, and is where wanted."""
         if note.merges != (model.epoch, model.num_merges):
             return False

@@ -24,7 +24,7 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.member.option_checks import compute_options, require_precision
+from p2pdiloco_daemon.member.option_checks import compute_options, data_path, require_precision
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.place import reserve_for_owner
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
@@ -45,14 +45,14 @@ from p2pdiloco_daemon.system.processes.forkserver import (
     forkserver_on_demand,
 )
 from p2pdiloco_daemon.system.sensors import this_machine
-from p2pdiloco_daemon.system.terminal import say, warn
+from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
 from p2pdiloco_daemon.training.compute_options import require_servable
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.train.export import FinalExport
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
-from p2pdiloco_daemon.workflows.train.spec import changed_data, leaves_length_open, spec_file_for
+from p2pdiloco_daemon.workflows.train.spec import leaves_length_open, spec_file_for
 from p2pdiloco_daemon.workflows.train.until import Until
 
 if TYPE_CHECKING:
@@ -109,12 +109,6 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
         get_forkserver=get_forkserver,
     )
     export.require_place()
-    changed = changed_data(path, draft, directory)
-    if changed:
-        warn(
-            f"{changed} has changed since the run began, which keeps the data that it "
-            "had; for a new run, give `train` a new file's name together with --model and --data"
-        )
     # A file that differs from a run that has started was edited, so its length is the owner's.
     chooses_length = leaves_length_open(path, options.draft) and not changes
     node = _own_node(options, chooses_length=chooses_length)
@@ -251,7 +245,8 @@ def _join_options(options: TrainOptions, file: Path, spec: RunSpec, directory: P
     if spec.data.source == "own":
         base = file.absolute().parent
         data = tuple(str(base / os.path.expanduser(path)) for path in spec.data.paths)
-        join = replace(join, data=data)
+        with suppress(UserError):  # If the files are gone, the node has its shards of them.
+            join = replace(join, data=tuple(map(data_path, data)))
     return join
 
 

@@ -1,5 +1,6 @@
 """The options of `train`. Their flags and help texts are in `cli/train.py`."""
 
+import shlex
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -36,6 +37,10 @@ class TrainOptions:
     draft: DraftOptions
     peer: BootstrapOptions
     node: JoinOptions
+    flags: tuple[str, ...] = ()
+    """The command's words as they were typed, without FILE."""
+    other_flags: tuple[str, ...] = ()
+    """Those of them that do not describe the run."""
 
     @classmethod
     def parsed(cls, values: Mapping[str, Any]) -> Self:
@@ -54,6 +59,11 @@ class TrainOptions:
             peer=BootstrapOptions.parsed(values),
             node=JoinOptions.parsed({name: values[name] for name in NODE_FIELDS}),
         )
+
+    def command_for(self, file: Path, *, describes_run: bool) -> str:
+        """Returns this command with `file` as its FILE, with or without the flags of the run."""
+        words = self.flags if describes_run else self.other_flags
+        return shlex.join(["p2pdiloco", "train", str(file), *words])
 
     @property
     def must_train_here(self) -> bool:

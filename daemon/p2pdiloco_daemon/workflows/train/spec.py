@@ -1,7 +1,8 @@
 """Finds the spec file that a `p2pdiloco train` command refers to, or writes it the first time.
 
 The same options lead to the same file, and so resume the same run, even if the owner has edited the
-file's hyperparameters. Different options lead to a different file.
+file's hyperparameters. Different options lead to a different file, and so do the same options once
+the data or the base that they name has changed.
 
 There are two cases. Options that say what to train, such as `--model`, are turned into a draft,
 which is compared with the existing files. Options such as `--lr` only tune the run in a named file,
@@ -14,23 +15,22 @@ import re
 import shlex
 import unicodedata
 from collections.abc import Collection, Iterator
-from contextlib import suppress
-from dataclasses import replace
-from glob import glob
+from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
 from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.drafting.options import END_KEYS, DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.drafting.settings import excluded_columns, shapes_with, with_settings
 from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options, write_draft
+from p2pdiloco_daemon.owner.preflight.input_record import changed_input
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.owner.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.owner.tries import directory_for
@@ -38,6 +38,7 @@ from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_from
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail, say
+from p2pdiloco_daemon.workflows.train.earlier_run import is_delivered, may_have_trained
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 STEM_CHARS_MAX = 40
@@ -53,6 +54,15 @@ The owner may edit any other key in the file, unless an option sets that key.
 """
 
 
+@dataclass(frozen=True, slots=True)
+class _OutdatedRun:
+    """A signed run whose spec file suits the options, but whose inputs have changed."""
+
+    file: Path
+    directory: Path
+    change: str
+
+
 def spec_file_for(options: TrainOptions, get_forkserver: GetForkserver = no_forkserver) -> Path:
     """Returns the spec file of the run that the options describe, and writes it if it is new.
 
@@ -61,7 +71,7 @@ def spec_file_for(options: TrainOptions, get_forkserver: GetForkserver = no_fork
     UserError.
     """
     if options.draft.describes_a_run:
-        return _described_file(options.file, options.draft, options.peer.dir, get_forkserver)
+        return _described_file(options, get_forkserver)
     if options.file is None:
         raise UserError(
             "say what to train: p2pdiloco train --model NAME --data FILE, or name a run's "
@@ -76,13 +86,10 @@ def leaves_length_open(file: Path, options: DraftOptions) -> bool:
     return options.describes_a_run and "data.sequence_length" not in given
 
 
-def _described_file(
-    named: Path | None, options: DraftOptions, directory: Path | None, get_forkserver: GetForkserver
-) -> Path:
-    """Finds or writes the spec file for options that say what to train, such as `--model`.
-
-    `named` is the FILE argument, and `directory` is the value of `--dir`.
-    """
+def _described_file(command: TrainOptions, get_forkserver: GetForkserver) -> Path:
+    """Finds or writes the spec file for options that say what to train, such as `--model`."""
+    named = command.file
+    options = command.draft
     if named and named.exists() and read_spec_file(named).model.checkpoint and not options.model:
         raise UserError(
             f"{named} fine-tunes a model; give --model and --data for a new run, or resume "
@@ -92,15 +99,23 @@ def _described_file(
     if options.epochs:
         given.append("end.epochs")
     options = _with_defaults_of_train(options)
+    outdated = None  # Only the last one matters, because it has taken the place of any others.
     for path in numbered(named or Path(f"{_stem(options)}.toml")):
         if _is_free(path):
             break
-        reason = _why_other(path, options, directory)
-        if reason is None:
+        reason = _why_other(path, options)
+        if reason:
+            say(f"{path} {reason}, and is left alone")
+            continue
+        outdated = _outdated(path, command.peer.dir)
+        if outdated is None:
             return path
-        say(f"{path} {reason}, and is left alone")
+    if outdated:
+        _leave_behind(outdated, path, command)
     draft, notes = draft_run(options, path, must_settle_columns=True, get_forkserver=get_forkserver)
-    if options.own_data and not named and "name" not in options.settings:
+    # The run's name reaches the members, so it must not come from the name of private data.
+    is_named_after_data = re.fullmatch(rf"{_stem(options)}(-\d+)*", path.stem)
+    if options.own_data and is_named_after_data and "name" not in options.settings:
         draft = draft.model_copy(update={"name": OWN_DATA_NAME})
     return _written(path, draft, notes, given)
 
@@ -178,24 +193,39 @@ def _with_defaults_of_train(options: DraftOptions) -> DraftOptions:
     return replace(options, epochs=FINE_TUNING_EPOCHS)
 
 
-def _why_other(path: Path, options: DraftOptions, named_directory: Path | None) -> str | None:
-    """Returns why the file cannot be used for these options, or None if it describes their run.
-
-    A run that was exported counts as another run if its data has changed since it was signed.
-    """
+def _why_other(path: Path, options: DraftOptions) -> str | None:
+    """Returns why the file cannot be used for these options, or None if it describes their run."""
     found = _spec_in(path)
     if found is None:
         return "is no run's description" if path.exists() else "has a key of that name beside it"
     changes = _changes_by_options(path, found, options)
-    if changes:
-        return f"describes another run ({'; '.join(changes)})"
+    return f"describes another run ({'; '.join(changes)})" if changes else None
+
+
+def _outdated(path: Path, named_directory: Path | None) -> _OutdatedRun | None:
+    """Returns the file's run if it was signed with other data or another base than it names."""
     if not owner_key_path(path).exists():
         return None
-    directory, _ = directory_for(found, read_owner(path), named_directory)
-    if not (directory / EXPORTED_FILE).exists():
+    draft = read_spec_file(path)
+    directory, _ = directory_for(draft, read_owner(path), named_directory)
+    if not (directory / SIGNED_SPEC_FILE).exists():
         return None
-    changed = changed_data(path, found, directory)
-    return f"was trained to its end before {changed} changed" if changed else None
+    change = changed_input(with_defaults(draft), path.absolute().parent, directory, asks_hub=True)
+    return _OutdatedRun(path, directory, change) if change else None
+
+
+def _leave_behind(run: _OutdatedRun, new_file: Path, options: TrainOptions) -> None:
+    """Says that a new run takes the place of `run`. Raises UserError if that may waste work."""
+    what = f"{run.change} since the run of {run.file} was signed"
+    if is_delivered(run.directory) or not may_have_trained(run.directory):
+        say(f"{what}, so this is a new run; the old one is kept, and earlier invites belong to it")
+        return
+    raise UserError(
+        f"{what}, and that run is unfinished.\n"
+        f"To resume it:\n  {options.command_for(run.file, describes_run=False)}\n"
+        "To start a new run with new invites, and keep the old one:\n"
+        f"  {options.command_for(new_file, describes_run=True)}"
+    )
 
 
 def _changes_by_options(path: Path, found: RunSpec, options: DraftOptions) -> list[str]:
@@ -246,34 +276,6 @@ def _spec_in(path: Path) -> RunSpec | None:
         if owner_key_path(path).exists() and path.exists():
             raise  # A mistake in an edited spec must not start a second run.
         return None
-
-
-def changed_data(file: Path, draft: RunSpec, bootstrap_peer: Path) -> Path | None:
-    """Returns a data file that was modified after the run was signed, or None.
-
-    `bootstrap_peer` is that peer's directory. Inside a data folder, hidden files and the specs,
-    keys and models that `train` itself writes are ignored.
-    """
-    # For NAME.toml this matches hidden files, NAME.toml, NAME.key and NAME-model, also with a
-    # number after NAME.
-    ours = re.compile(rf"\.|{re.escape(file.stem)}(-\d+)?(\.toml$|\.key$|-model)")
-    with suppress(OSError):  # The run is not signed yet, or the data is gone.
-        signed_at = (bootstrap_peer / SIGNED_SPEC_FILE).stat().st_mtime
-        for root in _data_roots(draft, file.parent):
-            paths = root.rglob("*") if root.is_dir() else [root]
-            for path in paths:
-                is_ours = any(ours.match(part) for part in path.relative_to(root).parts)
-                if path.is_file() and path.stat().st_mtime > signed_at and not is_ours:
-                    return path
-    return None
-
-
-def _data_roots(draft: RunSpec, base: Path) -> Iterator[Path]:
-    """Yields the files and folders of the draft's data, whose patterns start from `base`."""
-    for name in (*draft.data.paths, *draft.data.eval_paths):
-        matches = glob(os.path.expanduser(name), root_dir=base, recursive=True)
-        for match in matches or [name]:
-            yield base / os.path.expanduser(match)
 
 
 def _stem(options: DraftOptions) -> str:

@@ -1,0 +1,163 @@
+"""Lists the files from which a draft's run is built, on this machine and on the hub.
+
+The data is listed by its own readers, so a file that they leave out is no input. A path that does
+not exist has no files. `base` is the folder of the spec file. Nothing here imports torch.
+"""
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path, PurePosixPath
+
+from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.paths import find_files, locate
+from p2pdiloco.data.reader import read_sources
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.sources import Source, file_sources, list_sources
+from p2pdiloco.errors import UserError
+from p2pdiloco.files.exclusions import is_hidden, metadata_names
+from p2pdiloco.files.splits import USUAL_SPLITS
+from p2pdiloco.spec import DataSpec, RunSpec
+
+HUB_TIMEOUT_S = 5.0
+"""The longest wait for the hub's list of a repository, since a run must also resume offline."""
+
+_IMAGE_TABLES = ("*.parquet", "*.arrow")
+"""The files that hold images together with their labels."""
+_LABEL_TABLES = ("metadata.csv", "metadata.jsonl")
+
+
+def model_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> Iterator[Path]:
+    """Yields the local files of the base, the starting adapter, the tokenizer and the template.
+
+    From a folder it takes the files that match `patterns`.
+    """
+    for name in (*_model_names(draft), draft.data.chat_template):
+        path = locate(name, base) if name else None
+        if path and path.is_dir():
+            files = sorted([*path.glob("*"), *path.glob("*/*.jinja")])
+            yield from (each for each in files if _matches(each.relative_to(path), patterns))
+        elif path:
+            yield path
+
+
+def training_files(draft: RunSpec, base: Path, is_known: Callable[[Path], bool]) -> list[Path]:
+    """Returns the local files that the run learns from, in the order in which they are read.
+
+    A file that `is_known` to hold data is not opened to find out.
+    """
+    data = draft.data
+    with suppress(UserError, OSError):
+        if draft.rl:
+            names = [name for name in (draft.rl.code, draft.rl.prompts) if name]
+            located = filter(None, (locate(name, base) for name in names))
+            sources = file_sources(list(map(str, located)), base, DataReport(), data.split)
+            return _with_data(sources, draft, is_known)
+        if data.dataset and not locate(data.dataset, base):
+            return []
+        if draft.traits.classifies_images:
+            return _image_files(data, base)
+        if data.dataset:
+            return _with_data(list_sources(data, base, DataReport()), draft, is_known)
+        return _with_data(file_sources(data.paths, base, DataReport(), data.split), draft, is_known)
+    return []
+
+
+def validation_files(draft: RunSpec, base: Path, is_known: Callable[[Path], bool]) -> list[Path]:
+    """Returns the files of `data.eval_paths`, from the first split that has any."""
+    for split in USUAL_SPLITS:
+        with suppress(UserError, OSError):
+            sources = file_sources(draft.data.eval_paths, base, DataReport(), split)
+            return _with_data(sources, draft, is_known)
+    return []
+
+
+def hub_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Returns the id of each file's content, for each of the draft's repositories on the hub.
+
+    Of a model, only the files that match `patterns` count. A repository that the hub does not list
+    in time is left out.
+    """
+    repositories = dict.fromkeys(_model_names(draft), "model")
+    if draft.data.dataset:
+        repositories[draft.data.dataset] = "dataset"
+    found = {}
+    for name, kind in repositories.items():
+        ids = None if locate(name, base) else _content_ids(name, kind)
+        if ids is None:
+            continue
+        paths = list(map(PurePosixPath, ids))
+        if kind == "model":
+            inputs = [path for path in paths if _matches(path, patterns)]
+        else:
+            metadata = metadata_names(path.name for path in paths)
+            inputs = [path for path in paths if not (is_hidden(path.name) or path.name in metadata)]
+        found[name] = {str(path): ids[str(path)] for path in inputs}
+    return found
+
+
+def _model_names(draft: RunSpec) -> list[str]:
+    """Returns the folders or hub names of the base, the starting adapter and the tokenizer."""
+    start = draft.adapter.start if draft.adapter else None
+    tokenizer = None if draft.data.tokenizer == "bytes" else draft.data.tokenizer
+    return [name for name in (draft.model.checkpoint, start, tokenizer) if name]
+
+
+def _matches(path: Path | PurePosixPath, patterns: Sequence[str]) -> bool:
+    """Returns whether the path matches a pattern, in which `*` stays within one folder."""
+    name = path.as_posix().lower()
+    alike = (pattern for pattern in patterns if pattern.count("/") == name.count("/"))
+    return any(fnmatchcase(name, pattern.lower()) for pattern in alike)
+
+
+def _with_data(
+    sources: list[Source], draft: RunSpec, is_known: Callable[[Path], bool]
+) -> list[Path]:
+    """Returns the files of the sources, without those in a folder that the reader would skip."""
+    return [
+        Path(source.name)
+        for source in sources
+        if os.path.isfile(source.name)
+        and (source.is_named or is_known(Path(source.name)) or _holds_data(source, draft))
+    ]
+
+
+def _holds_data(source: Source, draft: RunSpec) -> bool:
+    """Returns False for a file that is no data, such as a run's spec or a PDF among texts."""
+    if draft.traits.reader or draft.traits.rolls_out:  # Their rows are not those of a text task.
+        return not source.name.endswith(".toml")
+    named = Source("file", source.name, source.num_bytes)
+    try:
+        next(read_sources([named], draft.data, DataReport()))
+    except UserError as error:
+        return not isinstance(error, NotDataError)
+    return True
+
+
+def _image_files(data: DataSpec, base: Path) -> list[Path]:
+    """Returns the images of a classifier's run, and the tables that hold or label them."""
+    # imported late: a run of text needs no Pillow
+    from p2pdiloco.data.classification.folders import is_named_like_image
+    from p2pdiloco.data.classification.reader import open_images
+
+    files = find_files([data.dataset] if data.dataset else data.paths, base, DataReport())
+    tables = [file for file in files if _matches(Path(file.name), _IMAGE_TABLES)]
+    if tables:
+        return tables
+    contents = (record.content for record in open_images(data, base, DataReport()).records)
+    images = [
+        each for each in contents if isinstance(each, Path) and is_named_like_image(each.name)
+    ]
+    return [*images, *(file for file in files if file.name in _LABEL_TABLES)]
+
+
+def _content_ids(repository: str, kind: str) -> dict[str, str] | None:
+    """Returns git's id of each file in the newest revision, or None if the hub does not tell."""
+    from huggingface_hub import dataset_info, model_info  # imported late: most do without
+
+    ask = model_info if kind == "model" else dataset_info
+    with suppress(Exception):  # whichever HTTP library the hub client uses
+        info = ask(repository, files_metadata=True, timeout=HUB_TIMEOUT_S)
+        return {file.rfilename: str(file.blob_id or info.sha) for file in info.siblings or ()}
+    return None
