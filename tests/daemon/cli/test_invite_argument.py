@@ -48,8 +48,7 @@ def test_other_arguments_are_left_alone(words: list[str]) -> None:
     assert with_whole_invite(words) == words
 
 
-def test_options_inside_the_quotes_are_not_dropped_silently(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    assert with_whole_invite(["join", f"p2pdiloco join {INVITE} --threads 4"]) == ["join", INVITE]
-    assert "--threads is inside the quotes" in capsys.readouterr().err
+@pytest.mark.parametrize("options", ["--threads 4", "--upload=5mbit --no-upnp"])
+def test_a_node_does_not_start_without_the_options_inside_the_quotes(options: str) -> None:
+    with pytest.raises(UserError, match="is inside the quotes"):
+        with_whole_invite(["join", f"p2pdiloco join {INVITE} {options}"])

@@ -5,9 +5,7 @@ with a dash. People also paste a whole `p2pdiloco join` command after the one th
 """
 
 import re
-import sys
 from collections.abc import Sequence
-from contextlib import suppress
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import PREFIX, find_invite, mentions_invite
@@ -31,11 +29,13 @@ def with_whole_invite(words: Sequence[str]) -> list[str]:
         return list(words)
     before = list(words[:start])
     for end in range(start + 1, min(len(words), start + WORDS_MAX) + 1):
-        with suppress(UserError):
+        try:
             invite = find_invite(" ".join(words[start:end]))
-            _, _, after_invite = words[start].partition(invite[-8:])
-            _warn_of_options(after_invite)
-            return [*_without_pasted_command(before), invite, *_without_punctuation(words[end:])]
+        except UserError:
+            continue
+        _, _, after_invite = words[start].partition(invite[-8:])
+        _refuse_options(after_invite)
+        return [*_without_pasted_command(before), invite, *_without_punctuation(words[end:])]
     if before[-1].startswith("-") or not words[start].startswith(PREFIX):
         return list(words)  # The word may be an option's value.
     end = next((i for i in range(start, len(words)) if _OPTION.match(words[i])), len(words))
@@ -61,12 +61,14 @@ def _without_punctuation(words: Sequence[str]) -> Sequence[str]:
     return words
 
 
-def _warn_of_options(rest: str) -> None:
-    """Warns if `rest`, the text that follows the invite inside its quotes, contains options."""
+def _refuse_options(rest: str) -> None:
+    """Raises UserError if `rest`, the text that follows the invite in its quotes, has options.
+
+    They may be the user's limits, which must hold, or a part of a pasted message, which must not.
+    """
     options = _OPTION.findall(rest)
     if options:
-        print(
-            f"warning: {', '.join(options)} is inside the quotes of the invite and has no effect; "
-            "put options outside of them",
-            file=sys.stderr,
+        raise UserError(
+            f"{', '.join(options)} is inside the quotes of the invite; put options outside of "
+            "them, or remove them"
         )
