@@ -1,21 +1,22 @@
 """Loads an earlier PEFT adapter: into a run's own adapter, or merged into its base."""
 
+import os
 import re
 import shutil
 import warnings
-from collections.abc import Callable
 from pathlib import Path
 
 import torch
+from huggingface_hub import try_to_load_from_cache
 from peft import PeftConfig, PeftModel, get_peft_model
 from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer, save_tokenizer
-from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.errors import UserError, hf_command, one_line
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.adapters import ends_of
-from p2pdiloco.models.earlier import adapter_config, as_lora, tensor_names
+from p2pdiloco.models.earlier import BASE_FOLDER, adapter_config, as_lora, tensor_names
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.probes import num_embeddings
 from p2pdiloco.models.skeleton import load_skeleton
@@ -24,18 +25,14 @@ _MERGE = "`p2pdiloco new --model ADAPTER --adapter none` merges it into its base
 
 
 @torch.no_grad()
-def start_from(
-    model: PreTrainedModel, folder: Path, base: str, warn: Callable[[str], None]
-) -> None:
+def start_from(model: PreTrainedModel, folder: Path, base: str) -> None:
     """Sets the model's new adapter so that it computes the same as the adapter in `folder`.
 
     Layers that only the new adapter covers keep their initial weights.
     """
     if as_lora(folder) is None:
         raise UserError(f"adapter.start: {folder} is more than plain LoRA; {_MERGE}")
-    revision = adapter_config(folder).get("revision")
-    if revision and not Path(base).is_dir() and revision != checkpoint.checkpoint_folder(base).name:
-        warn(f"adapter.start was trained on revision {revision} of {base}, which may differ")
+    require_same_base(folder, base)
     earlier = with_adapter(load_skeleton(base, lambda _: None), folder).get_base_model()
     ours = dict(model.named_parameters())
     for name, value in earlier.named_parameters():
@@ -60,6 +57,7 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
     vocabulary = load_tokenizer(tokenizer)
     kind = checkpoint.auto_class(config)
     model = checkpoint.load_weights(kind, base, config, precision, "cpu", lambda _: None)
+    require_same_base(folder, base)
     if len(vocabulary) > num_embeddings(model):  # the adapter brings the rows of its added tokens
         model.resize_token_embeddings(len(vocabulary), mean_resizing=False)
     has_an_end = any(f".{end}." in name for end in ends_of(model) for name in tensor_names(folder))
@@ -77,6 +75,27 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
     for path in checkpoint.checkpoint_folder(base).iterdir():
         if path.is_file() and re.search("readme|^licen|^notice|^copying|policy", path.name, re.I):
             shutil.copyfile(path, to / path.name)
+
+
+def require_same_base(folder: Path, base: str) -> None:
+    """Raises UserError unless a loaded base from the hub has the weights that the adapter names.
+
+    The hub's cache stores equal files once, so a revision that changes no weights passes.
+    """
+    revision = adapter_config(folder).get("revision")
+    if not revision or Path(base).is_dir():
+        return
+    current = checkpoint.checkpoint_folder(base)
+    for name in checkpoint.weight_files(current):
+        named = try_to_load_from_cache(base, name, revision=str(revision))
+        is_same = isinstance(named, str) and os.path.samefile(named, current / name)
+        if name.endswith(".safetensors") and not is_same:
+            place = f"--local-dir={folder / BASE_FOLDER}"
+            raise UserError(
+                f"the adapter in {folder} was trained on revision {revision} of {base}, and the "
+                "hub has another, whose weights may differ. Fetch that base, and start a new run "
+                f"from the adapter: {hf_command('download', base, f'--revision={revision}', place)}"
+            )
 
 
 def with_adapter(model: PreTrainedModel, folder: Path) -> PeftModel:

@@ -3,6 +3,7 @@
 import json
 import shutil
 import warnings
+from collections.abc import Iterator
 from copy import deepcopy
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 import torch
 from costly_cases import exhaustive, exhaustive_but
 from huggingface_hub import constants
-from local_hub import local_hub
+from local_hub import COMMIT, LocalHub, local_hub
 from peft import (
     IA3Config,
     LoraConfig,
@@ -127,24 +128,55 @@ def test_our_own_adapter_on_experts_comes_back() -> None:
     torch.testing.assert_close(first_logits(signed()), probe_logits(model), atol=1e-4, rtol=1e-4)
 
 
-def test_an_adapter_and_its_base_come_from_the_hub(tmp_path: Path) -> None:
-    logits = trained(PLAIN["rslora"])
-    config = Path("earlier/adapter_config.json")
-    config.write_text(config.read_text().replace('"base"', '"some/base"'))
-    with local_hub() as hub, pytest.MonkeyPatch.context() as patch:
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalHub]:
+    """A hub that has the base as some/base, with an empty cache."""
+    with local_hub() as hub:
         hub.publish("some/base", Path("base"))
-        hub.publish("some/lora", Path("earlier"))
         template = hub.url + "/{repo_id}/resolve/{revision}/{filename}"
         settings = {"ENDPOINT": hub.url, "HUGGINGFACE_CO_URL_TEMPLATE": template}
         settings |= {"HF_HUB_CACHE": str(tmp_path / "cache"), "HF_HUB_OFFLINE": False}
         for name, value in (settings | {"HF_HUB_DISABLE_TELEMETRY": True}).items():
-            patch.setattr(constants, name, value)
-        patch.setattr("huggingface_hub.hf_api.api.endpoint", hub.url)
-        patch.setenv("no_proxy", "127.0.0.1")
-        assert new("https://huggingface.co/some/lora") == 0
-        task = signed()
+            monkeypatch.setattr(constants, name, value)
+        monkeypatch.setattr("huggingface_hub.hf_api.api.endpoint", hub.url)
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        yield hub
+
+
+def name_base_on_hub(revision: str | None = None) -> None:
+    config = Path("earlier/adapter_config.json")
+    base = {"base_model_name_or_path": "some/base", "revision": revision}
+    config.write_text(json.dumps(json.loads(config.read_text()) | base))
+
+
+def test_an_adapter_and_its_base_come_from_the_hub(hub: LocalHub) -> None:
+    logits = trained(PLAIN["rslora"])
+    name_base_on_hub()
+    hub.publish("some/lora", Path("earlier"))
+    assert new("https://huggingface.co/some/lora") == 0
+    task = signed()
     assert task.spec.manifest.hub.repository == "some/base"
     torch.testing.assert_close(first_logits(task), logits)
+
+
+@pytest.mark.usefixtures("hub")
+def test_an_adapter_goes_on_only_on_the_weights_that_it_was_trained_on(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    logits = trained(PLAIN["rslora"])
+    revision = "a" * 40
+    name_base_on_hub(revision)
+    assert new("earlier") == 0
+    with pytest.raises(UserError, match=f"download some/base --revision={revision}"):
+        signed()
+    merging = ["new", "merged.toml", "--model", "earlier", "--data", "chats.jsonl"]
+    assert main([*merging, "--adapter", "none"]) == 2
+    assert f"--revision={revision}" in capsys.readouterr().err
+
+    # The cache links both revisions to one file if their weights are the same.
+    snapshots = Path("cache/models--some--base/snapshots")
+    shutil.copytree(snapshots / COMMIT, snapshots / revision, symlinks=True)
+    torch.testing.assert_close(first_logits(signed()), logits)
 
 
 @pytest.mark.parametrize("kind", exhaustive_but(OTHERS, "dora", "tied-ends"))

@@ -182,7 +182,7 @@ class Inputs:
             from p2pdiloco.models.earlier_weights import start_from  # importing peft takes a second
 
             folder = adapter_folder(self._folder_or_hub_name(start))
-            start_from(model, folder, str(self.model.checkpoint), self.warnings.append)
+            start_from(model, folder, str(self.model.checkpoint))
 
     def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
         """Loads the checkpoint's tokenizer, or falls back to bytes if it has none.
