@@ -17,6 +17,7 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sources import Source, file_sources, list_sources
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.exclusions import is_hidden, metadata_names
+from p2pdiloco.files.model_files import is_tokenizer_file
 from p2pdiloco.files.splits import USUAL_SPLITS
 from p2pdiloco.spec import DataSpec, RunSpec
 
@@ -31,13 +32,13 @@ _LABEL_TABLES = ("metadata.csv", "metadata.jsonl")
 def model_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> Iterator[Path]:
     """Yields the local files of the base, the starting adapter, the tokenizer and the template.
 
-    From a folder it takes the files that match `patterns`.
+    From a folder it takes the tokenizer's files, and those that match `patterns`.
     """
     for name in (*_model_names(draft), draft.data.chat_template):
         path = locate(name, base) if name else None
         if path and path.is_dir():
             files = sorted([*path.glob("*"), *path.glob("*/*.jinja")])
-            yield from (each for each in files if _matches(each.relative_to(path), patterns))
+            yield from (each for each in files if _is_input(each.relative_to(path), patterns))
         elif path:
             yield path
 
@@ -76,8 +77,8 @@ def validation_files(draft: RunSpec, base: Path, is_known: Callable[[Path], bool
 def hub_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> dict[str, dict[str, str]]:
     """Returns the id of each file's content, for each of the draft's repositories on the hub.
 
-    Of a model, only the files that match `patterns` count. A repository that the hub does not list
-    in time is left out.
+    Of a model, only the tokenizer's files and those that match `patterns` count. A repository that
+    the hub does not list in time is left out.
     """
     repositories = dict.fromkeys(_model_names(draft), "model")
     if draft.data.dataset:
@@ -89,7 +90,7 @@ def hub_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> dict[str, 
             continue
         paths = list(map(PurePosixPath, ids))
         if kind == "model":
-            inputs = [path for path in paths if _matches(path, patterns)]
+            inputs = [path for path in paths if _is_input(path, patterns)]
         else:
             metadata = metadata_names(path.name for path in paths)
             inputs = [path for path in paths if not (is_hidden(path.name) or path.name in metadata)]
@@ -102,6 +103,10 @@ def _model_names(draft: RunSpec) -> list[str]:
     start = draft.adapter.start if draft.adapter else None
     tokenizer = None if draft.data.tokenizer == "bytes" else draft.data.tokenizer
     return [name for name in (draft.model.checkpoint, start, tokenizer) if name]
+
+
+def _is_input(path: Path | PurePosixPath, patterns: Sequence[str]) -> bool:
+    return is_tokenizer_file(path.as_posix()) or _matches(path, patterns)
 
 
 def _matches(path: Path | PurePosixPath, patterns: Sequence[str]) -> bool:

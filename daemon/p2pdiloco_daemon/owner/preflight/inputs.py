@@ -18,7 +18,6 @@ from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import SYSTEM_FILE, recorded_system_message
-from p2pdiloco.export.origin import TOKENIZER_FILES
 from p2pdiloco.models.checkpoint import load_config, refuse_other_formats, weight_files
 from p2pdiloco.models.earlier import ADAPTER_WEIGHTS, adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
@@ -29,10 +28,9 @@ from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 
 _MODEL_INPUTS = (
-    *TOKENIZER_FILES,
     *("*config.json", "model*.safetensors", "model*.index.json", ADAPTER_WEIGHTS, SYSTEM_FILE),
 )
-"""The files of a model's folder that decide what is trained, unlike its licence and its README."""
+"""The files of a model that decide what is trained, besides those of its tokenizer."""
 
 
 class Inputs:
