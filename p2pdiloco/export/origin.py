@@ -10,7 +10,6 @@ the tensors that the model does not load, unless the run carries the whole check
 an adapter.
 """
 
-import json
 import re
 import shutil
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -30,7 +29,12 @@ from p2pdiloco.data.cells import abridged
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.tensor_names import TensorNames
-from p2pdiloco.files.model_files import is_model_file, is_tokenizer_file, model_files
+from p2pdiloco.files.model_files import (
+    is_model_file,
+    is_tokenizer_file,
+    model_files,
+    without_local_paths,
+)
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
 from p2pdiloco.models.frozen_base.four_bit import unpacked
 from p2pdiloco.spec import RunSpec
@@ -48,9 +52,6 @@ STRAYS_CHARACTERS_MAX = 200
 
 _NOT_MISSED = re.compile(r"\..*|.*\.(safetensors|bin|pth?|gguf|toml)|system_message\.txt")
 """The files whose absence from an export surprises nobody, so that the owner is not told of it."""
-_NAMES_A_PATH = re.compile(r".*name_or_path|.*_file")
-"""The keys under which transformers and peft record where they have loaded something from."""
-_LOCAL_PATH = re.compile(r"[/~.]|[A-Za-z]:|.*\\|.*/.*/")
 _CONTENTS = ".origin.json"
 """The archive's entry that holds the `_Contents`."""
 
@@ -177,28 +178,6 @@ def keep_origin(
 def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
     """Returns the location and form of each tensor in a checkpoint."""
     return _tensors_in(folder, (n for n in weight_files(folder) if n.endswith(".safetensors")))
-
-
-def without_local_paths(name: str, content: bytes) -> bytes:
-    """Returns a model's file without the paths that a library has left in its settings.
-
-    A file that has none keeps its bytes.
-    """
-    if not name.endswith("config.json"):
-        return content
-    removed = []
-
-    def cleaned(table: dict[str, object]) -> dict[str, object]:
-        for key, value in list(table.items()):
-            if _NAMES_A_PATH.fullmatch(key) and isinstance(value, str) and _LOCAL_PATH.match(value):
-                removed.append(table.pop(key))
-        return table
-
-    try:
-        settings = json.loads(content, object_hook=cleaned)
-    except (ValueError, RecursionError):  # No library has written this file.
-        return content
-    return f"{json.dumps(settings, indent=2)}\n".encode() if removed else content
 
 
 def _tensors_in(folder: Path, names: Iterable[str]) -> dict[str, StoredTensor]:

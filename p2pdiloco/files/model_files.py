@@ -4,6 +4,7 @@ Only these are sent to members, exported and uploaded. Any other file in a model
 private, so the list has exact names wherever it can.
 """
 
+import json
 import re
 from pathlib import Path
 
@@ -38,6 +39,10 @@ _CODE = re.compile(
     r"(configuration|modeling|tokenization|(image_|video_)?processing|feature_extraction)_\w+\.py"
 )
 
+_NAMES_A_PATH = re.compile(r".*name_or_path|.*_file")
+"""The keys under which transformers and peft record where they have loaded something from."""
+_LOCAL_PATH = re.compile(r"[/~.]|[A-Za-z]:|.*\\|.*/.*/")
+
 
 def is_model_file(name: str) -> bool:
     """Returns whether a path, relative to a model's folder, is that of one of its own files."""
@@ -47,6 +52,10 @@ def is_model_file(name: str) -> bool:
 
 def is_tokenizer_file(name: str) -> bool:
     return bool(_TOKENIZER.fullmatch(name))
+
+
+def is_card(name: str) -> bool:
+    return bool(_CARD.fullmatch(name))
 
 
 def is_licence(name: str) -> bool:
@@ -74,3 +83,25 @@ def model_files(folder: Path) -> dict[str, Path]:
         unused.difference_update(used)
         referring += used
     return {name: path for name, path in own.items() if name not in unused}
+
+
+def without_local_paths(name: str, content: bytes) -> bytes:
+    """Returns a model's file without the paths that a library has left in its settings.
+
+    A file that has none keeps its bytes.
+    """
+    if not name.endswith("config.json"):
+        return content
+    removed = []
+
+    def cleaned(table: dict[str, object]) -> dict[str, object]:
+        for key, value in list(table.items()):
+            if _NAMES_A_PATH.fullmatch(key) and isinstance(value, str) and _LOCAL_PATH.match(value):
+                removed.append(table.pop(key))
+        return table
+
+    try:
+        settings = json.loads(content, object_hook=cleaned)
+    except (ValueError, RecursionError):  # No library has written this file.
+        return content
+    return f"{json.dumps(settings, indent=2)}\n".encode() if removed else content

@@ -1,7 +1,6 @@
 """Loads an earlier PEFT adapter: into a run's own adapter, or merged into its base."""
 
 import os
-import re
 import shutil
 import warnings
 from pathlib import Path
@@ -14,6 +13,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer, save_tokenizer
 from p2pdiloco.errors import UserError, hf_command, one_line
+from p2pdiloco.files.model_files import is_card, is_licence, model_files
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.adapters import ends_of
 from p2pdiloco.models.earlier import BASE_FOLDER, adapter_config, as_lora, tensor_names
@@ -72,9 +72,9 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
         ) from error
     merged.save_pretrained(to)
     save_tokenizer(vocabulary, to)
-    for path in checkpoint.checkpoint_folder(base).iterdir():
-        if path.is_file() and re.search("readme|^licen|^notice|^copying|policy", path.name, re.I):
-            shutil.copyfile(path, to / path.name)
+    for name, path in model_files(checkpoint.checkpoint_folder(base)).items():
+        if is_card(name) or is_licence(name):
+            shutil.copyfile(path, to / name)
 
 
 def require_same_base(folder: Path, base: str) -> None:
