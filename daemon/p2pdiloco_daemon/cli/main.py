@@ -28,6 +28,7 @@ from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
 from p2pdiloco_daemon.system.output import queue_output
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 from p2pdiloco_daemon.system.processes.command import enable_events, send_event
+from p2pdiloco_daemon.system.processes.title import hide_secrets
 from p2pdiloco_daemon.system.terminal import as_printed, choose_output
 
 _READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
@@ -138,11 +139,12 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         sys.exit(0)
     if _DAEMONS.intersection(typed):
         queue_output()  # This must happen before a library keeps a reference to a stream.
-    parser = build_parser(typed)
     if _READ_INVITES.intersection(typed):
         from p2pdiloco_daemon.cli.options.invite_argument import with_whole_invite
 
         words = with_whole_invite(words)
+    hide_secrets(["p2pdiloco", *words])
+    parser = build_parser(typed)
     arguments, unknown = parser.parse_known_args(words)
     if unknown:
         advice = _advice_for(unknown, arguments)

@@ -68,7 +68,7 @@ def _write(path: Path, content: bytes) -> None:
         with tempfile.TemporaryDirectory(prefix=".p2pdiloco-", dir=path.parent) as scratch:
             draft = Path(scratch, "draft")
             draft.write_bytes(content)
-            draft.chmod(0o644)  # launchd refuses a file that others may write
+            draft.chmod(0o600)  # A bootstrap peer's options may hold a relay's ticket.
             draft.replace(path)
 
 

@@ -20,6 +20,7 @@ from p2pdiloco_daemon.service.log_files import leave_note, open_log
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.private_text import redacted
 from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command
+from p2pdiloco_daemon.system.processes.title import hide_secrets
 from p2pdiloco_daemon.system.signals import interruptible
 
 USAGE_ERROR = 2
@@ -90,6 +91,7 @@ def _run_node(command: Sequence[str]) -> tuple[int, str]:
 
 def main(arguments: Sequence[str]) -> int:
     job = Job.of_arguments(sys.executable, *arguments)
+    hide_secrets(job.command)
     node_flags = ["--unless-ended"] if job.role == NODE else []
     command = cli_command(*job.peer_arguments, *node_flags)
     open_log(job.log_folder)

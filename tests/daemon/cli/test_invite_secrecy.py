@@ -1,16 +1,21 @@
-"""Every user of a machine can read a command line, so no child has an invite there."""
+"""Every user of a machine can read a command line, so no process keeps an invite there."""
 
 import asyncio
 import os
 import subprocess
+import sys
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
+import psutil
 import pytest
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import service
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.cli.main import build_parser
@@ -60,6 +65,36 @@ def test_a_supervised_node_gets_its_invite_unseen_and_does_not_pass_it_on(
     assert run_join.call_args.args[0].invite == INVITE
     assert INVITE not in os.environ.values()
     monkeypatch.undo()
+
+
+_PARSE_AND_WAIT = """
+import sys
+from p2pdiloco_daemon.cli import main
+main.build_parser = lambda typed: print(flush=True) or sys.exit(sys.stdin.read())
+main.main()
+"""
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "join {invite} --name=anna",
+        "join “{start} {rest}”. --name=anna",
+        "doctor {start} {rest}damaged --name=anna",
+        "train --relay=p2pdiloco-relay:{rest} --name=anna",
+    ],
+)
+def test_a_typed_secret_leaves_the_process_list_before_the_command_is_imported(line: str) -> None:
+    owner = Identity.generate()
+    address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
+    invite = make_invite(owner, "ab" * 16, [address], time.time() + 60, Identity.generate())
+    words = line.format(invite=invite, start=invite[:80], rest=invite[80:]).split()
+    command = [sys.executable, "-c", _PARSE_AND_WAIT, *words]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout and child.stdout.readline()
+        listed = " ".join(psutil.Process(child.pid).cmdline())
+    assert listed.startswith(f"p2pdiloco {words[0]} ") and "--name=anna" in listed
+    assert invite[20:40] not in listed and invite[-40:-20] not in listed
 
 
 def test_neither_a_successor_nor_a_service_gets_the_invite() -> None:

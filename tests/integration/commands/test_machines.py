@@ -93,6 +93,8 @@ def test_nodes_train_in_odd_paths_an_ascii_locale_and_behind_a_proxy(tmp_path: P
         command = [*variables, *COMMAND, "join", *pasted]
         run.daemons.append(node := ExecutedNode(tmp_path / "log", directory, command))
         wait_for_merges(node)
+        for process in (node.daemon(), *node.orphans()):
+            assert invite[20:60] not in " ".join(process.cmdline())
         port = node.page.rpartition(":")[2]
         for asked in (["status", "--port", port], ["doctor", "--dir", str(directory)]):
             told = subprocess.check_output([*variables, *COMMAND, *asked], timeout=PATIENCE_S)
