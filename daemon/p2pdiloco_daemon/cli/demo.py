@@ -44,7 +44,7 @@ from p2pdiloco_daemon.owner.drafting.drafts import (
 )
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory
+from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory, make_private
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.number_arguments import count_of, positive_number_of
@@ -337,6 +337,7 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
             )
         if continues and draft:
             raise UserError(f"{work} holds a demo already; --strategy and --task are for a new one")
+        make_private(work)
         if arguments.task == "agent":
             _write_agent_task(arguments, work, display)
         # Apart from the agent, only the reading task has Python code of its own.
@@ -362,7 +363,7 @@ def _make_directory(named: Path | None) -> Path:
         named.mkdir(parents=True, exist_ok=True)
         return named.resolve()
     parent = data_directory() / "demo"
-    parent.mkdir(parents=True, exist_ok=True)
+    make_private(parent)
     return Path(tempfile.mkdtemp(prefix="run-", dir=parent))
 
 

@@ -1,6 +1,5 @@
 """Chooses a node's directory among a run's default ones, so several nodes can share a machine."""
 
-import os
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +10,7 @@ from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.storage.directories import (
     OWNERS_MARKER,
     is_owners,
+    make_private,
     node_directories,
     owners_node,
     used_node_directories,
@@ -50,7 +50,7 @@ def reserve_for_owner(run_id: str, friends: Collection[str]) -> Path:
         return reserved
     directory = next(path for path in node_directories(run_id) if _invite_in(path) not in friends)
     with disk_access(directory):
-        os.makedirs(directory, exist_ok=True)
+        make_private(directory)
         (directory / OWNERS_MARKER).touch()
     return directory
 

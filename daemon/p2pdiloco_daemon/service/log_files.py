@@ -7,6 +7,8 @@ from contextlib import suppress
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
+from p2pdiloco_daemon.storage.directories import make_private
+
 LOG_FILE = "service.log"
 _NOTE_FILE = "last-note.txt"
 
@@ -21,7 +23,7 @@ def open_log(folder: Path) -> None:
     logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stderr)
     logging.raiseExceptions = False  # a full disk would print a traceback for each line
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_private(folder)
         file = RotatingFileHandler(folder / LOG_FILE, "a", LOG_BYTES_MAX, 1, "utf-8")
     except OSError as error:
         logger.warning("%s cannot be written: %s", folder / LOG_FILE, error.strerror)

@@ -1,11 +1,14 @@
 """The default directories and port, and the notes by which commands find this machine's runs.
 
-The notes say which node was joined last, and where bootstrap peers were started.
+The notes say which node was joined last, and where bootstrap peers were started. A directory with a
+run's state belongs to one account, which `make_private` sees to.
 """
 
+import argparse
 import json
 import logging
 import os
+import stat
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -23,6 +26,7 @@ STATUS_PORT = 8700
 OWNERS_MARKER = ".p2pdiloco-train"
 """An empty file that marks the directory of the owner's own node, which `train` runs."""
 
+_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _LAST_NODE_FILE = "last-node.json"
 _LAST_BOOTSTRAP_PEER_FILE = "last-first-peer"
 _BOOTSTRAP_PEERS_FILE = "first-peers"
@@ -37,7 +41,44 @@ def directory_path(text: str) -> Path:
     A shell does not expand the tilde in `--dir=~/x`, or in quotes. Version 0.1.0 took such a tilde
     for the name of a folder, so a path that exists literally is left as it is.
     """
-    return Path(text if os.path.lexists(text) else os.path.expanduser(text))
+    path = Path(text if os.path.lexists(text) else os.path.expanduser(text))
+    with suppress(OSError):  # The command reports any other problem.
+        try:
+            os.stat(os.path.join(path, "."))
+        except PermissionError:
+            raise argparse.ArgumentTypeError(
+                f"this account may not open {path}; a run's directory belongs to the account "
+                "that has started it"
+            ) from None
+    return path
+
+
+def make_private(directory: Path) -> None:
+    """Creates the directory if it is missing, and closes it to other accounts. Raises OSError."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    keep_private(directory)
+
+
+def keep_private(directory: Path) -> None:
+    """Closes the directory to other accounts, and its parents within the data directory too.
+
+    A mode that cannot be changed, as on exFAT, stays. So does that of a folder like /tmp, whose
+    sticky bit says that other accounts depend on it.
+    """
+    folders = [directory]
+    with suppress(UserError):  # The user has no home directory.
+        data = os.path.realpath(data_directory())
+        parents = Path(os.path.realpath(directory)).parents
+        folders += [each for each in parents if each.is_relative_to(data)]
+    for folder in folders:
+        with suppress(OSError):
+            mode = folder.stat().st_mode
+            if is_open_to_others(folder) and not mode & stat.S_ISVTX:
+                folder.chmod(stat.S_IMODE(mode) & ~_OTHERS)
+
+
+def is_open_to_others(directory: Path) -> bool:
+    return bool(directory.stat().st_mode & _OTHERS)
 
 
 def data_directory() -> Path:
@@ -106,7 +147,7 @@ def remember_last_node(directory: Path) -> None:
     """Makes `directory` the result of `last_node`."""
     note = data_directory() / _LAST_NODE_FILE
     try:
-        note.parent.mkdir(parents=True, exist_ok=True)
+        make_private(note.parent)
         note.write_text(json.dumps({"directory": str(directory.resolve())}), encoding="utf-8")
     except OSError as error:
         raise UserError(
@@ -137,7 +178,7 @@ def last_node() -> Path:
 def remember_bootstrap_peer(directory: Path) -> None:
     """Notes a bootstrap peer's directory, so that commands find it. Earlier ones stay known."""
     try:
-        data_directory().mkdir(parents=True, exist_ok=True)
+        make_private(data_directory())
         before = last_bootstrap_peer()
         if before and before not in _earlier_bootstrap_peers():
             with (data_directory() / _BOOTSTRAP_PEERS_FILE).open("ab") as file:
@@ -162,6 +203,7 @@ def known_directories() -> dict[Path, float]:
     A node that was started with --dir is not among them.
     """
     data = data_directory()
+    keep_private(data)
     noted = {}
     with suppress(UserError):
         node = last_node()

@@ -24,7 +24,12 @@ import msgpack
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.run_id import run_id as id_of_run
-from p2pdiloco_daemon.storage.directories import is_owners, known_directories, last_node
+from p2pdiloco_daemon.storage.directories import (
+    is_owners,
+    keep_private,
+    known_directories,
+    last_node,
+)
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_of_spec_file
 
@@ -92,7 +97,10 @@ class LocalPeer:
 
     @classmethod
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
-        """Reads the peer in a directory, and ignores files that are missing or damaged."""
+        """Reads the peer in a directory, and ignores files that are missing or damaged.
+
+        The directory is closed to other accounts, as releases up to 0.8.0 have left it open.
+        """
         run_id = ""
         name = ""
         with suppress(*DAMAGE):
@@ -103,6 +111,8 @@ class LocalPeer:
             run_id = signed_run_id  # The id of a spec without a readable name is not used.
         with suppress(*DAMAGE):
             run_id = str(json.loads((directory / JOIN_FILE).read_bytes())["run_id"])
+        if run_id:
+            keep_private(directory)
         return cls(directory, (directory / JOIN_FILE).exists(), run_id, name, started_at)
 
     @cached_property

@@ -23,6 +23,7 @@ from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
+from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE as JOIN_FILE
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE as SPEC_FILE
@@ -124,6 +125,7 @@ def open_directory(
         before = joined_run(directory)
         if before is None:
             raise UserError(f"{directory} has not joined a run yet; give an invite")
+        keep_private(directory)
         return before
     parsed = read_invite(invite)
     # A member may reuse its old command line, so only a new node's invite must be unexpired.

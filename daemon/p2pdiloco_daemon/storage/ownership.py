@@ -1,17 +1,21 @@
 """Protects the user's own files in a directory that is given to a peer.
 
 Before a directory is first used, it is checked for the names that a peer writes, and then marked.
-From then on those names belong to p2pdiloco, and no other name is touched.
+From then on those names belong to p2pdiloco, and no other name is touched. The directory itself is
+closed to other accounts, since it holds the data.
 """
 
 import json
+import logging
 import os
 import re
+import stat
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco_daemon.storage.directories import is_open_to_others, make_private
 from p2pdiloco_daemon.system.log_file import LOG_FILE, OLDER_LOG_FILE
 
 MARKER = ".p2pdiloco"
@@ -41,23 +45,50 @@ RESERVED_NAMES = (
 """The names that a peer may overwrite. Key files are not among them, because an existing key is
 read and never replaced."""
 
+logger = logging.getLogger(__name__)
+
 
 def claim_directory(directory: Path) -> None:
-    """Creates and marks the directory.
+    """Creates and marks the directory, and closes it to other accounts.
 
-    Raises UserError if it has a file of the user's under one of the reserved names.
+    Raises UserError if it has a file of the user's under one of the reserved names, or if it is a
+    folder that all accounts share.
     """
-    with suppress(FileExistsError):  # If it is a file, the next error says more.
-        directory.mkdir(parents=True)
     if not is_ours(directory):
-        require_absent(directory, RESERVED_NAMES)
-        (directory / MARKER).touch()
-    elif not (directory / MARKER).exists():
+        _claim_unused(directory)
+        return
+    make_private(directory)
+    if not (directory / MARKER).exists():
         # Version 0.1.0 never wrote `run-files`, so without a spec that folder is the user's.
         if not _has_signed_spec(directory):
             require_absent(directory, ["run-files"])
         with suppress(OSError):  # A full disk must not keep a node from resuming.
             (directory / MARKER).touch()
+
+
+def _claim_unused(directory: Path) -> None:
+    with suppress(FileExistsError):  # If it is a file, the next error says more.
+        directory.mkdir(mode=0o700, parents=True)
+    require_absent(directory, RESERVED_NAMES)
+    if directory.stat().st_mode & stat.S_ISVTX:
+        raise UserError(
+            f"{directory} is shared by several accounts, and a run's files belong to one; "
+            f"choose a folder within it, such as --dir {directory / 'p2pdiloco'}"
+        )
+    had_open_files = any(directory.iterdir()) and is_open_to_others(directory)
+    make_private(directory)
+    (directory / MARKER).touch()
+    if is_open_to_others(directory):
+        logger.warning(
+            "%s cannot be closed to other accounts, because its file system has no permissions or "
+            "it belongs to another account; on a shared machine, choose another --dir",
+            directory,
+        )
+    elif had_open_files:
+        logger.warning(
+            "%s holds a run from now on, so other accounts cannot open your own files there either",
+            directory,
+        )
 
 
 def require_absent(directory: Path, names: Iterable[str]) -> None:

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.network.ports import port_number
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause, request_headers
 from p2pdiloco_daemon.status.figures import JsonObject
-from p2pdiloco_daemon.storage.directories import directory_path
+from p2pdiloco_daemon.storage.directories import directory_path, keep_private
 from p2pdiloco_daemon.storage.local_runs import (
     LocalRun,
     Need,
@@ -139,8 +139,8 @@ def send_request(
             return target, store_request(target.directory, action, fields)
         if time.monotonic() > deadline:
             raise DirectoryInUseError(
-                f"{target} has not recorded its port: its disk is full, or it runs an older "
-                "p2pdiloco; use its status page, or stop it with Ctrl-C"
+                f"{target} has not recorded its port: another account or an older p2pdiloco runs "
+                "it, or its disk is full; use its status page, or stop it with Ctrl-C"
             )
         time.sleep(RETRY_S)
         target = in_directory(target.directory)
@@ -161,6 +161,7 @@ def in_directory(directory: Path) -> Target:
             f"there is no node in {directory}; name its directory with --dir, or the page of a "
             "bootstrap peer with --port"
         )
+    keep_private(directory)
     return Target(directory, running_page(directory))
 
 

@@ -22,7 +22,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.storage.directories import directory_path
+from p2pdiloco_daemon.storage.directories import directory_path, keep_private
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
@@ -71,6 +71,7 @@ class OwnedRun:
         if signed is None:
             found = "is a member's directory" if is_node else "holds no run"
             raise UserError(f"{directory} {found}; --dir takes that of `p2pdiloco bootstrap`")
+        keep_private(directory)
         return cls(OwnerFiles(directory, signed), key_path)
 
     @cached_property

@@ -26,6 +26,7 @@ from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.directories import (
     STATUS_PORT,
     is_owners,
+    make_private,
     node_directories,
     remember_last_node,
 )
@@ -240,7 +241,7 @@ def _locked_or_refused(directory: Path) -> BinaryIO:
 def _locked(directory: Path) -> BinaryIO | None:
     """Locks the directory for this script. Returns None if another script holds the lock."""
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        make_private(directory)
         file = (directory / LOCK_FILE).open("ab", buffering=0)
     except OSError as error:
         raise UserError(
