@@ -1,7 +1,8 @@
 """Tells whether a `.gitignore` excludes a file or folder. Git itself is not needed.
 
 pathspec matches the patterns. This module finds the files that hold them, and applies git's order:
-a later line outranks an earlier one, and a folder's file outranks those above it.
+a later line outranks an earlier one, and a folder's file outranks those above it. Unlike
+git, it also reads them outside a repository, as in a project that was copied or unpacked.
 """
 
 import os
@@ -51,17 +52,13 @@ class IgnoreRules:
     """The rules for one walk through folders, which must not enter a folder that is excluded."""
 
     def __init__(self) -> None:
-        self._roots: set[Path] = set()
         self._towards_roots: set[Path] = set()
         self._rules: dict[Path, tuple[Rule, ...]] = {}
 
     def add_root(self, folder: Path) -> None:
-        """Lets the rules in and below `folder` apply to subfolders even outside a repository."""
+        """Notes where the walk begins. That folder's own exclusion does not cover links into it."""
         root = _real(folder)
-        if root not in self._roots:
-            self._roots.add(root)
-            self._towards_roots.update([root, *root.parents])
-            self._rules.clear()
+        self._towards_roots.update([root, *root.parents])
 
     def excludes(self, path: Path, waiver: Waiver) -> bool:
         """Returns whether the rules exclude this very entry or, for a link, cover its target."""
@@ -76,7 +73,7 @@ class IgnoreRules:
     def _folders_above(self, path: Path) -> Iterable[Path]:
         """Yields the folders above a path in its repository, until one that the walk is within."""
         for each in path.parents:
-            if each in self._towards_roots or _is_repository(each) or not self._inherits(each):
+            if each in self._towards_roots or _is_repository(each):
                 return
             yield each
 
@@ -86,13 +83,10 @@ class IgnoreRules:
             outer: tuple[Rule, ...] = ()
             if _is_repository(folder):
                 outer = _read(_git_directory(folder) / "info" / "exclude", folder)
-            elif self._inherits(folder):
+            elif folder != folder.parent:
                 outer = self._rules_in(folder.parent)
             self._rules[folder] = outer + _read(folder / IGNORE_FILE, folder)
         return self._rules[folder]
-
-    def _inherits(self, path: Path) -> bool:
-        return any(each in self._roots or _is_repository(each) for each in path.parents)
 
 
 def excluded_among(

@@ -96,11 +96,11 @@ def test_folders_and_patterns_obey_the_rules_above_them(path: str) -> None:
     assert sorted(report.skipped[PRIVATE].places) == ["src/link.txt", "src/secret.txt", "src/venv"]
 
 
-def test_outside_a_repository_only_the_rules_within_the_folder_count() -> None:
+def test_the_rules_also_count_outside_a_repository() -> None:
     write("copy/src/a.txt", "copy/src/b.txt", "copy/src/c.txt")
     write("copy/.gitignore", text="a.txt")
     write(".gitignore", text="b.txt")
-    assert found("copy")[0] == ["copy/src/b.txt", "copy/src/c.txt"]
+    assert found("copy")[0] == ["copy/src/c.txt"]
 
 
 def test_a_named_file_is_read_with_a_warning_if_a_shell_may_have_named_it() -> None:
