@@ -77,10 +77,13 @@ class WithOptions(str):
     """The options of a multiple choice, below the `passage` that other questions may share."""
 
     passage: str
+    options: dict[str, str]
+    """The text of each option, by its mark."""
 
-    def __new__(cls, text: str, passage: str = "") -> Self:
+    def __new__(cls, text: str, passage: str = "", options: dict[str, str] | None = None) -> Self:
         cell = super().__new__(cls, text)
         cell.passage = passage
+        cell.options = options or {}
         return cell
 
 

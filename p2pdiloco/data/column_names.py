@@ -28,7 +28,7 @@ SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "s
 TOOLS = ("tools", "functions")
 CHOSEN = ("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred_output")
 REJECTED = (*(name.replace("chosen", "rejected") for name in CHOSEN[:-1]), "non_preferred_output")
-SPLIT_COLUMNS = ("split", "set", "subset", "partition")
+SPLIT_COLUMNS = ("split", "data_split", "dataset_split", "set", "subset", "partition", "is_test")
 GROUP_ID = re.compile(r"(conv(ersation)?|chat|dialog(ue)?|thread|session|doc(ument)?|group)_?id")
 CLASS_NAME = re.compile(
     r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"

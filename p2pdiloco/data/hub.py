@@ -5,7 +5,7 @@ and turns the CSV cells "NA" and "007" into null and 7.
 """
 
 import glob
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
@@ -16,6 +16,7 @@ from p2pdiloco.data.formats.arrow_values import RowValues
 from p2pdiloco.data.paths import shown, skipped_lines, without_private
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.files.splits import EVALUATION_SPLITS, split_named
 from p2pdiloco.spec import DataSpec
 
 if TYPE_CHECKING:
@@ -32,12 +33,9 @@ def dataset_files(name: str, data: DataSpec) -> list[str]:
 
     For a slice, it returns the files of all splits, or none if `datasets` has only its cache.
     """
-    import datasets
-
-    with explained(f'data.dataset "{name}"'):
-        splits = datasets.load_dataset_builder(name, data.dataset_config).config.data_files
+    splits = _files_by_split(name, data)
     if is_selection(data.split):
-        return [str(file) for files in (splits or {}).values() for file in files]
+        return [str(file) for files in splits.values() for file in files]
     if not splits:
         raise UserError(f'data.dataset "{name}": its files cannot be listed; check the connection')
     wanted = [split.strip() for split in data.split.split("+")]
@@ -73,6 +71,24 @@ def local_files(folder: Path, data: DataSpec, report: DataReport) -> dict[str, l
         for split, files in splits.items()
         if kept.intersection(files)
     }
+
+
+def evaluation_files(name: str, data: DataSpec) -> dict[str, str]:
+    """Returns the files of the configuration's evaluation splits, each with its split."""
+    return {
+        str(file): split
+        for key, files in _files_by_split(name, data).items()
+        if (split := split_named(key)) in EVALUATION_SPLITS
+        for file in files
+    }
+
+
+def _files_by_split(name: str, data: DataSpec) -> dict[str, Sequence[str]]:
+    import datasets
+
+    with explained(f'data.dataset "{name}"'):
+        splits = datasets.load_dataset_builder(name, data.dataset_config).config.data_files
+    return {str(split): files for split, files in (splits or {}).items()}
 
 
 def is_selection(split: str) -> bool:

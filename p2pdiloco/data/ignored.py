@@ -16,6 +16,7 @@ from p2pdiloco.files.by_products import WORKBOOK, by_products
 from p2pdiloco.files.exclusions import IMAGE_ENDINGS, TABLE_ENDINGS
 from p2pdiloco.files.gitignore import IgnoreRules, Rule, Waiver, excluded_among, no_waiver
 from p2pdiloco.files.secret_names import is_named_like_secret
+from p2pdiloco.files.splits import without_evaluation_files
 
 PRIVATE = "ignored by git or named like a secret, so it is read only if --data or a row names it"
 
@@ -108,7 +109,8 @@ def _waiver_for(
 
     def left_by(waiver: Waiver) -> list[PurePath]:
         files = [file for file in walk_with(waiver) if file.suffix not in _PROJECT_ENDINGS]
-        beside_data = by_products([*files, root / "data.jsonl"], lambda _: (), "train")
+        *files, table = without_evaluation_files([*files, root / "data.jsonl"])
+        beside_data = by_products([*files, table], lambda _: ())
         return [f for f in files if f not in beside_data or beside_data[f][0] == WORKBOOK]
 
     left = left_by(no_waiver)

@@ -53,6 +53,17 @@ def mark_meaning(name: str) -> bool | None:
     return None
 
 
+def label_kind(value: JsonValue) -> str:
+    """Returns "0", "1" or "2" for a number that says no, yes or neither.
+
+    For any other value, it returns "no", "yes" or "other".
+    """
+    said = truth(value)
+    if _NUMBER.fullmatch(str(as_stored(value)).strip()):
+        return {False: "0", True: "1", None: "2"}[said]
+    return {False: "no", True: "yes", None: "other"}[said]
+
+
 def truth(value: JsonValue) -> bool | None:
     """Interprets a value as yes or no, or returns None if it is neither.
 

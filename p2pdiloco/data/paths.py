@@ -11,12 +11,13 @@ from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import MAY_BE_DATA, by_products
+from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, split_named
 
 FOLDER_DEPTH_MAX = 100
 """The most levels in a folder's path. This is well below what would exhaust the stack."""
 
 _MOSTLY_LEFT_OUT = (
-    "the files that are left out as logs, test data or workbooks are larger than all that is read; "
+    "the files that are left out as logs or workbooks are larger than all that is read; "
     "to train on them, name them in --data (data.paths)"
 )
 
@@ -38,9 +39,9 @@ def find_files(
 ) -> list[Path]:
     """Returns each matching file once, in the order of the patterns and then of the names.
 
-    From a folder that `DatasetDict.save_to_disk` wrote, only `split` is taken. With `sifts`, the
-    models, logs and test splits that a folder or pattern includes are left out, and so are its
-    private files: those that git ignores, and those named like secrets.
+    From a folder that `DatasetDict.save_to_disk` wrote, only `split` and the splits for evaluation
+    are taken. With `sifts`, the models and logs that a folder or pattern includes are left out, and
+    so are its private files: those that git ignores, and those named like secrets.
     """
     located = (locate(pattern, base) for pattern in patterns)
     named = {path for path in located if path}
@@ -113,7 +114,7 @@ def _expand(
     def walk(notes: DataReport) -> list[Path]:
         below = Search(notes, split, private).below(root, parts)
         found = sorted(set(below)) if parts else list(below)
-        return _data_files_among(found, pattern, notes, split, sifts=private is not None)
+        return _data_files_among(found, pattern, notes, sifts=private is not None)
 
     if private:
         private.add_root(root, lambda: walk(DataReport()))
@@ -134,7 +135,7 @@ def _start_of(pattern: str, base: Path) -> tuple[Path, tuple[str, ...]]:
 
 
 def _data_files_among(
-    found: list[Path], pattern: str, report: DataReport, split: str, sifts: bool
+    found: list[Path], pattern: str, report: DataReport, sifts: bool
 ) -> list[Path]:
     """Returns the files that are not metadata or, with `sifts`, by-products such as logs.
 
@@ -147,7 +148,7 @@ def _data_files_among(
     }
     if sifts:
         remaining = [file for file in found if file not in left_out]
-        left_out |= by_products(remaining, os.listdir, split)
+        left_out |= by_products(remaining, os.listdir)
     for cause, place in dict.fromkeys(left_out.values()):
         report.skip(cause, shown(place))
     files = [file for file in found if file not in left_out]
@@ -213,12 +214,15 @@ class Search:
                 continue
             if exclusions.is_hidden(name) and not part.startswith("."):
                 self._report.skip(exclusions.HIDDEN, shown(folder / name))
-            elif has_splits and name != self._split:
+            elif has_splits and name != self._split and not self._may_be_held_out(name):
                 self._report.skip(f'not part of data.split "{self._split}"', shown(folder / name))
             else:
                 remaining_parts = parts if part == "**" else parts[1:]
                 if not self.leaves_out(folder / name, remaining_parts):
                     yield from self.below(folder / name, remaining_parts)
+
+    def _may_be_held_out(self, name: str) -> bool:
+        return self._split == TRAIN and split_named(name) in EVALUATION_SPLITS
 
     def leaves_out(self, path: Path, parts: tuple[str, ...] = ()) -> bool:
         """Returns whether a path that could match is left out as private, and reports it once."""

@@ -4,7 +4,10 @@ The prompt is text or messages.
 """
 
 import json
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from pydantic import JsonValue
@@ -12,6 +15,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blank
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.turns import read_turns
+from p2pdiloco.data.checks.refusals import require_few_bad_rows
 from p2pdiloco.data.formats.csv_layout import UNNAMED
 from p2pdiloco.data.formats.decoding import check_encoding, split_lines
 from p2pdiloco.data.limits import RowError
@@ -20,7 +24,9 @@ from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport, PromptRow
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.data.row_shapes.values import value_warnings
+from p2pdiloco.data.sources import file_sources, of_split
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.splits import TRAIN, preferred_first
 from p2pdiloco.spec import DataSpec
 
 ROW_BYTES_MAX = 1 << 19
@@ -35,16 +41,35 @@ def read_prompts(
 ) -> Iterator[PromptRow]:
     """Yields the rows lazily, and notes the unusable ones in `report`.
 
-    Raises UserError if most rows are unusable, or if there is none.
+    Raises UserError if too many rows are unusable, or if there is none.
     """
     if data.encoding is not None:
         check_encoding(data.encoding)
-    rows = _PromptReader(data, report, needs_prompt).files([name], base)
+    sources = of_split(file_sources([name], base, report, data.split), data.split, report)
+    rows = _PromptReader(data, report, needs_prompt).read(sources)
     first = next(rows, None)
     if first is None:
         raise UserError(f"{shown(name)}: there are no prompts{skipped_lines(report)}")
     yield first
     yield from rows
+    require_few_bad_rows(data, report)
+
+
+def held_out_prompts(
+    name: str, data: DataSpec, base: Path, *, needs_prompt: bool = True
+) -> Iterator[PromptRow]:
+    """Yields the rows of the first evaluation split that has usable ones, if there is any."""
+    seen = DataReport()
+    deque(read_prompts(name, data, base, seen, needs_prompt=needs_prompt), maxlen=0)
+    files = file_sources([name], base, DataReport(), data.split)
+    sources = [replace(source, split=source.split or TRAIN) for source in files]
+    for split in preferred_first(seen.other_splits):
+        report = DataReport()
+        reader = _PromptReader(data.model_copy(update={"split": split}), report, needs_prompt)
+        with suppress(UserError):  # Test rows that are of no use are not the run's fault.
+            yield from reader.read(of_split(sources, split, report))
+        if report.num_rows > report.bad_rows.count:
+            return
 
 
 class _PromptShapes(Shapes):
@@ -74,24 +99,21 @@ class _PromptReader(FileReader[PromptRow]):
         return self._from_rows(rows, place, f"text {how}, one prompt per line")
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[PromptRow]:
+        return self._converted(rows, lambda selected: self._prompts(selected, place, how))
+
+    def _prompts(self, rows: Iterable[Row], place: str, how: str) -> Iterator[PromptRow]:
         num_good = 0
         num_bad = 0
-        first_error = ""
         for origin, row in rows:
             try:
                 yield self._row(row, origin)
                 num_good += 1
             except RowError as error:
-                self._report.skip(str(error), origin)
+                self._report.skip_bad_row(str(error), origin)
                 num_bad += 1
-                first_error = first_error or f"{origin}: {error}"
-                if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
+                if num_bad >= BAD_ROWS_MAX and num_bad > num_good and not self._data.skip_bad_rows:
                     break
-        if num_bad > num_good:
-            raise UserError(
-                f"{num_bad:,} of the {num_bad + num_good:,} rows read cannot be used; correct or "
-                f"remove them. The first is {first_error}"
-            )
+        self._report.num_rows += num_good + num_bad
         self._report.note_read(how, place)
 
     def _row(self, value: JsonValue | RowError, origin: str) -> PromptRow:

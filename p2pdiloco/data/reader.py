@@ -7,16 +7,17 @@ yielded in several pieces.
 
 A file that holds no data is an error if the spec names it. It is only skipped and reported if it
 was found in a folder or an archive.
+
+What belongs to another split than `data.split` is passed over, unless the data has nothing else.
 """
 
 import io
-import os
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
-from copy import copy
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy, deepcopy
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
 
@@ -46,11 +47,12 @@ from p2pdiloco.data.records import Conversation, DataReport, Document, Progress,
 from p2pdiloco.data.row_shapes.lost_fields import content_of
 from p2pdiloco.data.row_shapes.nested_rows import flat_rows
 from p2pdiloco.data.row_shapes.rows import RowConverter, Shapes
-from p2pdiloco.data.sources import PACKED_ENDINGS, Source, file_sources, list_sources, unreadable
+from p2pdiloco.data.row_splits import split_of_row, within
+from p2pdiloco.data.sources import PACKED_ENDINGS, Source, list_sources, unreadable
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import MAY_BE_DATA
-from p2pdiloco.files.splits import is_for_evaluation
+from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, selected_splits
 from p2pdiloco.spec import DataSpec
 
 PIECE_CHARACTERS_MAX = 1 << 16
@@ -69,6 +71,7 @@ _MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
 
 R = TypeVar("R")
 """The type of a `FileReader`'s results."""
+T = TypeVar("T")
 
 
 def read_records(
@@ -140,13 +143,63 @@ class FileReader(ABC, Generic[R]):
         self._bytes_total: int | None = None
         self._quota: Quota | None = None
         """The bounds on the current file, if only a sample of it is read."""
+        self._selected = selected_splits(data.split)
+        self._split: str | None = None
+        """The split of the current file, file of an archive, or sheet."""
 
-    def files(self, patterns: Sequence[str], base: Path) -> Iterator[R]:
-        for source in file_sources(patterns, base, self._report, self._data.split):
-            yield from self._read(source)
+    def read(self, sources: Sequence[Source]) -> Iterator[R]:
+        """Yields the results of all sources."""
+        return self._or_of_any_split(lambda: chain.from_iterable(map(self._read, sources)))
+
+    def _or_of_any_split(self, read: Callable[[], Iterator[T]]) -> Iterator[T]:
+        """Yields what `read` gives. If the training data has only other splits, it reads those."""
+        before = deepcopy(self._report)
+        yield from read()
+        is_training = bool(self._data.dataset) or self._data.split == TRAIN
+        has_others = self._report.other_splits != before.other_splits
+        if is_training and has_others and self._report.read == before.read:
+            self._report.restore(before)
+            self._selected = selected_splits("all")
+            yield from read()
+
+    def _part(self, split: str | None, place: str, results: Iterator[R]) -> Iterator[R]:
+        """Yields the results of a sheet or of a file in an archive, if its split is selected."""
+        self._report.names_splits |= bool(split)
+        outer = self._split
+        inner = within(outer, split)
+        if inner in EVALUATION_SPLITS and inner not in self._selected:
+            self._report.note_split(inner, place)
+            return
+        self._split = inner
+        yield from results
+        self._split = outer
+
+    def _converted(
+        self, rows: Iterable[Row], convert: Callable[[Iterable[Row]], Iterator[R]]
+    ) -> Iterator[R]:
+        """Converts the rows of the selected splits. A table of other splits only is no fault."""
+        learnt_columns = set(chain.from_iterable(self._shapes.named))
+        has_others = False
+
+        def is_selected(row: Row) -> bool:
+            nonlocal has_others
+            own = split_of_row(row, learnt_columns)
+            self._report.names_splits |= bool(own)
+            split = within(self._split, own)
+            if split is None or split in self._selected:
+                return True
+            has_others = True
+            self._report.note_split(split, str(row[0]))
+            return False
+
+        selected = filter(is_selected, rows)
+        first = list(islice(selected, 1))
+        if first or not has_others:
+            yield from convert(chain(first, selected))
 
     def _read(self, source: Source) -> Iterator[R]:
         self._quota = source.quota
+        self._split = source.split
         try:
             with _open(source) as file:
                 yield from self._file(file, shown(source.name), source.num_bytes, source.is_named)
@@ -194,18 +247,6 @@ class FileReader(ABC, Generic[R]):
         except NotDataError as error:
             self._report.skip(error.cause, place)
             self._report.files.lose(error.cause, self._file_bytes)
-            return
-        if is_for_evaluation(PurePath(place).name):
-            self._warn_of_test_data(place)
-
-    def _warn_of_test_data(self, place: str) -> None:
-        data = self._data
-        if data.eval_paths and data.paths == data.eval_paths:
-            return  # These are the validation files.
-        advice = (
-            " (data.eval_paths, or --eval-data, holds it out)" if data.source == "files" else ""
-        )
-        self._report.warn(f"a file that is named like test data is trained on{advice}", place)
 
     def _content(
         self, stream: io.BufferedReader, place: str, size: UnpackedSize, layers: tuple[str, ...]
@@ -231,8 +272,9 @@ class FileReader(ABC, Generic[R]):
         elif kind in ("zip", "tar"):
             with unpacking.seekable(stream) as file:
                 if kind == "zip" and unpacking.is_workbook(file, size):
-                    for sheet, rows in sheets(file, self._shapes, self._report, place, size):
-                        yield from self._from_rows(rows, sheet, f"Excel{packing}")
+                    for sheet, split, rows in sheets(file, self._shapes, self._report, place, size):
+                        results = self._from_rows(rows, sheet, f"Excel{packing}")
+                        yield from self._part(split, sheet, results)
                 else:
                     yield from self._archive(file, place, size, (*layers, kind))
         else:
@@ -245,8 +287,7 @@ class FileReader(ABC, Generic[R]):
     ) -> Iterator[R]:
         """Reads each file of a zip or tar archive, and skips those that hold no data."""
         packed_bytes = self._file_bytes
-        split = self._data.split
-        for name, num_bytes, content in unpacking.members(file, layers[-1], place, size, split):
+        for name, num_bytes, split, content in unpacking.members(file, layers[-1], place, size):
             self._report.files.total -= packed_bytes  # The archive's files are counted instead.
             packed_bytes = 0
             member = f"{place}/{shown(name)}"
@@ -260,7 +301,7 @@ class FileReader(ABC, Generic[R]):
             with content:
                 unpacked = metered(content, member, size.add_content)
                 records = self._content(unpacked, member, size, layers)
-                yield from self._skipping_non_data(records, member)
+                yield from self._part(split, member, self._skipping_non_data(records, member))
 
     def _text(self, stream: IO[bytes], place: str, packing: str) -> Iterator[R]:
         """Decodes and parses a text file, and recognizes chat exports that need converting."""
@@ -299,7 +340,7 @@ class FileReader(ABC, Generic[R]):
             return self._from_likely_table(chunks, layout, place, how)
         json_kind = json_format(head, ending)
         if json_kind:
-            parser = JsonRows(self._shapes, self._data.split, self._report, place)
+            parser = JsonRows(self._shapes, self._report, place)
             rows = parser.from_values(chunks) if json_kind == "JSON" else parser.from_lines(chunks)
             if not self._shapes.has_header:
                 rows = map(_by_position, rows)
@@ -349,7 +390,7 @@ class RecordReader(FileReader[Record]):
         data = self._data
         if data.encoding is not None:
             check_encoding(data.encoding)
-        records = self._numbered(sources, start)
+        records = self._or_of_any_split(lambda: self._numbered(sources, start))
         first = next(records, None)
         if first is None:
             names = shown(data.dataset or ", ".join(data.paths) or "data.paths")
@@ -361,16 +402,12 @@ class RecordReader(FileReader[Record]):
         sizes = [source.num_bytes for source in sources]
         self._bytes_done = sum(sizes[:start])
         self._bytes_total = sum(sizes)
-        test_files = set() if self._data.dataset else _named_for_evaluation(sources)
         shapes = self._shapes
         own_shapes = self._own_shapes(sources)
-        # A file that is named like test data gets its warning only once it has given a record.
         for index, source in enumerate(sources[start:], start):
             self._shapes = own_shapes.get(source, shapes)
-            for number, record in enumerate(self._read(source)):
-                if number == 0 and source in test_files:
-                    self._warn_of_test_data(shown(source.name))
-                yield index, record
+            yield from zip(repeat(index), self._read(source))
+        self._shapes = shapes
 
     def _own_shapes(self, sources: Sequence[Source]) -> dict[Source, Shapes]:
         """Returns the shapes of files that lack the named columns: usual chats, or other tables.
@@ -411,6 +448,7 @@ class RecordReader(FileReader[Record]):
             return error
 
     def _read(self, source: Source) -> Iterator[Record]:
+        self._split = source.split
         if source.kind == "kjv":
             return _king_james(source.name, self._report)
         if source.kind == "slice":
@@ -447,7 +485,8 @@ class RecordReader(FileReader[Record]):
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
         converter = RowConverter(self._shapes, self._report, place, how)
-        return _bounded(converter.records(flat_rows(rows, self._shapes, self._report)))
+        rows = flat_rows(rows, self._shapes, self._report)
+        return _bounded(self._converted(rows, converter.records))
 
     def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[Record]:
         self._report.note_read(f"text {how}", place)
@@ -458,22 +497,6 @@ def _open(source: Source) -> IO[bytes]:
     if source.kind == "hub":
         return open_remote(source.name)
     return open(source.name, "rb")
-
-
-def _named_for_evaluation(sources: Sequence[Source]) -> set[Source]:
-    """Returns the files whose names or folders set them apart from the others as test data.
-
-    A file that was found in a folder and has such a name itself is left out, because `FileReader`
-    already warns of it.
-    """
-    paths = {source: os.path.abspath(source.name) for source in sources}
-    shared = os.path.commonpath(list(paths.values())) if paths else ""
-    return {
-        source
-        for source, path in paths.items()
-        if is_for_evaluation(path.removeprefix(shared))
-        and (source.is_named or not is_for_evaluation(PurePath(path).name))
-    }
 
 
 def _by_position(row: Row) -> Row:

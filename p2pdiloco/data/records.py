@@ -8,11 +8,12 @@ Every stage notes what it read, skipped or changed in a `DataReport`, which is s
 owner. An `origin` or a `place` names a file, and perhaps a row, for such a note.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple, get_args
+from zlib import crc32
 
 import numpy as np
 import numpy.typing as npt
@@ -20,6 +21,7 @@ from pydantic import Field, JsonValue
 
 from p2pdiloco.data.cells import NAME_CHARACTERS_MAX, abridged
 from p2pdiloco.display import escaped
+from p2pdiloco.spec.data import AnswerNumbers
 
 Message = dict[str, JsonValue]
 """A message as chat templates take it: `role`, `content` (a string), perhaps `tool_calls` and
@@ -82,6 +84,8 @@ class Conversation:
     """In a preference pair, the side that was not chosen, or the reason why it cannot be read."""
     subjects: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
     """What its row is about, as others may be too: passages, digests of pictures, ids of chats."""
+    marked_turns: frozenset[int] = field(default=frozenset(), kw_only=True, compare=False)
+    """Indexes of the assistant messages that the data marks not to be learnt, wholly or in part."""
 
 
 Record = Document | Conversation
@@ -273,6 +277,33 @@ class Answers:
 
 
 @dataclass(slots=True)
+class LabelUse:
+    """The rows that have one value in the column `label`."""
+
+    first_place: str
+    answer: int | None
+    """The checksum of the answer that all of them have, or None if their answers differ."""
+    count: int = 0
+
+
+@dataclass(slots=True)
+class NumericAnswers:
+    """What the rows show about the numbers that answer their multiple choices."""
+
+    column: str = ""
+    first_place: str = ""
+    ruled_out: dict[str, str] = field(default_factory=dict)
+    """For each value of `data.answer_numbers`, the first row that it does not fit."""
+
+    def add(self, column: str, fitting: Container[AnswerNumbers], place: str) -> None:
+        self.column = self.column or column
+        self.first_place = self.first_place or place
+        for reading in get_args(AnswerNumbers):
+            if reading not in fitting:
+                self.ruled_out.setdefault(reading, place)
+
+
+@dataclass(slots=True)
 class LongChats:
     """What splitting has made of the chats that are longer than the sequence length."""
 
@@ -336,6 +367,18 @@ class DataReport:
     """Nested fields that the model does not see as they are, by their path."""
     picture_paths: Annotated[set[str], Field(exclude=True)] = field(default_factory=set)
     """The files that rows name as pictures, and the places where a missing one was looked for."""
+    other_splits: dict[str, Note] = field(default_factory=dict)
+    """Files and rows that belong to another split than the one that is read, by that split."""
+    names_splits: bool = False
+    """Whether any file has splits inside: in a column, keys, sheets or the files of an archive."""
+    num_rows: int = 0
+    """The rows that were meant to be learnt, including the `bad_rows`."""
+    bad_rows: Note = field(default_factory=Note)
+    """The skipped rows that cannot be used, unlike those that are left out on purpose. Its only
+    place is the first row, with the cause."""
+    labels: dict[str, LabelUse] = field(default_factory=dict)
+    """The rows with a `label` of unknown meaning, by `marks.label_kind`."""
+    answer_numbers: NumericAnswers = field(default_factory=NumericAnswers)
 
     def note_long(self, num_tokens: int, num_characters: int) -> None:
         """Counts a record that is longer than the sequence length, in `lengths`."""
@@ -356,6 +399,21 @@ class DataReport:
 
     def skip(self, cause: str, place: str) -> None:
         _add_note(self.skipped, cause, place)
+
+    def skip_bad_row(self, cause: str, place: str) -> None:
+        self.skip(cause, place)
+        self.bad_rows.count += 1
+        self.bad_rows.places = self.bad_rows.places or [f"{place}: {cause}"]
+
+    def note_label(self, kind: str, answer: str, place: str) -> None:
+        checksum = crc32(answer.strip().casefold().encode())
+        use = self.labels.setdefault(kind, LabelUse(place, checksum))
+        use.count += 1
+        if use.answer != checksum:
+            use.answer = None
+
+    def note_split(self, split: str, place: str) -> None:
+        _add_note(self.other_splits, split, place)
 
     def warn(self, what: str, place: str) -> None:
         _add_note(self.warnings, what, place)
@@ -385,6 +443,7 @@ class DataReport:
             "read": self.read,
             "changed": self.changed,
             "left out": self.left_out,
+            "other split": self.other_splits,
             "skipped": self.skipped,
             "warning": self.warnings,
         }

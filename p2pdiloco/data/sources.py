@@ -10,10 +10,17 @@ from typing import Literal
 
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import evenly_spaced
-from p2pdiloco.data.hub import dataset_files, is_selection, local_files, remote_size
+from p2pdiloco.data.hub import (
+    dataset_files,
+    evaluation_files,
+    is_selection,
+    local_files,
+    remote_size,
+)
 from p2pdiloco.data.paths import find_files, locate, shown, without_private
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.splits import EVALUATION_SPLITS, selected_splits, splits_of_files
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.data import TOKENS_MAX
 
@@ -49,10 +56,42 @@ class Source:
     data."""
     quota: Quota | None = field(default=None, kw_only=True, repr=False)
     """If only a sample of the data is read: this file's share of that sample."""
+    split: str | None = field(default=None, kw_only=True)
+    """The split to which the file belongs. With None, it is part of whichever split is read."""
 
 
 def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
-    """Returns the sources in the order of reading. Relative paths begin at `base`."""
+    """Returns the sources of `data.split` in the order of reading.
+
+    Relative paths begin at `base`.
+    """
+    return of_split(_all_sources(data, base, report), data.split, report)
+
+
+def of_split(sources: Sequence[Source], selection: str, report: DataReport) -> list[Source]:
+    """Returns the sources that may have rows of the selected splits, and reports the others."""
+    kept = []
+    for source in sources:
+        if source.split in EVALUATION_SPLITS and source.split not in selected_splits(selection):
+            report.note_split(source.split, shown(source.name))
+        else:
+            kept.append(source)
+    return kept
+
+
+def evaluation_sources(data: DataSpec, base: Path) -> list[Source]:
+    """Returns the files that their names, or their dataset, assign to an evaluation split."""
+    name = data.dataset
+    if data.source == "kjv" or (name and is_selection(data.split)):
+        return []
+    if name and locate(name, base) is None:
+        files = evaluation_files(name, data)
+        return [Source("hub", url, remote_size(url), split=split) for url, split in files.items()]
+    sources = file_sources([name] if name else data.paths, base, DataReport(), data.split)
+    return [source for source in sources if source.split in EVALUATION_SPLITS]
+
+
+def _all_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
     if data.source == "kjv":
         return [Source("kjv", "the King James Bible")]
     name = data.dataset
@@ -77,16 +116,19 @@ def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]
 def file_sources(
     patterns: Sequence[str], base: Path, report: DataReport, split: str
 ) -> list[Source]:
-    """Returns the files that paths, folders and glob patterns name."""
+    """Returns the files that paths, folders and glob patterns name, each with its split."""
     named = {locate(pattern, base) for pattern in patterns}
     try:
         paths = find_files(patterns, base, report, split, sifts=True)
         statuses = {path: path.stat() for path in paths}
     except OSError as error:
         raise unreadable(error.filename or ", ".join(patterns), error) from error
+    splits = splits_of_files(paths)
     return [
-        Source("file", str(path), status.st_size, stamp=status.st_mtime_ns, is_named=path in named)
-        for path, status in statuses.items()
+        Source(
+            "file", str(path), stat.st_size, stat.st_mtime_ns, path in named, split=splits.get(path)
+        )
+        for path, stat in statuses.items()
     ]
 
 

@@ -8,7 +8,7 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport, Document, Progress, Record
-from p2pdiloco.data.sources import Source, file_sources, list_sources
+from p2pdiloco.data.sources import Source, list_sources
 from p2pdiloco.registry import DataFormat, load
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.traits import TRAITS
@@ -31,9 +31,9 @@ class TaskReader:
         """Lists the training data, whose relative paths begin at `base`."""
         return list_sources(self._data, base, report)
 
-    def files(self, base: Path, report: DataReport) -> list[Source]:
-        """Lists the files of `data.paths`, whatever the data's source is."""
-        return file_sources(self._data.paths, base, report, self._data.split)
+    def data_files(self, files: Sequence[Source]) -> list[Source]:
+        """Returns the sources that these files make."""
+        return list(files)
 
     def records(
         self,

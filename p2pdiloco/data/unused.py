@@ -17,7 +17,7 @@ from p2pdiloco.data.column_names import HARMLESS_NAME, SPLIT_COLUMNS, Hint, hint
 from p2pdiloco.data.marks import mark_meaning, truth
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Document, Record, Tally
-from p2pdiloco.files.splits import is_for_evaluation
+from p2pdiloco.files.splits import EVALUATION_SPLITS, split_named
 
 PROSE_CHARACTERS_MIN = 200
 """The length from which a text counts as content under any name. Titles and categories are
@@ -54,7 +54,7 @@ def marks_beside_text(cells: Mapping[str, JsonValue]) -> Iterator[str]:
     Scores and classes, such as a `label`, are usual there and get no warning.
     """
     for name, value in cells.items():
-        is_about_training = Hint.TRAINING in hints_of(name) or name in SPLIT_COLUMNS
+        is_about_training = Hint.TRAINING in hints_of(name)
         is_class = name == "label" and not isinstance(value, bool)
         if is_about_training and not (is_class or is_blank(value)) and _may_be_mark(name, value):
             yield _ignored_warning("column {}", name)
@@ -122,7 +122,7 @@ def _may_be_mark(name: str, value: JsonValue) -> bool:
     # `said` is True for a yes, False for a no, and None for any other value.
     said = truth(value)
     if name in SPLIT_COLUMNS:
-        return is_for_evaluation(str(value))
+        return split_named(str(value)[:100]) in EVALUATION_SPLITS
     if Hint.FAULT in hints and said is not None:
         return said
     if name == "mask":  # Some trainers learn what has a mask of 1, and others what has not.

@@ -1,4 +1,4 @@
-"""Finds files in a data folder that are not training data: models, logs and test splits."""
+"""Finds files in a data folder that are not training data: models, logs and workbooks."""
 
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -6,14 +6,12 @@ from functools import cache
 from itertools import takewhile
 from pathlib import PurePath
 
-from p2pdiloco.files.exclusions import TABLE_ENDINGS
-from p2pdiloco.files.splits import is_for_evaluation, is_for_training
+from p2pdiloco.files.splits import without_evaluation_files
 
 MODEL = "a model's file or folder; name a file itself to train on it"
 LOG = "a log or a trainer's output; name it to train on it"
-TEST = "named like test data; name it to train on it, or hold it out with --eval-data"
 WORKBOOK = "a workbook among other data, which may be its export; name it to train on it"
-MAY_BE_DATA = (LOG, TEST, WORKBOOK)
+MAY_BE_DATA = (LOG, WORKBOOK)
 """The reasons that apply to files which the user may have meant as training data after all."""
 
 _MARKS_A_MODEL = re.compile(
@@ -33,18 +31,18 @@ _NO_DATA = {".toml", ".png", ".jpg", ".jpeg", ".pdf"}
 
 
 def by_products(
-    files: Sequence[PurePath], names_in: Callable[[PurePath], Iterable[str]], split: str
+    files: Sequence[PurePath], names_in: Callable[[PurePath], Iterable[str]]
 ) -> dict[PurePath, tuple[str, PurePath]]:
     """Maps each file to leave out to the reason, and to the file or folder whose name shows it.
 
-    The names of the folders that contain all the files are ignored. Logs, test splits and workbooks
-    are kept if there is no other data. `names_in` lists the names in a folder.
+    The names of the folders that contain all the files are ignored. Logs and workbooks are kept if
+    there is no other data to train on. `names_in` lists the names in a folder.
     """
     levels = zip(*(file.parts[:-1] for file in files), strict=False)
     depth = len(list(takewhile(lambda names: len(set(names)) == 1, levels)))
     below = {f: [f, *f.parents[: len(f.parts) - depth - 1]] for f in files}
     holds_model = cache(lambda p: any(_MARKS_A_MODEL.fullmatch(n.lower()) for n in names_in(p)))
-    has_training = any(is_for_training(p.name) for f in files for p in below[f])
+    for_training = without_evaluation_files(files)
 
     def is_model(place: PurePath, file: PurePath) -> bool:
         if _OF_A_MODEL.fullmatch(place.name.lower()):
@@ -54,22 +52,15 @@ def by_products(
     def is_log(place: PurePath, _file: PurePath) -> bool:
         return bool(_LOG.fullmatch(place.name.lower()))
 
-    def is_test(place: PurePath, file: PurePath) -> bool:
-        """Detects a test split. Prose such as "blood test.txt" counts only beside a
-        training split."""
-        is_split = split == "train" and (has_training or bool(TABLE_ENDINGS & {*file.suffixes}))
-        inner = "/".join(file.parts[len(place.parts) - 1 :])
-        return is_split and is_for_evaluation(place.name) and not is_for_training(inner)
-
     def is_workbook(place: PurePath, file: PurePath) -> bool:
         return place == file and file.suffix.lower() in (".xlsx", ".xlsm")
 
     found: dict[PurePath, tuple[str, PurePath]] = {}
-    kinds = {MODEL: is_model, LOG: is_log, TEST: is_test, WORKBOOK: is_workbook}
+    kinds = {MODEL: is_model, LOG: is_log, WORKBOOK: is_workbook}
     for cause, matches in kinds.items():
         places = ((f, p) for f in files if f not in found for p in below[f] if matches(p, f))
         more = {file: (cause, place) for file, place in places}
-        remaining = (file for file in files if file not in found and file not in more)
+        remaining = (file for file in for_training if file not in found and file not in more)
         has_other_data = any(file.suffix.lower() not in _NO_DATA for file in remaining)
         if matches is is_model or has_other_data:
             found |= more

@@ -1,36 +1,107 @@
 """The names of a dataset's splits, as files, folders, sheets, keys of JSON and cells have them.
 
-These names decide which data a spec means, so they cannot change. Where a reader trains on data
-although `is_for_evaluation` holds for its name, it warns.
+A split is known by its word in `SPLITS`. Data that names no split has the split None.
 """
 
+import os
 import re
+from collections.abc import Collection, Sequence
+from functools import lru_cache
+from pathlib import PurePath
 
-TRAINING_SPLITS = ("train", "training")
+from p2pdiloco.files.exclusions import IMAGE_ENDINGS, TABLE_ENDINGS
 
-EVALUATION_SPLITS = ("validation", "val", "valid", "dev", "eval", "test")
-"""The usual names of the splits that are not trained on. The earlier ones are preferred for
-validation."""
+TRAIN = "train"
 
-USUAL_SPLITS = (*EVALUATION_SPLITS, "train")
-"""The keys by which a JSON file is divided into splits."""
+EVALUATION_SPLITS = ("validation", "val", "valid", "dev", "eval", "test", "holdout")
+"""The splits that are not trained on. Of those that the data has, the first is held out."""
 
-IMAGE_EVALUATION_SPLITS = (*EVALUATION_SPLITS, "testing")
-"""Of these splits of labelled images, the first that the data has is held out."""
+SPLITS = (TRAIN, *EVALUATION_SPLITS)
 
-_TRAINING = re.compile(rf"(?<![a-z])({'|'.join(TRAINING_SPLITS)})(set|data|split|val)?(?![a-z])")
-_EVALUATION = re.compile(
-    rf"(?<![a-z])({'|'.join(IMAGE_EVALUATION_SPLITS)}|validate|devel|evaluation|h[eo]ld[-_ ]?out)"
-    r"(set|data|split)?(?![a-z])"
-)
+_SPELLINGS = {
+    TRAIN: "train(ing)?(val)?",
+    "validation": "validat(ion|e)",
+    "dev": "dev(el)?",
+    "eval": "eval(uation)?",
+    "test": "test(ing)?",
+    "holdout": "h[eo]ld ?out",
+}
+_PATTERNS = {
+    split: re.compile(
+        rf"\b{_SPELLINGS.get(split, split)}( ?(data)?(sets?)?| ?(split|images|imgs|dir))\b"
+    )
+    for split in SPLITS
+}
+_WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+"""Matches one word of a name, also in CamelCase."""
+_TABLE_ENDINGS = {*TABLE_ENDINGS, ".xlsx", ".xlsm"}
+_NO_ROWS = {*IMAGE_ENDINGS, ".toml", ".pdf"}
 
 
-def is_for_training(name: str) -> bool:
-    """Returns whether a name suggests training data, as `train.jsonl` and `trainset` do."""
-    return bool(_TRAINING.search(name.lower()))
+@lru_cache(1024)
+def split_named(name: str) -> str | None:
+    """Returns the split that the whole name stands for, as "Test", "dev_set" and "val2" do."""
+    spellings = _spellings(name)
+    return next((s for s in SPLITS if any(map(_PATTERNS[s].fullmatch, spellings))), None)
 
 
-def is_for_evaluation(name: str) -> bool:
-    """Returns whether a name suggests evaluation data, as `test.jsonl` and `myDevSet` do."""
-    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", name)
-    return not name.endswith(".py") and any(_EVALUATION.search(n.lower()) for n in (name, words))
+@lru_cache(1024)
+def split_in(name: str) -> str | None:
+    """Returns the split that a word of the name stands for, as in `gsm8k_test` or `myDevSet`."""
+    spellings = _spellings(name)
+    return next((s for s in SPLITS if any(map(_PATTERNS[s].search, spellings))), None)
+
+
+def selected_splits(selection: str) -> frozenset[str]:
+    """Returns the splits that a value of `data.split`, such as "train+test", stands for."""
+    if selection == "all":
+        return frozenset(SPLITS)
+    return frozenset(split_in(name) or TRAIN for name in selection.split("+") if name)
+
+
+def preferred_first(splits: Collection[str | None]) -> list[str]:
+    """Returns the evaluation splits among these, beginning with the one to hold out."""
+    return [split for split in EVALUATION_SPLITS if split in splits]
+
+
+def splits_of_files(files: Sequence[PurePath]) -> dict[PurePath, str]:
+    """Returns the split of each file that its name or folder sets apart from the other files.
+
+    The innermost name decides. No file has a split if that would leave nothing to train on. Prose
+    such as "blood test.txt" is a split only beside one for training.
+    """
+    paths = {file: PurePath(os.path.abspath(file)) for file in files}
+    shared = os.path.commonpath([path.parent for path in paths.values()]) if files else ""
+    named = {file: _split_of_path(path.relative_to(shared)) for file, path in paths.items()}
+    has_training = TRAIN in named.values()
+    splits = {
+        file: split for file, split in named.items() if split and (has_training or _is_table(file))
+    }
+    training = [file for file in files if splits.get(file) not in EVALUATION_SPLITS]
+    if any(map(_is_table, splits)):  # Beside a table, pictures are only what its rows name.
+        training = [file for file in training if file.suffix.lower() not in _NO_ROWS]
+    return splits if training else {}
+
+
+def without_evaluation_files(files: Sequence[PurePath]) -> list[PurePath]:
+    """Returns the files that `splits_of_files` does not set aside."""
+    splits = splits_of_files(files)
+    return [file for file in files if splits.get(file) not in EVALUATION_SPLITS]
+
+
+def _is_table(file: PurePath) -> bool:
+    return not _TABLE_ENDINGS.isdisjoint(map(str.lower, file.suffixes))
+
+
+def _split_of_path(path: PurePath) -> str | None:
+    if path.suffix.lower() in IMAGE_ENDINGS:
+        # A picture's own name is arbitrary, and its folder may be a class, such as "test tube".
+        splits = [*map(split_in, path.parts[:-2]), split_named(path.parent.name)]
+    else:
+        splits = [split_in(name) for name in path.parts if not name.endswith(".py")]
+    return next(filter(None, reversed(splits)), None)
+
+
+def _spellings(name: str) -> tuple[str, str]:
+    """Returns the name's words in lower case, without and with a division at capital letters."""
+    return " ".join(re.findall(r"[^\W\d_]+", name.lower())), " ".join(_WORD.findall(name)).lower()

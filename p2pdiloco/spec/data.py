@@ -42,12 +42,16 @@ TEXT_KEYS = (
     "labelled",
     "other_tables",
     "class_names",
+    "label_means",
+    "answer_numbers",
     "chosen_column",
     "rejected_column",
 )
 """The keys of [data] that the task `vision` does not read."""
 
 Augmentation = Literal["none", "shift", "shift-and-flip"]
+LabelMeaning = Literal["class", "verdict"]
+AnswerNumbers = Literal["text", "from-0", "from-1"]
 
 
 _ClassName = Annotated[
@@ -103,6 +107,14 @@ class DataSpec(Section):
     `label` beside a column of classes does not mark rows as undesirable."""
     class_names: bool = added(False)
     """Learn the names of the classes in a column of the type ClassLabel, and not their numbers."""
+    label_means: LabelMeaning | None = added(None)
+    """What a column `label` beside chats is, where the rows do not show it. `class`: all rows are
+    learnt; `verdict`: those whose label is 0 or false are left out."""
+    answer_numbers: AnswerNumbers | None = added(None)
+    """What a number is that answers a multiple choice, where the rows do not show it: the choice's
+    position, counted `from-0` or `from-1`, or the `text` to learn."""
+    skip_bad_rows: bool = added(False)
+    """Train even if more than 1 % of the rows cannot be read, and leave those out."""
     system: str | None = added(None)
     """The system message of every conversation that has none of its own."""
     encoding: str | None = added(None)

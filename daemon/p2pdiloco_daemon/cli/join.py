@@ -319,6 +319,15 @@ def _add_own_data_options(parser: argparse.ArgumentParser) -> None:
         const="data.header=false",
         help="the table's first line is data, and its columns are named 1, 2 ...",
     )
+    _add_setting(group, "label_means", "WHAT", "a column label is a class, or a verdict")
+    _add_setting(group, "answer_numbers", "HOW", "answers count from-0 or from-1, or are text")
+    group.add_argument(
+        "--skip-bad-rows",
+        dest="set",
+        action="append_const",
+        const="data.skip_bad_rows=true",
+        help="train even if more than 1 %% of your rows cannot be read",
+    )
     _add_setting(group, "system", "TEXT", "a system message for your chats, in place of the run's")
     _add_setting(group, "max_tokens", "N", "take only the start of your data", token_count)
     group.add_argument(

@@ -19,7 +19,7 @@ from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
-from p2pdiloco_daemon.member.own_settings import COLUMN_KEYS
+from p2pdiloco_daemon.member.own_settings import COLUMN_KEYS, ROW_KEYS
 from p2pdiloco_daemon.training.column_choice.column_questions import listing
 from p2pdiloco_daemon.training.column_choice.columns import settled_columns, with_other_tables
 
@@ -40,6 +40,7 @@ def own_data_spec(
     unused = sorted({*named, *others} & {*task.traits.foreign_data_keys})
     if unused:
         raise UserError(f"this run's task has no use for data.{unused[0]}; leave it out")
+    of_run = of_run.model_copy(update={key: getattr(DataSpec(), key) for key in ROW_KEYS})
     data = _validated(dict(of_run) | others)
     if task.traits.classifies_images:
         return with_keys(data, named), []

@@ -66,6 +66,7 @@ def read_conversation(
         read_tools(tools),
         frozenset(index for index, is_learnt in answers.items() if not is_learnt),
         {index: turns[index].pieces for index in answers if turns[index].pieces},
+        marked_turns=frozenset(i for i in answers if turns[i].pieces or not turns[i].is_learnt),
     )
     return conversation, [warning for each in turns for warning in each.warnings]
 
@@ -120,7 +121,7 @@ def _answers(turns: list[Turn], *, is_pair: bool) -> dict[int, bool]:
         questions = [index for index, each in enumerate(turns) if each.role == "user"]
         first_learnt = max(questions, default=0)
     return {
-        index: each.is_learnt and index >= first_learnt
+        index: each.is_learnt and not each.is_in_prompt and index >= first_learnt
         for index, each in enumerate(turns)
         if each.role == "assistant"
     }
@@ -153,7 +154,7 @@ def _prompt(value: JsonValue, column: str, optional_cells: Cells) -> list[Turn]:
     ]
     if contexts:
         return [turn("user", "\n\n".join([as_text(value, column), *contexts]))]
-    return [replace(each, is_learnt=False) for each in _side(value, column, "user")]
+    return [replace(each, is_in_prompt=True) for each in _side(value, column, "user")]
 
 
 def _joined(prompt: list[Turn], answer: list[Turn], *, is_pair: bool) -> list[Turn]:

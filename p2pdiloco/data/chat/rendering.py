@@ -37,7 +37,7 @@ from p2pdiloco.data.chat.reasoning import (
     with_reasoning_under,
     without_reasoning,
 )
-from p2pdiloco.data.records import Conversation, DataReport, Message, Span
+from p2pdiloco.data.records import Conversation, DataReport, Message, Omission, Span
 from p2pdiloco.errors import UserError
 
 IRREGULAR_TURNS_MAX = 1000
@@ -46,10 +46,7 @@ Each needs a rendering of everything before it, so their cost is quadratic."""
 
 NO_REASONING = "the chat template leaves out the reasoning of an answer"
 
-THINKING_IS_OFF = (
-    "reasoning is left out, because a sample of the training data had none; to learn it, begin "
-    "that data with a row that has some"
-)
+THINKING_IS_OFF = Omission("reasoning, because no row that is trained on has any")
 
 _STEM = "7305918264"
 """The start and end of every marker. Markers are digits, which neither escaping nor a change of
@@ -73,6 +70,10 @@ Tools = list[JsonValue] | None
 
 class UnusableChatError(UserError):
     """One conversation cannot be trained on. The message is the cause, without file and row."""
+
+
+class LeftOutChatError(UnusableChatError):
+    """A chat is sound, but is too long or has nothing to learn. It does not count as a bad row."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,7 +266,7 @@ class ChatTemplate:
             return conversation
         if self._is_thinking_off:
             if reasons(conversation):
-                self._report.warn(THINKING_IS_OFF, conversation.origin)
+                self._report.note([THINKING_IS_OFF], conversation.origin)
             messages = list(map(without_reasoning, conversation.messages))
             conversation = replace(conversation, messages=messages)
         key = self._reasoning_key

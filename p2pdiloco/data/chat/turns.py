@@ -41,6 +41,8 @@ class Turn:
     pieces: tuple[Piece, ...] = ()
     """The pieces of its reasoning and text if only some of them are learnt, and otherwise empty."""
     warnings: tuple[str, ...] = ()
+    is_in_prompt: bool = False
+    """Whether the message is part of a row's prompt, and is therefore not learnt either."""
 
     @property
     def role(self) -> JsonValue:

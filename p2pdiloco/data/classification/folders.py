@@ -25,7 +25,8 @@ from p2pdiloco.data.paths import Search, glob_root, locate, shown, skipped_lines
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
-from p2pdiloco.files.splits import IMAGE_EVALUATION_SPLITS, TRAINING_SPLITS
+from p2pdiloco.files import splits as split_names
+from p2pdiloco.files.splits import TRAIN, preferred_first, split_in
 
 LAYOUT = "one folder per class, such as photos/cats/1.jpg and photos/dogs/2.jpg"
 
@@ -41,11 +42,6 @@ WRAPPERS_MAX = 3
 folder, as unpacking an archive often leaves."""
 
 _UNLABELLED = ("pred", "predict", "prediction", "predictions", "unlabeled", "unlabelled")
-_SPLITS = (*TRAINING_SPLITS, *IMAGE_EVALUATION_SPLITS, *_UNLABELLED)
-_WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-"""Matches one word of a name, also in CamelCase."""
-_SPLIT_ENDING = re.compile("(data)?(sets?)?$|(images|imgs|dir|val)$")
-"""Matches an ending that may follow a split's name in one word, as in "testset" or "trainval"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +69,11 @@ def folder_images(
     folders = _FolderLayout(search, report, known).class_folders(paths)
     _warn_of_doubtful_classes(folders, report, known)
     splits = {folder.split for folder in folders}
-    held_out = next((name for name in IMAGE_EVALUATION_SPLITS if name in splits), None)
-    if splits.isdisjoint(TRAINING_SPLITS):
+    held_out = next(iter(preferred_first(splits)), None)
+    if TRAIN not in splits:
         held_out = None
         folders = [_ClassFolder(folder.path, "train") for folder in folders]
-    used = [folder for folder in folders if folder.split in (*TRAINING_SPLITS, held_out)]
+    used = [folder for folder in folders if folder.split in (TRAIN, held_out)]
     for unused in sorted({folder.path.parent for folder in set(folders) - set(used)}):
         report.skip(f"not needed, since the folder {held_out} is held out", shown(unused))
     records = (
@@ -172,9 +168,8 @@ def is_named_like_image(name: str) -> bool:
 
 def split_named(name: str) -> str | None:
     """Returns the split that a word of the name stands for, as in seg_train or "Test Images"."""
-    words = [word.lower() for word in _WORD.findall(name)]
-    stems = {word if word in _SPLITS else _SPLIT_ENDING.sub("", word) for word in words}
-    return next((split for split in _SPLITS if split in stems), None)
+    words = re.findall("[a-z]+", name.lower())
+    return split_in(name) or next((word for word in words if word in _UNLABELLED), None)
 
 
 def class_name(text: str) -> str:
@@ -242,7 +237,7 @@ class _FolderLayout:
         no classes.
         """
         splits = [folder for folder in folders if split_named(folder.name)]
-        training = next((f for f in splits if split_named(f.name) in TRAINING_SPLITS), None)
+        training = next((f for f in splits if split_named(f.name) == TRAIN), None)
         if training is None or len(splits) < 2:
             return False
         is_known = class_name(training.name) in self._known
@@ -251,7 +246,7 @@ class _FolderLayout:
             if len(splits) == len(folders) and not is_known:
                 raise UserError(f"{shown(training)} has no class folders; expected {LAYOUT}")
             return False
-        if sum(folder.name.lower() in _SPLITS for folder in splits) > 1:
+        if sum(map(_is_only_a_split, splits)) > 1:
             return True
         # Classes such as "toy train" and "test tube" have no subfolders in common.
         are_alike = any(classes & _inner_names(f) for f in splits if f != training)
@@ -269,7 +264,7 @@ class _FolderLayout:
             if not split or split in _UNLABELLED or split in names - {folder.name.lower()}:
                 self._report.skip("a folder beside those of the splits", shown(folder))
                 continue
-            if split in TRAINING_SPLITS and any(each.split in TRAINING_SPLITS for each in found):
+            if split == TRAIN and any(each.split == TRAIN for each in found):
                 self._report.warn("a second folder is taken for training images", shown(folder))
             found += [_ClassFolder(each, split) for each in self._unwrapped(folder)]
         return found
@@ -304,6 +299,10 @@ def _first_images(paths: Sequence[Path], root: Path, private: PrivateFiles) -> I
     return islice((file for file in files if _ending(file) in ("", ".parquet")), GLANCE_FILES)
 
 
+def _is_only_a_split(folder: Path) -> bool:
+    return bool(split_names.split_named(folder.name)) or folder.name.lower() in _UNLABELLED
+
+
 def _ending(file: Path) -> str:
     """Returns the key under which `glance` counts a file. That is "." if it has no ending."""
     if is_named_like_image(file.name):
@@ -315,18 +314,18 @@ def _warn_of_doubtful_classes(
     folders: Sequence[_ClassFolder], report: DataReport, known: Collection[str]
 ) -> None:
     """Warns of class folders that look like splits, or like folders of classes."""
-    inner = {each: _inner_names(each.path) for each in folders if each.split in TRAINING_SPLITS}
+    inner = {each: _inner_names(each.path) for each in folders if each.split == TRAIN}
     labels = {folder.label for folder in inner}
     counts = Counter(name for names in (labels, *inner.values()) for name in names)
     splits = set(map(split_named, labels))
-    has_both_splits = bool(splits & {*TRAINING_SPLITS} and splits & {*IMAGE_EVALUATION_SPLITS})
+    has_both_splits = bool(TRAIN in splits and preferred_first(splits))
     for folder, names in inner.items():
         if folder.label in known:
             continue
         # Names that recur in several folders suggest that those subfolders are the real classes.
         if sum(counts[name] > 1 for name in names) > 1:
             why = "the names of its subfolders also occur outside it"
-        elif any(split_named(name) in TRAINING_SPLITS for name in names):
+        elif any(split_named(name) == TRAIN for name in names):
             why = "it holds a folder that is named like a split"
         elif split_named(folder.label) and (names or has_both_splits):
             why = "it is named like a split"

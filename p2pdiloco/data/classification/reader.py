@@ -24,6 +24,7 @@ from p2pdiloco.data.classification.folders import (
     folder_images,
     glance,
     has_metadata,
+    is_named_like_image,
     sifted,
 )
 from p2pdiloco.data.classification.tables import dataset_images, is_saved_dataset, parquet_images
@@ -110,8 +111,13 @@ def prepare_images(
             with warnings.catch_warnings(action="ignore"):  # Pillow warns of odd metadata.
                 outcomes = list(threads.map(partial(_prepare, resize), chunk))
             for record, outcome in zip(chunk, outcomes, strict=True):
+                # Any other file in a class's folder is no image that was meant to be learnt.
+                content = record.content
+                is_row = isinstance(content, bytes) or is_named_like_image(content.name)
+                report.num_rows += is_row
                 if outcome.png is None:
-                    report.skip(str(outcome.remark), record.origin)
+                    skip = report.skip_bad_row if is_row else report.skip
+                    skip(str(outcome.remark), record.origin)
                     continue
                 report.note_read(outcome.format, record.origin)
                 if outcome.remark:

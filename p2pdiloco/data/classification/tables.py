@@ -4,6 +4,7 @@ The library `datasets` streams the rows. The images are left undecoded.
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -16,12 +17,19 @@ from p2pdiloco.data.hub import explained, is_selection, local_files
 from p2pdiloco.data.marks import mark_meaning
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
+from p2pdiloco.data.row_splits import split_of_row
 from p2pdiloco.errors import UserError
-from p2pdiloco.files.splits import IMAGE_EVALUATION_SPLITS, is_for_evaluation
+from p2pdiloco.files.splits import (
+    EVALUATION_SPLITS,
+    TRAIN,
+    preferred_first,
+    split_named,
+    splits_of_files,
+)
 from p2pdiloco.spec import DataSpec
 
 _LABEL_COLUMNS = ("label", "labels", "class", "category", "target")
-_SELECTING = (*SPLIT_COLUMNS, "is_valid", "is_test")
+_SELECTING = ("is_valid",)
 _HUB_FILE = re.compile(r"(zip://[^:]+::)?hf://[^:]+")
 
 
@@ -49,17 +57,23 @@ def dataset_images(name: str, data: DataSpec, report: DataReport) -> ImageSource
 
 
 def parquet_images(paths: Sequence[Path], data: DataSpec, report: DataReport) -> ImageSource:
-    """Returns the images of Parquet files, whose rows are all one split."""
+    """Returns the images of Parquet files, whose names may assign them to splits."""
     import datasets
 
+    splits = splits_of_files(paths)
+    files = defaultdict[str, list[str]](list)
     for path in paths:
-        if is_for_evaluation(path.name):
-            report.warn("a file that is named like test data is trained on", shown(path))
+        split = splits.get(path)
+        files[split if split in EVALUATION_SPLITS else TRAIN].append(str(path.absolute()))
     name = ", ".join(map(str, paths[:3]))
-    files = [str(path.absolute()) for path in paths]
     with explained(shown(name)):
-        rows = datasets.load_dataset("parquet", data_files=files, split="train", streaming=True)
-    return _images_of({data.split: rows}, name, data, report, is_local=True)
+        tables = {
+            data.split if split == TRAIN else split: datasets.load_dataset(
+                "parquet", data_files=names, split="train", streaming=True
+            )
+            for split, names in files.items()
+        }
+    return _images_of(tables, name, data, report, is_local=True)
 
 
 def _images_of(
@@ -75,8 +89,8 @@ def _images_of(
             f"data.split: expected a split of {shown(name)} ({', '.join(splits)}), "
             f'got "{data.split}"'
         )
-    candidates = [s for s in IMAGE_EVALUATION_SPLITS if s in splits and s not in training]
-    held_out = candidates[:1]
+    others = {split_named(split): split for split in splits if split not in training}
+    held_out = [others[split] for split in preferred_first(others)[:1]]
     for split in splits:
         if split not in (*training, *held_out):
             report.skip(
@@ -110,7 +124,10 @@ class _Table:
             features = rows.features or rows._resolve_features().features
             self._image = self._column(features, "image", data.image_column, _images(features))
             self._label = self._column(features, "label", data.label_column, _labels(features))
-            self._rows = rows.select_columns([self._image, self._label])
+            unused = [name for name in features if name not in (self._image, self._label)]
+            self._split_columns = [name for name in unused if column_name(name) in SPLIT_COLUMNS]
+            self._features = features
+            self._rows = rows.select_columns([self._image, self._label, *self._split_columns])
             if isinstance(features[self._image], datasets.Image):
                 self._rows = self._rows.cast_column(self._image, datasets.Image(decode=False))
         for other in sorted(set(features) - {self._image, self._label}):
@@ -124,17 +141,37 @@ class _Table:
     def records(self, is_held_out: bool) -> Iterator[ImageRecord]:
         self._report.note_read(f"columns {self._image} and {self._label}", self._place)
         with explained(self._place):
+            other_splits = [] if is_held_out else self._other_splits()
             for number, row in enumerate(self._rows, 1):
                 origin = f"{self._place}, row {number}"
+                split = self._split_of(row)
+                if split in other_splits[1:]:
+                    self._report.note_split(split, origin)
+                    continue
                 label = self._class_of(row[self._label])
                 if label is None:
                     self._report.skip("a row without a class", origin)
                     continue
                 content = self._content(row[self._image])
                 if content is None:
-                    self._report.skip("a row that does not contain its image", origin)
+                    self._report.num_rows += 1
+                    self._report.skip_bad_row("a row that does not contain its image", origin)
                 else:
-                    yield ImageRecord(content, label, origin, is_held_out)
+                    yield ImageRecord(content, label, origin, is_held_out or split in other_splits)
+
+    def _other_splits(self) -> list[str]:
+        """Returns the evaluation splits that the rows name, unless there are no other rows."""
+        if not self._split_columns:
+            return []
+        splits = set(map(self._split_of, self._rows.select_columns(self._split_columns)))
+        return preferred_first(splits) if TRAIN in splits else []
+
+    def _split_of(self, row: Mapping[str, Any]) -> str:
+        cells = {}
+        for name in self._split_columns:
+            names = dict(enumerate(getattr(self._features[name], "names", ())))
+            cells[name] = names.get(row[name]) if names else row[name]
+        return split_of_row((self._place, cells)) or TRAIN
 
     def _column(
         self, features: Mapping[str, Any], kind: str, named: str | None, found: list[str]
@@ -189,7 +226,7 @@ class _Table:
 
 
 def _may_exclude_rows(column: str) -> bool:
-    """Returns whether a column is named like a row's split, or like a mark not to learn the row."""
+    """Returns whether a column is named like a mark not to learn the row."""
     if column in _SELECTING:
         return True
     return column not in _LABEL_COLUMNS and mark_meaning(column) is not None

@@ -2,7 +2,7 @@
 
 A top-level value is a row, an array of rows, or a wrapper such as {"train": [rows]}.
 
-The rows of a wrapper are the lists under its keys. Of the usual splits, only the spec's is read. An
+The rows of a wrapper are the lists under its keys. A key may name the split of its rows. An
 object counts as a row if its keys are columns that `Shapes` recognizes.
 
 JSON Lines are parsed line by line. Other JSON goes through a `_Cursor`, which parses one item of an
@@ -12,7 +12,7 @@ array at a time, so that the file is never in memory whole.
 import json
 import re
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice, pairwise
+from itertools import chain, islice, pairwise, repeat
 
 from pydantic import JsonValue
 
@@ -24,10 +24,11 @@ from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Change, DataReport
-from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows, warnings_of_test_keys
+from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows
 from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.row_splits import InSplit
 from p2pdiloco.errors import UserError
-from p2pdiloco.files.splits import USUAL_SPLITS
+from p2pdiloco.files.splits import split_in, split_named
 
 WHOLE_CHARACTERS_MAX = 1 << 20
 """The largest top-level object that is parsed whole. A larger one is streamed key by key, because
@@ -41,6 +42,8 @@ _JSON_START = re.compile(
 )
 """Matches `{"key":`, perhaps inside arrays, or the start of an array of strings."""
 _NOT_BLANK = re.compile(r"[^\s\ufeff]")
+
+_RowInSplit = tuple[str | None, JsonValue]
 
 
 def json_format(head: str, ending: str) -> str | None:
@@ -65,9 +68,8 @@ def json_format(head: str, ending: str) -> str | None:
 class JsonRows:
     """Finds the rows in one file's top-level values."""
 
-    def __init__(self, shapes: Shapes, split: str, report: DataReport, place: str) -> None:
+    def __init__(self, shapes: Shapes, report: DataReport, place: str) -> None:
         self._shapes = shapes
-        self._split = split
         self._report = report
         self._place = place
 
@@ -84,7 +86,8 @@ class JsonRows:
             except RowError as error:
                 yield origin, error
             else:
-                yield from ((origin, row) for row in self._unwrap(value, is_line=True))
+                rows = self._unwrap(value, is_line=True)
+                yield from ((InSplit(origin, split), row) for split, row in rows)
 
     def from_values(self, chunks: Iterable[str]) -> Iterator[Row]:
         """Yields the rows of a JSON file.
@@ -96,8 +99,8 @@ class JsonRows:
         cursor = _Cursor(chunks)
         number = 0
         try:
-            for number, row in enumerate(self._rows(cursor), 1):
-                yield f"{self._place}, row {number}", row
+            for number, (split, row) in enumerate(self._rows(cursor), 1):
+                yield InSplit(f"{self._place}, row {number}", split), row
         except (ValueError, RecursionError) as error:
             origin = f"{self._place}, line {cursor.line(error)}"
             cause = json_problem(error, "the file")
@@ -106,11 +109,11 @@ class JsonRows:
                 raise UserError(f"{origin}: {after}{cause}") from error
             yield origin, RowError(cause)
 
-    def _rows(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+    def _rows(self, cursor: "_Cursor") -> Iterator[_RowInSplit]:
         """Yields the rows of all top-level values, which may be separated by commas."""
         while first := cursor.peek():
             if first == "[":
-                yield from self._rows_of_array(cursor)
+                yield from _under("", self._rows_of_array(cursor))
             elif first == "{" and not cursor.fits(WHOLE_CHARACTERS_MAX):
                 yield from self._rows_of_large_object(cursor)
             else:
@@ -124,7 +127,7 @@ class JsonRows:
         else:
             yield from cursor.items()
 
-    def _rows_of_large_object(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+    def _rows_of_large_object(self, cursor: "_Cursor") -> Iterator[_RowInSplit]:
         """Yields rows as `_unwrap` does, but streams a wrapper's lists instead of loading them."""
         num_characters = 0
         is_wrapper = False
@@ -134,7 +137,7 @@ class JsonRows:
             if not self._is_row(fields) and self._is_at_list_of_rows(key, cursor):
                 is_wrapper = True
                 self._note_unwrapped(key, cursor.peek_item()[0])
-                yield from self._in_split(key, cursor.items())
+                yield from _under(key, cursor.items())
             else:
                 fields[key] = cursor.value()
                 num_characters += len(key) + cursor.offset - start
@@ -147,26 +150,26 @@ class JsonRows:
         else:
             self._report_unused(list(fields))
 
-    def _unwrap(self, value: JsonValue, *, is_line: bool = False) -> Iterable[JsonValue]:
+    def _unwrap(self, value: JsonValue, *, is_line: bool = False) -> Iterable[_RowInSplit]:
         """Returns the rows of a parsed array or wrapper. Any other value is itself a row."""
         if isinstance(value, list) and value and self._is_row(value[0]):
-            return [value] if is_message(value[0]) else value
+            return _under("", [value] if is_message(value[0]) else value)
         if not isinstance(value, dict) or self._is_row(value):
-            return [value]
-        may_be_row = (is_line or has_subject(value)) and value.keys().isdisjoint(USUAL_SPLITS)
+            return [(None, value)]
+        may_be_row = (is_line or has_subject(value)) and not any(map(split_named, value))
         if may_be_row and nests_rows(value, self._shapes):
-            return [value]  # Its other keys belong to each of the rows in its list.
+            return [(None, value)]  # Its other keys belong to each of the rows in its list.
         lists = {
             key: items
             for key, items in value.items()
             if isinstance(items, list) and self._is_list_of_rows(key, items)
         }
         if not lists:
-            return [value]
+            return [(None, value)]
         self._report_unused([key for key in value if key not in lists])
         for key, items in lists.items():
             self._note_unwrapped(key, items[0])
-        return chain(*(self._in_split(key, items) for key, items in lists.items()))
+        return chain(*(_under(key, items) for key, items in lists.items()))
 
     def _note_unwrapped(self, key: str, first_item: JsonValue) -> None:
         """Notes that a list is taken for rows, unless its items show that by their own form."""
@@ -196,7 +199,8 @@ class JsonRows:
             return False
         # Where the columns need not be known, ten or more objects are taken for a table.
         is_table = self._may_be_row(items[0]) and len(items) > 9
-        return is_table or key in ("data", "texts", *USUAL_SPLITS) or self._is_row(items[0])
+        is_named = key in ("data", "texts") or split_named(key) is not None
+        return is_table or is_named or self._is_row(items[0])
 
     def _is_at_list_of_rows(self, key: str, cursor: "_Cursor") -> bool:
         """Returns whether the cursor's next value is a list of rows that should be streamed."""
@@ -215,16 +219,6 @@ class JsonRows:
     def _may_be_row(self, value: JsonValue) -> bool:
         """Returns whether a value is an object, and rows may have any columns."""
         return self._shapes.takes_any and isinstance(value, dict)
-
-    def _in_split(self, key: str, items: Iterable[JsonValue]) -> Iterator[JsonValue]:
-        """Yields the items under a key, unless the key names another split than the spec's."""
-        if key == self._split or key not in USUAL_SPLITS:
-            self._report.note(warnings_of_test_keys([key], self._split), self._place)
-            yield from items
-            return
-        for number, _ in enumerate(items, 1):
-            place = f"{self._place}, row {number} of {shown(key)}"
-            self._report.skip(f'not part of data.split "{self._split}"', place)
 
     def _is_row(self, value: JsonValue) -> bool:
         """Returns whether a value is an object whose keys match a shape."""
@@ -359,6 +353,11 @@ class _Cursor:
         if parts:
             self._reset_buffer("".join([self._buffer[self._index :], *parts]))
         return bool(parts)
+
+
+def _under(key: str, rows: Iterable[JsonValue]) -> Iterator[_RowInSplit]:
+    """Pairs the rows with the split that their key names."""
+    return zip(repeat(split_in(key)), rows)
 
 
 def _is_json_line(line: str) -> bool:

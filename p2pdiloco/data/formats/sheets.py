@@ -19,7 +19,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
-from p2pdiloco.files.splits import is_for_evaluation
+from p2pdiloco.files.splits import EVALUATION_SPLITS, split_in
 
 if TYPE_CHECKING:
     from p2pdiloco.data.formats.sheet_cells import SheetRow
@@ -32,20 +32,20 @@ _NO_RESULTS = (
 
 def sheets(
     file: IO[bytes], shapes: Shapes, report: DataReport, place: str, size: UnpackedSize
-) -> Iterator[tuple[str, Iterator[Row]]]:
-    """Yields the place and the rows of each visible sheet whose columns match one of `shapes`."""
+) -> Iterator[tuple[str, str | None, Iterator[Row]]]:
+    """Yields the place, split and rows of each visible sheet whose columns match `shapes`."""
     from openpyxl import load_workbook
 
     with _parsing(place):
         book = load_workbook(file, read_only=True, data_only=True, keep_links=False)
     visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
-    wanted = [sheet for sheet in visible if not is_for_evaluation(sheet.title)] or visible
+    has_training = any(split_in(sheet.title) not in EVALUATION_SPLITS for sheet in visible)
     mismatches = []
     tables = []
     for sheet in book.worksheets:
         where = f"{place}, sheet {shown(sheet.title)}"
-        if sheet not in wanted:
-            report.skip("a sheet that is hidden, or named like test data", where)
+        if sheet not in visible:
+            report.skip("a hidden sheet", where)
             continue
         rows = _filled_rows(sheet, where, report, size)
         head = list(islice(rows, TITLE_LINES_MAX))
@@ -69,11 +69,12 @@ def sheets(
             for row in _visible(chain(first_rows, rows), where, report)
         )
         if first_rows:
-            yield where, named_rows(body, names, shapes, report, where)
+            split = split_in(sheet.title) if has_training else None
+            yield where, split, named_rows(body, names, shapes, report, where)
     if not tables:
         raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")
     if _num_rows(tables) < _num_rows(visible) / 2:
-        what = "most rows are in skipped sheets; rename those, or name their columns"
+        what = "most rows are in skipped sheets; name their columns"
         report.warn(what, place)
 
 

@@ -25,6 +25,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import by_products
 from p2pdiloco.files.gitignore import IGNORE_FILE
+from p2pdiloco.files.splits import splits_of_files
 
 UNPACKED_RATIO_MAX = 200
 """The most that a file may expand when it is unpacked. Real text packs to a third, and repetitive
@@ -70,8 +71,8 @@ _UNSUPPORTED = {
 _LINK = "a link or device in an archive"
 _DAMAGE = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
 
-Member = tuple[str, int, IO[bytes] | str]
-"""A file in an archive: its name, its size, and its content or the reason why it is skipped."""
+Member = tuple[str, int, str | None, IO[bytes] | str]
+"""A file in an archive: its name, size and split, and its content or why it is skipped."""
 
 
 class UnpackedSize:
@@ -170,19 +171,16 @@ def is_workbook(file: IO[bytes], size: UnpackedSize) -> bool:
     return False
 
 
-def members(
-    file: IO[bytes], kind: str, place: str, size: UnpackedSize, split: str
-) -> Iterator[Member]:
+def members(file: IO[bytes], kind: str, place: str, size: UnpackedSize) -> Iterator[Member]:
     """Yields the files of an archive in the order of their names. Nothing is extracted to disk.
 
-    `kind` is "zip" or "tar". `split` is the spec's `data.split`: if that is "train", files whose
-    names show a test split come with a reason to skip them.
+    `kind` is "zip" or "tar".
     """
     try:
         if kind == "zip":
-            yield from _zip_members(file, place, size, split)
+            yield from _zip_members(file, place, size)
         else:
-            yield from _tar_members(file, size, split)
+            yield from _tar_members(file, size)
     except (*_DAMAGE, ValueError, NotImplementedError) as error:
         raise damaged(place, error) from error
 
@@ -194,7 +192,7 @@ def damaged(place: str, error: Exception) -> UserError:
     )
 
 
-def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) -> Iterator[Member]:
+def _zip_members(file: IO[bytes], place: str, size: UnpackedSize) -> Iterator[Member]:
     with zipfile.ZipFile(file) as archive:
         entries = [entry for entry in archive.infolist() if not entry.filename.endswith("/")]
         names = [entry.filename for entry in entries]
@@ -207,12 +205,14 @@ def _zip_members(file: IO[bytes], place: str, size: UnpackedSize, split: str) ->
         if any(name.endswith("/data.pkl") for name in names):
             raise NotDataError(place, "a PyTorch file, not text")
         size.declare(sum(MEMBER_BYTES + entry.file_size for entry in entries))
-        causes = _excluded(names, split, archive.open)
+        causes = _excluded(names, archive.open)
+        splits = _splits(names, causes)
         for entry in sorted(entries, key=lambda entry: entry.filename):
             cause = causes.get(entry.filename)
             if not cause and _is_link(entry):
                 cause = _LINK
-            yield entry.filename, entry.file_size, cause or archive.open(entry)
+            split = splits.get(entry.filename)
+            yield entry.filename, entry.file_size, split, cause or archive.open(entry)
 
 
 def _is_link(entry: zipfile.ZipInfo) -> bool:
@@ -228,7 +228,7 @@ def _unpacks_in_pieces(entry: zipfile.ZipInfo) -> bool:
     return entry.compress_type in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
 
 
-def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Member]:
+def _tar_members(file: IO[bytes], size: UnpackedSize) -> Iterator[Member]:
     with tarfile.open(fileobj=file, mode="r:") as archive:
         for entry in archive:
             size.declare(MEMBER_BYTES + max(0, entry.size))
@@ -237,21 +237,21 @@ def _tar_members(file: IO[bytes], size: UnpackedSize, split: str) -> Iterator[Me
             raise tarfile.ReadError("the end of the archive is missing")
         entries = {entry.name: entry for entry in archive if not entry.isdir()}
         regular = [name for name, entry in entries.items() if entry.isfile()]
-        causes = _excluded(regular, split, archive.extractfile)
+        causes = _excluded(regular, archive.extractfile)
+        splits = _splits(regular, causes)
         for name, entry in sorted(entries.items()):
             content = archive.extractfile(entry) if entry.isfile() else None
-            cause = causes.get(name)
-            if cause:
-                yield name, entry.size, cause
-            elif content:
-                yield name, entry.size, content
-            else:
-                yield name, entry.size, _LINK
+            yield name, entry.size, splits.get(name), causes.get(name) or content or _LINK
 
 
-def _excluded(
-    names: list[str], split: str, open_file: Callable[[str], IO[bytes] | None]
-) -> dict[str, str]:
+def _splits(names: list[str], skipped: Container[str]) -> dict[str, str]:
+    """Returns the split of each file that has one. The rules are those for folders."""
+    paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names if name not in skipped}
+    splits = splits_of_files(list(paths.values()))
+    return {name: splits[path] for name, path in paths.items() if path in splits}
+
+
+def _excluded(names: list[str], open_file: Callable[[str], IO[bytes] | None]) -> dict[str, str]:
     """Returns the files of an archive to skip, with the causes. The rules are those for folders."""
     paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
     peer_folders = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
@@ -267,7 +267,7 @@ def _excluded(
             if cause:
                 causes[name] = cause
     causes |= dict.fromkeys(_private_names(paths, causes, open_file), PRIVATE)
-    return causes | _by_product_causes(paths, causes, split)
+    return causes | _by_product_causes(paths, causes)
 
 
 def _private_names(
@@ -288,10 +288,8 @@ def _private_names(
     return [name for name, path in remaining.items() if path in private]
 
 
-def _by_product_causes(
-    paths: Mapping[str, PurePath], skipped: Container[str], split: str
-) -> dict[str, str]:
-    """Returns the causes for skipping model files, logs, test splits and workbooks, by name.
+def _by_product_causes(paths: Mapping[str, PurePath], skipped: Container[str]) -> dict[str, str]:
+    """Returns the causes for skipping model files, logs and workbooks, by name.
 
     `paths` has every file of the archive by name, and `skipped` the names already left out.
     """
@@ -299,7 +297,7 @@ def _by_product_causes(
     for path in paths.values():
         names_by_folder[path.parent].append(path.name)
     name_by_path = {path: name for name, path in paths.items() if name not in skipped}
-    found = by_products(list(name_by_path), lambda folder: names_by_folder[folder], split)
+    found = by_products(list(name_by_path), lambda folder: names_by_folder[folder])
     causes = {}
     for path, name in name_by_path.items():
         if path in found:

@@ -9,7 +9,7 @@ import numpy.typing as npt
 from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.rendering import UnusableChatError
+from p2pdiloco.data.chat.rendering import LeftOutChatError, UnusableChatError
 from p2pdiloco.data.chat.sequences import ChatSequence
 from p2pdiloco.data.image_chat.chat import PictureChat
 from p2pdiloco.data.image_chat.processor import PictureProcessor
@@ -42,8 +42,8 @@ class PictureReader(TaskReader):
     def sources(self, base: Path, report: DataReport) -> list[Source]:
         return list_picture_sources(self._data, base, report)
 
-    def files(self, base: Path, report: DataReport) -> list[Source]:
-        return data_files_among(super().files(base, report), self._data)
+    def data_files(self, files: Sequence[Source]) -> list[Source]:
+        return data_files_among(files, self._data)
 
     def records(
         self,
@@ -93,7 +93,7 @@ class PictureEncoder(ChatEncoder):
         if len(tokens) < length and num_slots != slots_so_far[-1]:
             raise UnusableChatError("its text has a token that the model reserves for pictures")
         if num_slots not in slots_so_far:
-            raise UnusableChatError(f"data.sequence_length = {length} tokens ends inside a picture")
+            raise LeftOutChatError(f"data.sequence_length = {length} tokens ends inside a picture")
         kept = sequence.pictures[: slots_so_far.index(num_slots)]
         if len(kept) > PICTURES_PER_ROW_MAX:
             raise UnusableChatError(f"more than {PICTURES_PER_ROW_MAX:,} pictures")

@@ -2,7 +2,7 @@
 
 import os
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -15,11 +15,9 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sources import Source
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.files.splits import TRAINING_SPLITS
 
 _CAPTION_ENDINGS = (".txt", ".caption")
 _CAPTION_FOLDERS = ("caption", "captions")
-_OTHER_SPLIT = "named like test data; hold it out with --eval-data, or rename it to train on it"
 _NESTED_CLASS = "pictures lie in folders within folders, and the innermost is learnt as their class"
 
 
@@ -30,14 +28,10 @@ class PictureFolder(Source):
     answer: Literal["caption", "label"]
     pictures: tuple[tuple[Source, Source | None], ...]
     """Each picture, and the file of its caption."""
-    other_splits: tuple[str, ...] = ()
-    """The folders, such as `val` beside `train`, whose pictures are left out."""
     nested_class: str | None = None
     """A class's folder that lies within another, which could be the class instead."""
 
     def rows(self, encoding: str | None, report: DataReport) -> Iterator[Row]:
-        for folder in self.other_splits:
-            report.skip(_OTHER_SPLIT, shown(folder))
         if self.nested_class:
             report.warn(_NESTED_CLASS, shown(self.nested_class))
         for picture, caption in self.pictures:
@@ -79,8 +73,7 @@ def _of_classes(images: Sequence[Source], root: str) -> PictureFolder | None:
         by_folder[Path(_folder(image))].append(image)
     if Path(root) in by_folder:
         return None
-    other_splits = _other_splits(by_folder, Path(root))
-    folders = [each for each in by_folder if other_splits.isdisjoint([each, *each.parents])]
+    folders = list(by_folder)
     classes = {each.name for each in folders}
     if len(classes) < 2 or all(map(split_named, classes)):
         return None
@@ -90,17 +83,8 @@ def _of_classes(images: Sequence[Source], root: str) -> PictureFolder | None:
         root,
         answer="label",
         pictures=tuple((image, None) for each in folders for image in by_folder[each]),
-        other_splits=tuple(sorted(map(str, other_splits))),
         nested_class=None if has_one_parent else str(max(folders, key=lambda f: len(f.parts))),
     )
-
-
-def _other_splits(folders: Collection[Path], root: Path) -> set[Path]:
-    """Returns the splits that lie beside a training split with folders of classes."""
-    paths = [folder.relative_to(root).parts for folder in folders]
-    if not any(split_named(top) in TRAINING_SPLITS and inner for top, *inner in paths):
-        return set()
-    return {root / top for top, *_ in paths if split_named(top) not in (None, *TRAINING_SPLITS)}
 
 
 def _caption_of(picture: Source, texts: dict[str, Source]) -> Source | None:

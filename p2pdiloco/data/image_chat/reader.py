@@ -121,6 +121,7 @@ class _PictureReader(RecordReader):
         self._folder = _folder_of(source)
         if isinstance(source, PictureFolder):
             self._quota = source.quota
+            self._split = source.split
             rows = source.rows(self._data.encoding, self._report)
             return self._from_rows(rows, shown(source.name), "a folder of pictures")
         return super()._read(source)
@@ -142,7 +143,8 @@ class _PictureReader(RecordReader):
         if self._quota:
             scanned = islice(rows, EXCERPT_ROWS)
             rows = reservoir(scanned, lambda row: (row, 1), self._quota.share * ROWS_SURVEYED)
-        return PictureRowConverter(self._shapes, files, self._report, place, how).records(rows)
+        converter = PictureRowConverter(self._shapes, files, self._report, place, how)
+        return self._converted(rows, converter.records)
 
     def _check_plain_text(self, head: str, place: str) -> None:
         raise NotDataError(place, "plain text, and not chats or a table with the expected columns")

@@ -1,87 +1,52 @@
-"""Warns of answers that point to a choice by a mark which the prompt does not show.
+"""Shows a row's choices with their marks, and turns an answer that is an index into its mark.
 
-A mark is a number or a letter, such as the 2 of {"choices": [...], "answer": 2}. No row says
-whether its numbers count from 0 or from 1, so the rows are left as they are, and the owner is told
-what to change.
+    {"question": Q, "choices": ["red", "blue"], "answer": 1}
+    is learnt as the answer "B" to
+    Q
+
+    A. red
+    B. blue
+
+No single row tells whether such a number counts from 0 or from 1, or is itself a choice. Each row
+therefore notes which readings it rules out, and `checks/refusals.py` decides on all rows.
 """
 
 import re
-import shlex
-from collections.abc import Iterator, Sequence
-from string import ascii_lowercase
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from string import ascii_uppercase
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import WithOptions, as_text, is_blank
+from p2pdiloco.data.cells import ClassNumber, WithOptions, as_text, is_blank, structured
 from p2pdiloco.data.chat.conversations import Cells
-from p2pdiloco.data.column_names import CONTEXTS
-from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import Conversation, DataReport
-
-ROWS_JUDGED = 100
-"""A file is judged by this many rows with choices, since the warning must not wait for its end."""
-
-POINTING_SHARE_MIN = 0.9
-"""The share of the answers that must be within the range of their choices. Amounts seldom are."""
-
-UNSHOWN_SHARE_MIN = 0.1
-"""The share of marks that the prompts do not show, from which there is a warning. If five choices
-are numbered from 1 and their answers from 0, only a fifth of the marks is missing."""
-
-CHOICES_MAX = 200
-"""A row with more texts is no multiple choice, and each of them would take a search."""
-
-COMPARED_CHARACTERS = 12
-"""The start of a choice that is looked for in the prompt."""
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.row_shapes.nested_values import marked_options, option_lines
+from p2pdiloco.spec.data import AnswerNumbers
 
 _CHOICE = r"(.*_)?(choice|option|ending|candidate|alternative|answer|solution)"
 _ALL_CHOICES = re.compile(rf"{_CHOICE}(s|s?_list)")
 _ONE_CHOICE = re.compile(rf"({_CHOICE}|ans|sol|opt?)_?([a-j]|\d\d?)")
+_MAY_BE_ANSWERS = re.compile(r"(.*_)?(answer|solution)(s|s?_list|_?\d+)")
+"""Matches the columns that may as well hold further right answers, which a prompt must not show."""
 _AMOUNT = re.compile(r"(.*_)?(rating|score|stars|grade|count)")
 """Matches the name of an answer that is a small number or a letter in its own right."""
-_MARK = re.compile(r"\(?([a-z]|\d\d?)(\.0|[.)])?")
-_SEPARATOR = re.compile(r"""[\n|;,'"\[\]{}]""")
-"""Matches what stands between the choices in one text, as in a cell of a CSV file."""
+_NUMBER = re.compile(r"(-?\d{1,3})(\.0)?")
+_LETTER = re.compile(r"\(?([A-Za-z])[.)]?")
+_QUOTED = re.compile(r"""'((?:[^'\\]|\\.)*)'|"((?:[^"\\]|\\.)*)\"""")
+"""Matches an item of a list as Python or numpy prints it, and pandas writes it into a CSV file."""
 
 
-class ChoiceCheck:
-    """Looks at the first rows of a file that have choices, and warns at most once."""
+@dataclass(frozen=True, slots=True)
+class Choices:
+    """The choices of a row."""
 
-    def __init__(self, report: DataReport) -> None:
-        self._report = report
-        self._num_rows = 0
-        self._num_pointing = 0
-        self._unshown: list[tuple[str, str]] = []
-        """The warning and the origin of each row whose prompt does not show its mark."""
-
-    def add(
-        self, cells: Cells, shape: Sequence[str], used: Sequence[str], chat: Conversation
-    ) -> None:
-        """Counts a row. Its `shape` ends with the answer's column, and `chat` has all of `used`."""
-        answer = shape[-1]
-        if self._num_rows >= ROWS_JUDGED or _AMOUNT.fullmatch(answer):
-            return
-        columns = _choices_by_column(cells, answer)
-        choices = [text for texts in columns.values() for text in texts]
-        if not 2 <= len(choices) <= CHOICES_MAX:
-            return
-        self._num_rows += 1
-        *prompt, reply = (str(message["content"]).strip().lower() for message in chat.messages)
-        match = _MARK.fullmatch(reply)
-        if match and _is_in_range(match[1], len(choices)):
-            self._num_pointing += 1
-            if not _is_shown(match[1], choices, "\n".join(prompt)):
-                self._unshown.append((_warning(list(columns), shape, used), chat.origin))
-        if self._num_rows == ROWS_JUDGED:
-            self.conclude()
-
-    def conclude(self) -> None:
-        """Warns if the rows so far call for it."""
-        are_marks = self._num_pointing >= POINTING_SHARE_MIN * self._num_rows
-        are_unshown = len(self._unshown) >= max(1, UNSHOWN_SHARE_MIN * self._num_rows)
-        if are_marks and are_unshown:
-            self._report.warn(*self._unshown[0])
-        self._unshown.clear()
+    columns: tuple[str, ...]
+    by_mark: Mapping[str, str]
+    are_in_context: bool = False
+    """Whether `nested_rows.py` has already joined them to the row's passage."""
 
 
 def names_choices(name: str) -> bool:
@@ -89,62 +54,116 @@ def names_choices(name: str) -> bool:
     return bool(_ALL_CHOICES.fullmatch(name) or _ONE_CHOICE.fullmatch(name))
 
 
-def _choices_by_column(cells: Cells, answer: str) -> dict[str, list[str]]:
-    """Returns the texts of a row's choices in lower case, from one column or from one each."""
-    filled = {name: cell for name, cell in cells.items() if name != answer and not is_blank(cell)}
-    for name, cell in filled.items():
-        if isinstance(cell, WithOptions):
-            lines = cell.removeprefix(cell.passage).splitlines()
-            options = [line.removeprefix("- ").strip().lower() for line in lines if line.strip()]
-            if options:
-                return {name: options}
-        elif _ALL_CHOICES.fullmatch(name):
-            items: JsonValue = [*_SEPARATOR.split(cell)] if isinstance(cell, str) else cell
-            return {name: list(_texts(items))}
-    names = [name for name in filled if _ONE_CHOICE.fullmatch(name)]
-    # The columns a and b alone are as likely to be two texts that are compared.
-    if filled.keys() >= {"a", "b", "c"}:
-        names = [name for name in filled if len(name) == 1]
-    return {name: list(_texts(filled[name])) for name in names}
+def choices_in(cells: Cells, answer_column: str) -> Choices | None:
+    """Returns the choices of which the row's answer is one, by its mark, number or text."""
+    value = cells.get(answer_column)
+    if isinstance(value, list | dict) or _AMOUNT.fullmatch(answer_column):
+        return None
+    answer = as_text(value, "the answer").strip()
+    choices = _candidates({name: cells[name] for name in cells if name != answer_column}, answer)
+    if choices is None or len(choices.by_mark) < 2:
+        return None
+    if answer in choices.by_mark.values():
+        return None if any(map(_MAY_BE_ANSWERS.fullmatch, choices.columns)) else choices
+    return choices if _NUMBER.fullmatch(answer) or _mark_named(answer, choices) else None
 
 
-def _texts(value: JsonValue) -> Iterator[str]:
-    if isinstance(value, list | dict):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _texts(item)
-    elif not is_blank(value):
-        yield as_text(value, "a choice").strip().lower()
+def with_choices(
+    cells: Cells,
+    shape: tuple[str, ...],
+    choices: Choices,
+    numbers: AnswerNumbers | None,
+    report: DataReport,
+    origin: str,
+) -> tuple[Cells, str]:
+    """Returns the cells with the answer as it is learnt, and the lines that the prompt lacks.
+
+    Raises RowError if the answer is a number that points to no choice.
+    """
+    *inputs, column = shape
+    prompt = "\n".join(str(cells[name]) for name in inputs if name not in choices.columns)
+    # A question that lists its choices below its first line has marks of its own, or none.
+    below = prompt.partition("\n")[2]
+    is_listed = not choices.are_in_context and all(t in below for t in choices.by_mark.values())
+    lines = "" if is_listed or choices.are_in_context else option_lines(choices.by_mark)
+    answer = as_text(cells[column], "the answer").strip()
+    mark = _mark_named(answer, choices)
+    if mark:
+        is_text = answer in choices.by_mark.values()
+        return cells | {column: answer if is_text or is_listed else mark}, lines
+    if isinstance(cells[column], ClassNumber):
+        numbers = "from-0"
+    mark = _mark_at(answer, choices, numbers, column, report, origin)
+    if mark is None:
+        return cells, lines
+    return cells | {column: choices.by_mark[mark] if is_listed else mark}, lines
 
 
-def _is_in_range(mark: str, num_choices: int) -> bool:
-    if mark.isdecimal():
-        return int(mark) <= num_choices
-    return mark in ascii_lowercase[:num_choices]
+def _mark_named(answer: str, choices: Choices) -> str | None:
+    """Returns the mark that the answer is, as "(b)" is the mark B."""
+    letter = _LETTER.fullmatch(answer)
+    spellings = (letter[1].upper(), letter[1].lower()) if letter else (answer,)
+    return next((mark for mark in spellings if mark in choices.by_mark), None)
 
 
-def _is_shown(mark: str, choices: Sequence[str], prompt: str) -> bool:
-    """Returns whether the mark is a choice itself, or stands before one in the prompt."""
-    own_mark = re.compile(rf"\(?{mark}(\.0)?(\Z|\s*[.:)]|\s)")
-    for choice in choices:
-        start = choice[:COMPARED_CHARACTERS]
-        if choice == mark or (own_mark.match(choice) and start in prompt):
-            return True
-        if re.search(rf"""(?<!\d){mark}["']? ?[.:)\]=-] *["']?{re.escape(start)}""", prompt):
-            return True
-    return False
+def _mark_at(
+    answer: str,
+    choices: Choices,
+    numbers: AnswerNumbers | None,
+    column: str,
+    report: DataReport,
+    origin: str,
+) -> str | None:
+    """Returns the mark of the choice that a number points to, or None if the answer is a text."""
+    number = _NUMBER.fullmatch(answer)
+    if not number:
+        return None
+    marks = dict(enumerate(choices.by_mark))
+    index = int(number[1])
+    readings: dict[AnswerNumbers, str | None] = {}
+    if answer in choices.by_mark.values():
+        readings["text"] = None
+    if index in marks:
+        readings["from-0"] = marks[index]
+    if index - 1 in marks:
+        readings["from-1"] = marks[index - 1]
+    if numbers is None:  # Until all rows have been seen, any reading that fits will do.
+        if readings:
+            report.answer_numbers.add(column, readings, origin)
+        return next(iter(readings.values()), None)
+    if numbers not in readings and numbers != "text" and "text" not in readings:
+        raise RowError(f"column {column} points to none of the choices, counted {numbers}")
+    return readings.get(numbers)
 
 
-def _warning(columns: Sequence[str], shape: Sequence[str], used: Sequence[str]) -> str:
-    """Says which flags bring the choices' `columns` into the prompt, or else what to convert."""
-    *inputs, answer = shape
-    problem = f"column {answer} only points to one of the choices"
-    left_out = [name for name in columns if name not in used]
-    if not left_out:
-        return shown(
-            f"{problem}, by a number or letter that the prompt does not show beside them; replace "
-            "each answer with the text of its choice, or begin each choice with its number or "
-            "letter"
-        )
-    inputs += [name for name in CONTEXTS if name in used and name not in shape]
-    flags = shlex.join(["--prompt-column", *inputs, *left_out, "--completion-column", answer])
-    return shown(f"{problem}, which are not in the prompt; add them with {flags}")
+def _candidates(cells: Cells, answer: str) -> Choices | None:
+    """Finds choices in a row's context, in a column that lists them, or in one column each."""
+    for name, cell in cells.items():
+        if isinstance(cell, WithOptions) and cell.options:
+            return Choices((name,), cell.options, are_in_context=True)
+    for name, cell in cells.items():
+        options = marked_options(_as_list(cell), answer) if _ALL_CHOICES.fullmatch(name) else None
+        if options:
+            return Choices((name,), options)
+    names = [name for name in cells if _ONE_CHOICE.fullmatch(name)]
+    # Beside a number, the columns a, b and c are as likely to be the terms of a calculation.
+    if cells.keys() >= set("abcd" if _NUMBER.fullmatch(answer) else "abc"):
+        names = [name for name in cells if name.upper() in set(ascii_uppercase[:10])]
+    if not names or any(isinstance(cells[name], list | dict) for name in names):
+        return None
+    # Each column keeps its letter, even if an earlier one is empty.
+    names.sort(key=lambda name: (len(name), name))
+    marked = zip(ascii_uppercase, (cells[name] for name in names), strict=False)
+    texts = {mark: as_text(cell, "a choice").strip() for mark, cell in marked if not is_blank(cell)}
+    return Choices(tuple(names), texts)
+
+
+def _as_list(cell: JsonValue) -> JsonValue:
+    """Returns the list that a cell of a table holds as text."""
+    if not isinstance(cell, str):
+        return cell
+    with suppress(RowError):
+        return structured(cell, "the choices")
+    if cell.startswith("["):
+        return [single or double for single, double in _QUOTED.findall(cell)]
+    return [item.strip() for item in re.split(r"[|\n]", cell) if item.strip()]

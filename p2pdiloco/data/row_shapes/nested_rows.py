@@ -13,7 +13,7 @@ from itertools import product
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Row, WithOptions, abridged, check_value, column_name, is_blank
+from p2pdiloco.data.cells import Row, WithOptions, check_value, column_name, is_blank
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.exports import is_export
 from p2pdiloco.data.column_names import (
@@ -35,20 +35,20 @@ from p2pdiloco.data.column_names import (
     is_media,
 )
 from p2pdiloco.data.limits import NothingToLearnError, RowError
-from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Change, DataReport, Omission
 from p2pdiloco.data.row_shapes.lost_fields import lost_fields
 from p2pdiloco.data.row_shapes.nested_values import (
     as_cells,
     is_annotated,
+    marked_options,
     objects_in,
-    options_in,
+    option_lines,
     passage_in,
     texts_in,
 )
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.unused import is_redundant, report_lost_fields
-from p2pdiloco.files.splits import is_for_evaluation
+from p2pdiloco.files.splits import split_in
 
 INHERITED_ITEMS_MAX = 100
 """A longer list beside the questions is another table. To give it to each would take quadratic
@@ -96,21 +96,6 @@ def nests_rows(row: Cells, shapes: Shapes) -> bool:
 def has_subject(row: Cells) -> bool:
     """Returns whether an object has a picture or a passage that its questions may be about."""
     return any(is_media(name) or name in PASSAGES for name in map(column_name, row))
-
-
-def warnings_of_test_keys(keys: Iterable[str], split: str) -> list[str]:
-    """Returns a warning for each key of JSON whose rows are read, but that is named like test data.
-
-    There are none if the `split` that is being read is itself for evaluation.
-    """
-    if is_for_evaluation(split):
-        return []
-    return [
-        f"key {shown(abridged(key))} is named like test data, but its rows are trained on (to "
-        "leave them out, move them to a file of their own)"
-        for key in keys
-        if is_for_evaluation(key)
-    ]
 
 
 class _Flattener:
@@ -202,10 +187,9 @@ class _Flattener:
             # A single object beside a question may be its answer, and be meant as JSON.
             beside = _without(cells, name) if isinstance(value, list) else {}
             if any(self._has_question(beside | row) for row in rows[:INHERITED_ITEMS_MAX]):
-                nested[name] = rows
+                nested[name] = [row | {"split": name} for row in rows] if split_in(name) else rows
         if not nested:
             return []
-        self.remarks += warnings_of_test_keys(nested, self._shapes.split)
         parent = _without(cells, *nested)
         tables = [name for name in parent.keys() - self._shapes.columns if _is_long(parent[name])]
         if tables:
@@ -258,7 +242,7 @@ class _Flattener:
 
     def _with_passage(self, parent: Cells) -> Cells:
         """Returns the columns beside nested questions, with their passage as the `context`."""
-        return self._with_context(parent, _passages(parent))
+        return self._with_context(parent, _passages(parent), {})
 
     def _with_one_context(self, cells: Cells) -> Cells:
         """Joins a question's passages and options as its `context`, if any of them is nested."""
@@ -267,7 +251,8 @@ class _Flattener:
         question = next(cells[name] for name in PROMPTS if name in cells)
         answer = next(cells[name] for name in COMPLETIONS if name in cells)
         parts = {name: passage_in(cells[name]) for name in cells if PASSAGE_NAME.fullmatch(name)}
-        parts |= {name: options_in(cells[name], answer) for name in OPTIONS if name in cells}
+        options = {name: marked_options(cells.get(name), answer) or {} for name in OPTIONS}
+        parts |= {name: option_lines(marked) for name, marked in options.items()}
         if not isinstance(question, str) or any(map(holds_messages, cells.values())):
             return cells
         new = {name: text for name, text in parts.items() if text}
@@ -275,15 +260,16 @@ class _Flattener:
             if name in new and _lists_options(question, cells[name]):
                 del new[name]
         is_nested = any(isinstance(cells[name], list | dict) for name in new)
-        return self._with_context(cells, new) if is_nested else cells
+        shown_options = next((options[name] for name in OPTIONS if name in new), {})
+        return self._with_context(cells, new, shown_options) if is_nested else cells
 
-    def _with_context(self, cells: Cells, parts: dict[str, str]) -> Cells:
+    def _with_context(self, cells: Cells, parts: dict[str, str], options: dict[str, str]) -> Cells:
         has_other_context = "context" not in parts and not is_blank(cells.get("context"))
         if has_other_context or not parts:
             return cells
         joined = [name for name in parts if not self._is_named(name)]
         passage = "\n\n".join(text for name, text in parts.items() if name not in OPTIONS)
-        context = WithOptions("\n\n".join(parts.values()), passage)
+        context = WithOptions("\n\n".join(parts.values()), passage, options)
         return _without(cells, *joined) | {"context": context}
 
     def _is_named(self, name: str) -> bool:

@@ -4,13 +4,17 @@ Each function returns None for a value that holds something else, which then sta
 """
 
 import re
-from itertools import pairwise
+from collections.abc import Mapping
+from itertools import chain, pairwise, product
 from string import ascii_uppercase
 
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import ClassNumber, as_text, column_name
 from p2pdiloco.data.chat.conversations import Cells
+
+OPTIONS_MAX = 26 * 27
+"""The most options of a multiple choice. Their marks run from A to ZZ."""
 
 _TEXT_KEYS = ("text", "texts", "input_text", "value", "answer", "raw")
 _ANNOTATION = re.compile(r"answer_(starts?|confidence)|turn_id|tokens|(normalized_)?aliases")
@@ -20,7 +24,6 @@ _PLACE = re.compile(r"(.*_)?(start|end|offset)s?(_.*)?|provenance")
 _BODY = re.compile(r"(.*_)?(text|content|context|sentence|passage|paragraph|body|snippet)s?")
 _REFERENCE = re.compile(r"(?=\S*[\d_/])[!-~]+|.{1,200}\.(pdf|docx?|txt|md|html?)")
 """Matches an id, an address or a file's name, which only refers to a passage."""
-_LETTER = re.compile(r"\(?[A-Z][.)]?")
 _LABELLED = re.compile(r"\(?([A-Za-z]|\d\d?) ?(\)|[.:] )")
 _VERDICT = re.compile(r"(is_?)?(correct|right|gold)|labels?")
 
@@ -72,33 +75,41 @@ def passage_in(value: JsonValue) -> str | None:
     return None if None in passages else "\n\n".join(filter(None, passages))
 
 
-def options_in(value: JsonValue, answer: JsonValue) -> str | None:
-    """Returns a line for each option, with its label, or a letter if the answer is one."""
+def marked_options(value: JsonValue, answer: JsonValue) -> dict[str, str] | None:
+    """Returns the text of each option by its mark, which is its own label or else a letter."""
     if isinstance(value, dict) and all(isinstance(item, str) for item in value.values()):
-        lines = [f"{label}. {text}" for label, text in value.items()]
-        return "\n".join(lines) if all(len(label) == 1 for label in value) else None
+        is_labelled = all(len(label) == 1 for label in value)
+        return {label: str(text) for label, text in value.items()} if is_labelled else None
     objects = objects_in(value)
     items = [each.get("text") for each in objects] or value
     if not (isinstance(items, list) and all(isinstance(each, str | int | float) for each in items)):
         return None
-    texts = [as_text(item, "an option") for item in items]
-    if _have_labels(texts):
-        return "\n".join(texts)
+    texts = [as_text(item, "an option").strip() for item in items]
+    labelled = [match for match in map(_LABELLED.match, texts) if match]
+    if len(labelled) == len(texts) and _are_consecutive([match[1] for match in labelled]):
+        return {match[1]: match.string for match in labelled}
     labels = [str(each.get("label")) for each in objects]
     name = answer.name if isinstance(answer, ClassNumber) else answer
     # Other labels, such as 0 and 1, may say which option is right.
-    if not (name in labels and len(set(labels)) == len(labels)):
-        labels = list(ascii_uppercase) if _LETTER.fullmatch(str(name)) else []
-    if len(labels) < len(texts):
-        return "\n".join(f"- {text}" for text in texts)
-    return "\n".join(f"{label}. {text}" for label, text in zip(labels, texts, strict=False))
+    is_meant = name in labels or all(map(str.isupper, labels))
+    if labels and is_meant and len(set(labels)) == len(labels):
+        return dict(zip(labels, texts, strict=True))
+    marks = chain(ascii_uppercase, map("".join, product(ascii_uppercase, repeat=2)))
+    return dict(zip(marks, texts, strict=False)) if len(texts) <= OPTIONS_MAX else None
 
 
-def _have_labels(options: list[str]) -> bool:
+def option_lines(options: Mapping[str, str]) -> str:
+    """Returns a line for each option that begins with its mark."""
+    labels = (_LABELLED.match(text) for text in options.values())
+    if [label and label[1] for label in labels] == list(options):
+        return "\n".join(options.values())
+    return "\n".join(f"{mark}. {text}" for mark, text in options.items())
+
+
+def _are_consecutive(labels: list[str]) -> bool:
     """Labels are consecutive, unlike the initials of "E. coli" and "S. aureus"."""
-    labels = [match[1] for match in map(_LABELLED.match, options) if match]
     ranks = sorted(int(each) if each.isdigit() else ord(each.upper()) for each in labels)
-    return len(labels) == len(options) and all(b == a + 1 for a, b in pairwise(ranks))
+    return all(b == a + 1 for a, b in pairwise(ranks))
 
 
 def _texts_of_object(cells: Cells) -> list[str] | None:

@@ -12,6 +12,7 @@ has a column for its rejected answer. The rest is unused, and the report names i
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 
@@ -20,7 +21,6 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import (
     Row,
     WithOptions,
-    as_stored,
     as_text,
     check_value,
     column_name,
@@ -46,13 +46,14 @@ from p2pdiloco.data.column_names import (
     PASSAGES,
     PROMPTS,
     REJECTED,
+    SPLIT_COLUMNS,
     SYSTEMS,
     TOOLS,
     hints_of,
     is_media,
 )
-from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
-from p2pdiloco.data.marks import VERDICTS, read_marks, truth
+from p2pdiloco.data.limits import ACCEPT_BAD_ROWS, NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.marks import VERDICTS, label_kind, read_marks
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import (
     NOTES_MAX,
@@ -63,10 +64,10 @@ from p2pdiloco.data.records import (
     Record,
     Role,
 )
-from p2pdiloco.data.row_shapes.choices import ChoiceCheck, names_choices
+from p2pdiloco.data.row_shapes.choices import Choices, choices_in, names_choices, with_choices
 from p2pdiloco.data.row_shapes.lost_fields import content_of, lost_fields
 from p2pdiloco.data.row_shapes.pair_rows import is_a_note, prompt_doubt, rejected_column
-from p2pdiloco.data.row_shapes.values import value_warnings, with_class_names
+from p2pdiloco.data.row_shapes.values import require_answers, value_warnings, with_class_names
 from p2pdiloco.data.unused import (
     count_unseen,
     marks_beside_text,
@@ -74,12 +75,24 @@ from p2pdiloco.data.unused import (
     unused_in_chat,
 )
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.data import DataSpec, LabelMeaning
 
 BAD_ROWS_MAX = 1000
 """From this many bad rows on, a file is refused as soon as they outnumber the good ones."""
 
 EMPTY_TEXT = "the text is empty"
+
+_KEYS_OF_ALL_FILES = {
+    "system",
+    "class_names",
+    "rules",
+    "label_means",
+    "answer_numbers",
+    "skip_bad_rows",
+}
+"""The keys of [data] that also apply to a file without the named columns."""
+
+_MARKED = Change("choices are shown with their marks, and an answer's number becomes its mark")
 
 PLACEHOLDER = re.compile(r"<\|?(image|img|video|audio)[\w ]{0,12}\|?>")
 """Text that stands for a picture, a video or a recording."""
@@ -103,15 +116,15 @@ class Shapes:
     def __init__(self, data: DataSpec) -> None:
         self.text = column_name(data.text_column)
         self.messages = column_name(data.messages_column or "messages")
-        self._unnamed = DataSpec(
-            system=data.system, class_names=data.class_names, rules=data.rules, split=data.split
-        )
-        self.split = data.split
+        self._unnamed = DataSpec(**data.model_dump(include=_KEYS_OF_ALL_FILES))
         self.system = data.system
         self.is_labelled = data.labelled
         self.names_classes = data.class_names
         self.has_rules_of_0_7 = data.has_rules_of_0_7
         self.has_header = data.header
+        self.label_means = data.label_means
+        self.answer_numbers = data.answer_numbers
+        self.skips_bad_rows = data.skip_bad_rows
         self.chosen = (column_name(data.chosen_column),) if data.chosen_column else CHOSEN
         self.rejected = (column_name(data.rejected_column),) if data.rejected_column else REJECTED
         prompt = data.prompt_column or ()
@@ -149,7 +162,7 @@ class Shapes:
         """Returns whether a column could matter, so that its values need to be read."""
         name = column_name(name)
         is_group_id = self.has_rules_of_0_7 and bool(GROUP_ID.fullmatch(name))
-        is_known = name in self.columns or is_group_id or names_choices(name)
+        is_known = name in (*self.columns, *SPLIT_COLUMNS) or is_group_id or names_choices(name)
         return self.takes_any or is_known or bool(hints_of(name))
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
@@ -228,11 +241,8 @@ class RowConverter:
         self._described_columns: set[tuple[str, ...]] = set()
         """The combinations of used columns so far. It is empty until a row has had a known shape.
         """
-        self._has_classes = False
-        """Whether the column `label` has held a number that is neither yes nor no."""
         self._has_message_answers = False
         """Whether an answer has been a list of messages. An empty list is then a missing answer."""
-        self._choices = ChoiceCheck(report)
 
     def records(self, rows: Iterable[Row]) -> Iterator[Record]:
         """Yields the record of each usable row.
@@ -242,7 +252,7 @@ class RowConverter:
         num_good = 0
         num_bad = 0
         first_error = ""
-        # Skipped rows are reported only once some row has had a known shape. Otherwise the file is
+        # Bad rows are reported only once some row has had a known shape. Otherwise the file is
         # skipped whole, and is reported once.
         pending: list[tuple[str, str]] = []
         for origin, row in rows:
@@ -250,7 +260,7 @@ class RowConverter:
                 record = self._record(row, origin)
             except NothingToLearnError as error:
                 # A row that is marked not to be learnt is skipped, but is no fault of its file.
-                pending.append((str(error), origin))
+                self._report.skip(str(error), origin)
                 num_good += 1
                 continue
             except RowError as error:
@@ -259,25 +269,26 @@ class RowConverter:
                 num_bad += 1
                 place_in_file = place.removeprefix(f"{self._place}, ")
                 first_error = first_error or f"{place_in_file}: {error}"
-                if num_bad >= BAD_ROWS_MAX and num_bad > num_good:
+                may_go_on = self._shapes.skips_bad_rows and self._described_columns
+                if num_bad >= BAD_ROWS_MAX and num_bad > num_good and not may_go_on:
                     break
                 continue
             finally:
                 while pending and self._described_columns:
-                    cause, skipped_place = pending.pop(0)
-                    self._report.skip(cause, skipped_place)
+                    self._report.num_rows += 1
+                    self._report.skip_bad_row(*pending.pop(0))
             if isinstance(record, Document) and not record.text.strip():
                 self._report.skip(EMPTY_TEXT, origin)
             else:
                 num_good += 1
+                self._report.num_rows += 1
                 yield record
-        self._choices.conclude()
         if not self._described_columns:
             raise NotDataError(self._place, first_error or "the file has no rows")
-        if num_bad > num_good:
+        if num_bad > num_good and not self._shapes.skips_bad_rows:
             raise UserError(
                 f"{self._place}: {num_bad:,} of the {num_bad + num_good:,} rows read cannot be "
-                f"used; correct or remove them. The first is {first_error}"
+                f"used. The first is {first_error}\n{ACCEPT_BAD_ROWS}"
             )
 
     def _record(self, row: JsonValue | RowError, origin: str) -> Record:
@@ -291,19 +302,31 @@ class RowConverter:
         used = shape if is_text else (*shape, *self._optional_columns(cells, shape))
         if rejected and rejected in cells:
             used = (*used, rejected)
-        others = {name: value for name, value in cells.items() if name not in used}
+        if self._shapes.names_classes:
+            cells = cells | {name: with_class_names(cells[name]) for name in used}
+        choices = choices_in(cells, shape[-1]) if len(shape) > 1 and not rejected else None
+        if choices:
+            used = (*used, *(name for name in choices.columns if name not in used))
+        known = (*used, *SPLIT_COLUMNS)  # The reader has chosen the row by its split.
+        others = {name: value for name, value in cells.items() if name not in known}
         # Beside a document or a column of classes, `label` is a class, and no verdict on the row.
-        has_class = self._shapes.is_labelled and bool(CLASS_NAME.fullmatch(shape[-1]))
-        marks = self._marks(others, is_classified=is_text or has_class)
+        has_class = is_text or (self._shapes.is_labelled and bool(CLASS_NAME.fullmatch(shape[-1])))
+        meaning = "class" if has_class else self._shapes.label_means
+        if meaning is None and not is_blank(others.get("label")):
+            meaning = self._assumed_meaning(cells, shape, origin, is_pair=bool(rejected))
+        if meaning == "class" and not has_class:
+            others.pop("label", None)
+        marks = read_marks({k: v for k, v in others.items() if k != "label" or meaning != "class"})
         self._describe(cells, used, marks)
         self._note_roles(cells, shape, used, marks, rejected)
         _require_learnt(marks)
         others = {name: value for name, value in others.items() if name not in marks}
-        if self._shapes.names_classes:
-            cells = cells | {name: with_class_names(cells[name]) for name in used}
         required = shape[-1:] if len(shape) > 2 else shape  # One of several inputs may be missing.
         warnings = list(value_warnings(cells, used, required))
-        record, about_content = self._content(cells, shape, origin, is_pair=bool(rejected))
+        if choices:
+            record, about_content = self._multiple_choice(cells, shape, choices, origin)
+        else:
+            record, about_content = self._content(cells, shape, origin, is_pair=bool(rejected))
         warnings += about_content
         if rejected:
             others = {name: value for name, value in others.items() if not is_a_note(name)}
@@ -314,12 +337,11 @@ class RowConverter:
         else:
             warnings += self._unused_columns(others, record)
             record = _with_subjects(record, cells, used)
-            if len(shape) > 1 and not rejected:
-                self._choices.add(cells, shape, used, record)
         count_unseen(others, record, self._report.columns)
         # A rejected side that cannot be read is reported with its cause.
         unread = rejected if isinstance(record.rejected, str) else None
-        read = {name: cells[name] for name in used if name != unread}
+        rewritten = (*choices.columns, shape[-1]) if choices else ()
+        read = {name: cells[name] for name in used if name not in (unread, *rewritten)}
         report_lost_fields(lost_fields(read, content_of(record)), warnings, self._report, origin)
         self._report.note(warnings, origin)
         return record
@@ -352,8 +374,28 @@ class RowConverter:
             is_pair=is_pair,
             joins_calls=self._shapes.has_rules_of_0_7,
         )
+        require_answers(conversation)
         remarks += [Change(f"column {shown(name)} is written as JSON") for name in nested]
         return conversation, remarks
+
+    def _multiple_choice(
+        self, cells: Cells, shape: tuple[str, ...], choices: Choices, origin: str
+    ) -> tuple[Record, list[str]]:
+        """Is like `_content`, but the prompt ends with the marked choices."""
+        numbers = self._shapes.answer_numbers
+        cells, lines = with_choices(cells, shape, choices, numbers, self._report, origin)
+        if not choices.are_in_context:
+            inputs = [name for name in shape[:-1] if name not in choices.columns]
+            if not inputs:  # The choices are all that is asked.
+                cells = cells | {shape[0]: lines}
+                lines = ""
+            shape = (*(inputs or shape[:1]), shape[-1])
+        chat, remarks = self._content(cells, shape, origin, is_pair=False)
+        assert isinstance(chat, Conversation)
+        questions = [message for message in chat.messages if message["role"] == "user"]
+        if lines and questions:
+            questions[-1]["content"] = f"{questions[-1]['content']}\n\n{lines}"
+        return chat, [*remarks, _MARKED]
 
     def _prompt_and_answer(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
         """Returns the prompt and the answer, under the first and the last name of `shape`.
@@ -424,19 +466,19 @@ class RowConverter:
             raise RowError(f"its messages refer to column {name}, which is not text")
         yield from unused_in_chat(cells, "column {}", contents)
 
-    def _marks(self, cells: Cells, *, is_classified: bool) -> dict[str, bool]:
-        """Returns a row's marks, each with whether it says to learn.
+    def _assumed_meaning(
+        self, cells: Cells, shape: tuple[str, ...], origin: str, *, is_pair: bool
+    ) -> LabelMeaning:
+        """Takes a numeric `label` for a class, and any other for a verdict.
 
-        `label` is not a mark if the row `is_classified`. Once a file has shown a label such as 2,
-        its labels 0 and 1 also count as classes.
+        The report gets what `checks/refusals.py` needs to confirm that on all rows.
         """
-        label = as_stored(cells.get("label"))
-        is_number = str(label).isdecimal()
-        if is_number and truth(label) is None:
-            self._has_classes = True
-        if is_classified or (self._has_classes and is_number):
-            cells = {name: value for name, value in cells.items() if name != "label"}
-        return read_marks(cells)
+        kind = label_kind(cells["label"])
+        with suppress(RowError):
+            chat, _ = self._content(cells, shape, origin, is_pair=is_pair)
+            assert isinstance(chat, Conversation)
+            self._report.note_label(kind, str(chat.messages[-1]["content"]), origin)
+        return "class" if kind.isdecimal() else "verdict"
 
     def _cells(self, row: JsonValue | RowError, origin: str) -> Cells:
         """Returns a row's cells by normalized column name.
@@ -532,7 +574,8 @@ def _require_learnt(marks: dict[str, bool]) -> None:
     for name, is_learnt in marks.items():
         if not is_learnt:
             what = "its answer as undesirable" if name in VERDICTS else "it not to be learnt"
-            raise NothingToLearnError(f"column {name} marks {what} (if not, rename the column)")
+            advice = "add --label-means class" if name == "label" else "rename the column"
+            raise NothingToLearnError(f"column {name} marks {what} (if not, {advice})")
 
 
 def _nested_as_json(value: JsonValue) -> JsonValue:

@@ -9,11 +9,17 @@ from p2pdiloco.data.cells import ClassNumber, NoText, Unformatted
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import Conversation
 
 CLASS_NUMBERS = (
     "classes are learnt as numbers, although the data has names for them "
     "(data.class_names = true learns the names)"
 )
+
+_MISSING = re.compile(
+    r"nan|NaN|NaT|<NA>|\\N|(\[object Object\],?)+|#(N/A|NV|NAME\?|DIV/0!|[A-Z]{3,8}!)|Err:\d{3}"
+)
+"""Matches what programs write for a missing value. "None" and "null" may be real answers."""
 
 _LOOKS = {
     "a missing value, such as NaN or NULL": r"(nan|NaN|NaT|<NA>|null|NULL|-?inf|\\N)\Z",
@@ -49,11 +55,21 @@ def value_warnings(
             if cell or name in required:
                 raise RowError(problem)
             yield f"{problem}, and counts as empty"
+        elif name in required and isinstance(cell, str) and _MISSING.fullmatch(cell.strip()):
+            raise RowError(f"column {shown(name)} holds a missing value, such as nan or #N/A")
         elif not holds_messages(cell):
             for value in _leaves(cell):
                 warning = _warning(value, name)
                 if warning:
                     yield warning
+
+
+def require_answers(chat: Conversation) -> None:
+    """Raises RowError if an answer that would be learnt is a missing value."""
+    for index, message in enumerate(chat.messages):
+        is_learnt = message["role"] == "assistant" and index not in chat.context_turns
+        if is_learnt and _MISSING.fullmatch(str(message["content"]).strip()):
+            raise RowError("an answer is a missing value, such as nan or [object Object]")
 
 
 def with_class_names(value: JsonValue) -> JsonValue:

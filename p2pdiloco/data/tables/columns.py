@@ -29,6 +29,7 @@ from p2pdiloco.data.column_names import (
     WORSE_WORD,
     names_an_input,
 )
+from p2pdiloco.data.row_shapes.choices import choices_in
 from p2pdiloco.data.row_shapes.pair_rows import is_a_note, share_a_prompt
 from p2pdiloco.data.tables.file_sample import FileSample, RowKind
 from p2pdiloco.data.tables.survey import DataSurvey, TableSample, as_table
@@ -236,7 +237,12 @@ def _choose_for_recognized_columns(table: Table, shape: tuple[str, ...]) -> Colu
         if each.name not in (*inputs, answer, "history")
         and not (each.is_bookkeeping or is_a_note(each.name))
     ]
-    further = _further_inputs(table, inputs, answer, unused)
+    # The reader adds the choices to the prompt by itself.
+    found = (choices_in(row, answer) for row in table.rows[:COMPARED_ROWS_MAX])
+    with_choices = [each for each in found if each]
+    shown = {name for each in with_choices for name in each.columns}
+    unused = [each for each in unused if each.name not in shown]
+    further = _further_inputs(table, inputs, answer, unused, has_options=bool(with_choices))
     # The reader takes a column `user` for the prompt, but it may hold the names of people.
     prompt_holds_user_names = prompt == "user" and any(
         each.name == "user" and not each.is_prose for each in table.columns
@@ -259,17 +265,23 @@ def _choose_for_recognized_columns(table: Table, shape: tuple[str, ...]) -> Colu
 
 
 def _further_inputs(
-    table: Table, inputs: Sequence[str], answer: str, unused: Sequence[Column]
+    table: Table,
+    inputs: Sequence[str],
+    answer: str,
+    unused: Sequence[Column],
+    *,
+    has_options: bool = False,
 ) -> list[str]:
     """Returns the unused columns without which the prompt may be incomplete.
 
     A column qualifies if it is named like an input. A column with varied values also qualifies if
-    it could tell equal prompts apart, or hold an option to which an answer such as "B" refers.
+    it could tell equal prompts apart, or hold an option to which an answer such as "B" refers,
+    unless the prompt already `has_options`.
     """
     num_prompts = len({tuple(str(row.get(name)) for name in inputs) for row in table.rows})
     prompts_repeat = 2 * num_prompts <= len(table.rows)
     num_keys = sum(bool(_OPTION_KEY.fullmatch(str(row.get(answer)))) for row in table.rows)
-    answers_are_keys = 2 * num_keys > len(table.rows)
+    answers_are_keys = 2 * num_keys > len(table.rows) and not has_options
 
     def may_be_input(column: Column) -> bool:
         is_varied = column.is_prose or not column.repeats

@@ -15,7 +15,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import chain, pairwise, repeat
+from itertools import accumulate, chain, pairwise, repeat
 from operator import itemgetter
 from typing import Any, Protocol, TypeVar
 
@@ -29,12 +29,21 @@ from p2pdiloco.data.chat.reasoning import REASONING_KEYS, reasoning_of
 from p2pdiloco.data.chat.rendering import (
     NO_REASONING,
     ChatTemplate,
+    LeftOutChatError,
     RenderedChat,
     UnusableChatError,
 )
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.classes import count_answer
-from p2pdiloco.data.records import ChatPiece, Conversation, DataReport, Document, Example, Record
+from p2pdiloco.data.records import (
+    ChatPiece,
+    Conversation,
+    DataReport,
+    Document,
+    Example,
+    Omission,
+    Record,
+)
 from p2pdiloco.data.sharding.groups import group_keys
 from p2pdiloco.data.sharding.packing import Continued, end_of_document_id
 from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
@@ -71,6 +80,10 @@ word, or one before a line break or punctuation (also Chinese), for text without
 _CHOSEN_ONLY = (
     "of preference pairs, only the chosen answer is learnt "
     '(--task dpo, or task = "dpo", learns from both)'
+)
+_MARKED_EXCHANGES = Omission(
+    'answers that are marked not to be learnt, with their questions (task = "chat" keeps both as '
+    "context)"
 )
 UNKNOWN_TEXT = "some text becomes the tokenizer's unknown token"
 
@@ -130,7 +143,7 @@ def choose_encoder(
     """
     if task is None:
         head = next(_batches(records, lambda item: num_characters(item[1])), [])
-        task = _guess_task([record for _, record in head])
+        task = guess_task([record for _, record in head])
         records = chain(head, records)
         if not TRAITS[task].marks_answers:
             return task, TextEncoder(data, tokenizer, report, is_guessed=True), records
@@ -139,7 +152,7 @@ def choose_encoder(
     return task, load(path)(data, tokenizer, report), records
 
 
-def _guess_task(records: list[Record]) -> DataFormat:
+def guess_task(records: list[Record]) -> DataFormat:
     """Returns "chat" if most of the records' text is in conversations, and otherwise "text"."""
     in_chats = sum(num_characters(each) for each in records if isinstance(each, Conversation))
     total = sum(num_characters(each) for each in records)
@@ -149,6 +162,12 @@ def _guess_task(records: list[Record]) -> DataFormat:
 def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
     """Returns the examples, as an iterator that raises UserError if there is none."""
     return chain(_require_first(examples, report), examples)
+
+
+def report_unusable(error: UnusableChatError, record: Record, report: DataReport) -> None:
+    """Notes that a record is skipped, and whether it is a bad row."""
+    skip = report.skip if isinstance(error, LeftOutChatError) else report.skip_bad_row
+    skip(str(error), record.origin)
 
 
 def with_group_keys(example: Example, record: Record, data: DataSpec) -> Example:
@@ -205,7 +224,7 @@ class ChatEncoder:
                         whole, chat, self._long_enough(chat.text, encoding)
                     )
                 except UnusableChatError as error:
-                    self._skip(str(error), whole)
+                    self._skip(error, whole)
                     continue
                 for example in examples:
                     # The later pieces of a chat follow its first one in any case.
@@ -238,10 +257,10 @@ class ChatEncoder:
                 try:
                     yield record, self._template.render(self._shortened(record))
                 except UnusableChatError as error:
-                    self._skip(str(error), record)
+                    self._skip(error, record)
             else:
                 cause = 'plain text in a chat task (task = "text" learns text and conversations)'
-                self._skip(cause, record)
+                self._skip(LeftOutChatError(cause), record)
 
     def _shortened(self, whole: Conversation) -> Conversation:
         return shortened(whole, self._num_tokens_needed, self._character_limits[-1])
@@ -250,11 +269,11 @@ class ChatEncoder:
         has_more_tokens = len(encoding) > self._data.sequence_length
         return has_more_tokens or len(text) > self._character_limits[-1]
 
-    def _skip(self, cause: str, record: Record) -> None:
+    def _skip(self, error: UnusableChatError, record: Record) -> None:
         self._report.num_characters_lost += num_characters(record)
         # A long document arrives in several records, but is reported once.
         if isinstance(record, Conversation) or record.is_first:
-            self._report.skip(cause, record.origin)
+            report_unusable(error, record, self._report)
 
     def _examples_of(
         self, whole: Conversation, chat: RenderedChat, encoding: Encoding
@@ -302,7 +321,7 @@ class ChatEncoder:
         if longest:
             self._report.note_long(_estimated_tokens(*longest), size)
         if longest and self._data.long_rows == "skip":
-            raise UnusableChatError(f"longer than {self._limit}")
+            raise LeftOutChatError(f"longer than {self._limit}")
         length = self._data.sequence_length
         examples = []
         for each in sequences:
@@ -313,7 +332,7 @@ class ChatEncoder:
                 self._count_unknown(example, ids, chat.conversation.origin)
                 examples.append(example)
         if not examples:
-            raise UnusableChatError(
+            raise LeftOutChatError(
                 f"no answer within {self._limit}" if longest else "no answer to learn"
             )
         if longest:
@@ -563,9 +582,11 @@ def _as_documents(
         if warn:
             what = 'a conversation among plain text is learnt whole (task = "chat" learns answers)'
             report.warn(what, record.origin)
-        if record.context_turns or record.context_parts:
-            what = 'with task = "text", answers that are context or marked not to learn are learnt'
-            report.warn(what, record.origin)
+        if record.marked_turns:
+            record = _without_marked_exchanges(record)
+            report.note([_MARKED_EXCHANGES], record.origin)
+            if not any(message["role"] == "assistant" for message in record.messages):
+                continue
         count_answer(record, report.answers)
         if template is None:
             yield Document(_plain_text(record), record.origin)
@@ -573,11 +594,26 @@ def _as_documents(
         try:
             chat = template.render_whole(record)
         except UnusableChatError as error:
-            report.skip(str(error), record.origin)
+            report_unusable(error, record, report)
             continue
         if not all(reasoning_of(message) in chat.text for message in chat.conversation.messages):
             report.warn(NO_REASONING, record.origin)
         yield _ChatText(chat.text, record.origin)
+
+
+def _without_marked_exchanges(chat: Conversation) -> Conversation:
+    """Removes each question whose answers are marked not to be learnt, with those answers.
+
+    Plain text has no mask, so they cannot stay as context.
+    """
+    numbers = list(accumulate(message["role"] == "user" for message in chat.messages))
+    marked = {numbers[index] for index in chat.marked_turns}
+    messages = [
+        message
+        for number, message in zip(numbers, chat.messages, strict=True)
+        if number not in marked or message["role"] == "system"
+    ]
+    return Conversation(messages, chat.origin, chat.tools, rejected=chat.rejected)
 
 
 def _plain_text(conversation: Conversation) -> str:

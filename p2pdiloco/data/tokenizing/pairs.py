@@ -13,7 +13,12 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.reasoning import reasoning_of
-from p2pdiloco.data.chat.rendering import NO_REASONING, ChatTemplate, UnusableChatError
+from p2pdiloco.data.chat.rendering import (
+    NO_REASONING,
+    ChatTemplate,
+    LeftOutChatError,
+    UnusableChatError,
+)
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT, num_shared
@@ -21,6 +26,7 @@ from p2pdiloco.data.tokenizing.examples import (
     CHARACTERS_PER_TOKEN,
     UNKNOWN_TEXT,
     num_characters,
+    report_unusable,
     with_group_keys,
 )
 from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens
@@ -81,7 +87,7 @@ class PairEncoder:
             try:
                 example = self._example(record)
             except UnusableChatError as error:
-                self._skip(record, str(error))
+                self._skip(record, error)
                 continue
             for warning in self._pair_report.warnings:
                 self._report.warn(warning, record.origin)
@@ -89,9 +95,10 @@ class PairEncoder:
         self._require_prompts()
         self._unknown.require_mostly_known()
 
-    def _skip(self, record: Record, cause: str) -> None:
+    def _skip(self, record: Record, error: UnusableChatError) -> None:
+        cause = str(error)
         self._report.num_characters_lost += self.num_characters(record)
-        self._report.skip(cause, record.origin)
+        report_unusable(error, record, self._report)
         if cause.startswith(NO_PROMPT):
             self._without_prompt[cause] += 1
 
@@ -115,10 +122,10 @@ class PairEncoder:
         if is_long:
             self._report.note_long(longest, self.num_characters(record))
         if is_long and self._data.long_rows == "skip":
-            raise UnusableChatError(f"longer than {limit}")
+            raise LeftOutChatError(f"longer than {limit}")
         sides = (chosen[:length], rejected[:length])
         if sides[0] == sides[1]:
-            raise UnusableChatError(f"{_EQUAL} within {limit}" if is_long else _EQUAL)
+            raise LeftOutChatError(f"{_EQUAL} within {limit}" if is_long else _EQUAL)
         start = num_shared(prompt, *(side[:-1] for side in sides))
         if self._special_ids.issuperset(chosen[:start]):
             raise UnusableChatError(NO_PROMPT)
@@ -141,7 +148,7 @@ class PairEncoder:
         if not (isinstance(chosen, Conversation) and isinstance(rejected, Conversation)):
             raise UnusableChatError(rejected if isinstance(rejected, str) else _NO_PAIR)
         if chosen.messages == rejected.messages:
-            raise UnusableChatError(_EQUAL)
+            raise LeftOutChatError(_EQUAL)
         first = num_shared(chosen.messages[:-1], rejected.messages[:-1])
         answers = [side.messages[first] for side in (chosen, rejected)]
         if first == 0 or any(answer["role"] != "assistant" for answer in answers):

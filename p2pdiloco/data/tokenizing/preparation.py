@@ -1,5 +1,7 @@
 """Turns a spec's data into examples, and resumes after an interruption.
 
+An `Overview` of the rows first decides the template's defaults and finds the data's own test rows.
+
 The data is always tokenized in the same segments, so the examples do not depend on whether or where
 the work was interrupted. A later attempt loads the saved segments and skips the files that they
 cover. It rereads the start of the file in which they end, without tokenizing that part.
@@ -7,9 +9,11 @@ cover. It rereads the start of the file in which they end, without tokenizing th
 
 import hashlib
 import json
+import math
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import deepcopy
 from importlib.metadata import version
 from itertools import chain, groupby, islice
 from operator import itemgetter
@@ -19,17 +23,24 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
-from p2pdiloco.data.chat.row_defaults import defaults_of_rows, with_run_defaults
+from p2pdiloco.data.chat.row_defaults import with_run_defaults
 from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
-from p2pdiloco.data.formats.reservoir import evenly_spaced, until_full
+from p2pdiloco.data.checks.refusals import require_few_bad_rows, settled
+from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.records import Conversation, DataReport, Example, Progress, Record
 from p2pdiloco.data.sources import require_within_limit
 from p2pdiloco.data.task_reader import reader_for
-from p2pdiloco.data.tokenizing.examples import Encoder, choose_encoder, nonempty, num_characters
-from p2pdiloco.data.tokenizing.record_sample import can_sample_all, records_from_all_over
+from p2pdiloco.data.tokenizing.examples import (
+    Encoder,
+    choose_encoder,
+    guess_task,
+    nonempty,
+    num_characters,
+)
+from p2pdiloco.data.tokenizing.overview import Overview
 from p2pdiloco.data.tokenizing.segments import Position, SegmentLog
 from p2pdiloco.data.tokenizing.tokenizer import is_byte_tokenizer
-from p2pdiloco.data.tokenizing.validation import Validation
+from p2pdiloco.data.tokenizing.validation import Validation, validation_in_data
 from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
@@ -43,9 +54,12 @@ PIECE_CHARACTERS_MIN = 100
 """The least size with which a piece counts towards a segment, since the example of a shorter piece
 takes as much memory."""
 
-CHATS_TRIED = 32
-"""The chats on which the export's prompts are compared with the examples. They take less than a
-second."""
+CHARACTERS_PER_TOKEN_MAX = 2 * USUAL_CHARACTERS_PER_TOKEN
+"""With `data.max_tokens`, the overview reads this many characters for each token, which covers all
+rows that are trained on."""
+
+_Numbered = Iterator[tuple[int, Record]]
+"""Records, each paired with the index of its source."""
 
 
 class Preparation:
@@ -66,17 +80,18 @@ class Preparation:
     ) -> None:
         self._data = data
         self._task = task
+        self._base = base
+        self._folder = folder
         self._given_tokenizer = tokenizer
         self._report = report
         self._reader = reader_for(task, data, tokenizer)
         self._sources = self._reader.sources(base, report)
         self.validation = Validation(data, base, task, tokenizer) if data.eval_paths else None
+        """The records to hold out. A split of the data is known once `examples` has been called."""
         if self.validation:
             self._sources = self.validation.without_its_files(self._sources, report)
         require_within_limit(self._sources, data, are_bytes=is_byte_tokenizer(tokenizer))
         self._log: SegmentLog | None = None
-        if folder and self._reader.saves_segments:
-            self._log = SegmentLog(folder, self._key())
         self._position = Position()
         self._chats_to_try: list[Conversation] = []
         self.defaults = defaults_in(tokenizer)
@@ -113,44 +128,80 @@ class Preparation:
         `data.max_tokens` only reduces the total that `progress` gets. `write_shards` enforces it.
         """
         meter = _ProgressMeter(progress, self._data.max_tokens)
-        records = self._records(meter)
-        if self._given_tokenizer.chat_template:
-            records = self._decide_defaults(records)
+        before = deepcopy(self._report)
+        records = self._reader.records(self._sources, self._report, meter.on_bytes)
+        head = self._head(records)
+        following = list(islice(records, 1))
+        records = chain(head, following, records)
+        first = [record for _, record in head]
+        overview, data = self._overview(first, progress, has_more=bool(following))
+        if data != self._data:
+            self._adopt(data)
+            self._report.restore(before)
+            records = self._reader.records(self._sources, self._report, meter.on_bytes)
+        self.defaults = overview.defaults
+        self._chats_to_try = overview.chats
+        self.validation = self.validation or validation_in_data(
+            self._data,
+            self._base,
+            self._sources,
+            overview.report,
+            self._task or guess_task(first),
+            self.tokenizer,
+            self._report,
+        )
+        if self._folder and self._reader.saves_segments:
+            self._log = SegmentLog(self._folder, self._key())
         task, encoder, records = choose_encoder(
-            records, self._data, self._task, self.tokenizer, self._report
+            self._without_copies(records), self._data, self._task, self.tokenizer, self._report
         )
         self._task = task
         examples = meter.counted(self._resumed(encoder, records, meter))
-        return task, nonempty(examples, self._report)
+        return task, self._checked(nonempty(examples, self._report))
 
-    def _decide_defaults(
-        self, records: Iterator[tuple[int, Record]]
-    ) -> Iterator[tuple[int, Record]]:
-        """Decides the template's defaults, and returns an iterator that still has all `records`.
-
-        The decision rests on the first records. If more follow that are here and are all trained
-        on, it rests on the very first and a sample of them all.
-        """
+    def _head(self, records: _Numbered) -> list[tuple[int, Record]]:
+        """Takes the first records, which take about a second to read."""
         size = SEGMENT_CHARACTERS // 2  # What is read ahead must not reach beyond a saved segment.
         if self._data.max_tokens:
             size = min(size, USUAL_CHARACTERS_PER_TOKEN * self._data.max_tokens)
         rows = islice(records, self._reader.rows_surveyed)
-        head = list(until_full(rows, lambda item: _segment_share(item[1]), size))
-        following = list(islice(records, 1))
-        sample = [record for _, record in head]
-        if following and can_sample_all(self._data):
-            with suppress(UserError):  # The tokenizing reports a later fault, with its true line.
-                sample[1:] = records_from_all_over(self._reader, self._sources, DataReport())
-        chats = [record for record in sample if isinstance(record, Conversation)]
-        self.defaults = defaults_of_rows(chats, self._given_tokenizer)
-        self._chats_to_try = [chats[index] for index in evenly_spaced(len(chats), CHATS_TRIED)]
-        return chain(head, following, records)
+        return list(until_full(rows, lambda item: _segment_share(item[1]), size))
 
-    def _records(self, meter: "_ProgressMeter", start: int = 0) -> Iterator[tuple[int, Record]]:
-        """Yields the records from source `start` on, without copies of validation records."""
-        report = self._report
-        for index, record in self._reader.records(self._sources, report, meter.on_bytes, start):
-            if not (self.validation and self.validation.leaves_out(record, report)):
+    def _overview(
+        self, first: list[Record], progress: Progress | None, *, has_more: bool
+    ) -> tuple[Overview, DataSpec]:
+        """Returns the overview, and the table [data] with what it has settled.
+
+        If a decision needs more than the `first` records, all are read an extra time.
+        """
+        data = self._data
+        overview = Overview.of(first, self._report, self._given_tokenizer)
+        if has_more:
+            if not overview.needs_all_rows(data):
+                return overview, data
+            report = DataReport()
+            records = map(itemgetter(1), self._reader.records(self._sources, report, progress))
+            room = CHARACTERS_PER_TOKEN_MAX * (data.max_tokens or math.inf)
+            trained_on = until_full(records, num_characters, room)
+            overview = Overview.of(trained_on, report, self._given_tokenizer)
+        return overview, settled(data, overview.report)
+
+    def _adopt(self, data: DataSpec) -> None:
+        """Reads all data, also `data.eval_paths`, with what the overview has settled."""
+        self._data = data
+        self._reader = reader_for(self._task, data, self._given_tokenizer)
+        if self.validation:
+            self.validation = Validation(data, self._base, self._task, self._given_tokenizer)
+
+    def _checked(self, examples: Iterator[Example]) -> Iterator[Example]:
+        """Yields the examples, and then counts the bad rows, with those that the encoder found."""
+        yield from examples
+        require_few_bad_rows(self._data, self._report)
+
+    def _without_copies(self, records: _Numbered) -> _Numbered:
+        """Yields the records that are no copies of validation records."""
+        for index, record in records:
+            if not (self.validation and self.validation.leaves_out(record, self._report)):
                 yield index, record
 
     def _resumed(
@@ -167,7 +218,8 @@ class Preparation:
         if saved_report:
             start = self._position
             self._report.restore(DataReport())  # The saved report covers what is reread.
-            pieces = self._pieces(encoder, self._records(meter, start.source))
+            rest = self._reader.records(self._sources, self._report, meter.on_bytes, start.source)
+            pieces = self._pieces(encoder, self._without_copies(rest))
             deque(islice(pieces, start.num_pieces), maxlen=0)  # Skip the pieces that were saved.
             self._report.restore(saved_report)
         yield from self._tokenized(encoder, pieces)

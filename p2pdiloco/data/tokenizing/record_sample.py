@@ -1,4 +1,4 @@
-"""Reads a sample of a run's records, for the decisions that must precede the tokenizing."""
+"""Reads a sample of a run's records, to which a new draft of a spec is fitted."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,22 +26,11 @@ def sampled_records(
     records = _first_records(reader, sources, report, 1)
     size = sum(map(num_characters, records))
     has_more = len(records) == reader.rows_surveyed or size > CHARACTERS_READ
-    if has_more and can_sample_all(data):
+    # Of a dataset, the rest would have to be downloaded, and beyond `max_tokens` it is not learnt.
+    if has_more and not (data.dataset or data.max_tokens):
         with suppress(UserError):  # The check reports a later fault, with its true line.
-            records[1:] = records_from_all_over(reader, sources, report)
+            records[1:] = _first_records(reader, as_sample(sources), report, SAMPLE_FACTOR_MAX)
     return records
-
-
-def can_sample_all(data: DataSpec) -> bool:
-    """Returns whether more than the start of the data is here, and is trained on."""
-    return not (data.dataset or data.max_tokens)
-
-
-def records_from_all_over(
-    reader: TaskReader, sources: Sequence[Source], report: DataReport
-) -> list[Record]:
-    """Returns records from all parts of all files."""
-    return _first_records(reader, as_sample(sources), report, SAMPLE_FACTOR_MAX)
 
 
 def _first_records(

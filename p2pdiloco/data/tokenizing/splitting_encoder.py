@@ -11,7 +11,7 @@ from functools import cached_property
 import numpy as np
 from tokenizers import Encoding
 
-from p2pdiloco.data.chat.rendering import RenderedChat, UnusableChatError
+from p2pdiloco.data.chat.rendering import LeftOutChatError, RenderedChat, UnusableChatError
 from p2pdiloco.data.chat.splitting import ChatSplitter, PlannedPiece
 from p2pdiloco.data.chat.token_count import TokenCounter
 from p2pdiloco.data.classes import count_answer
@@ -79,7 +79,7 @@ class SplittingEncoder(ChatEncoder):
         counts.num_chats += 1
         chat_size = num_characters(whole)
         pieces: list[Example] = []
-        causes = dict[str, None]()
+        causes = dict[str, UnusableChatError]()
         num_characters_lost = 0
         for planned in splitter.pieces():
             counts.num_answers += planned.num_answers
@@ -87,11 +87,11 @@ class SplittingEncoder(ChatEncoder):
             try:
                 pieces += self._trees(self._tokenized(planned, size))
             except UnusableChatError as error:
-                causes[str(error)] = None
+                causes[str(error)] = error
                 counts.num_answers_lost += planned.num_answers
                 num_characters_lost += size
         if not pieces:
-            raise UnusableChatError(next(iter(causes), "no answer to learn"))
+            raise next(iter(causes.values()), LeftOutChatError("no answer to learn"))
         for cause in causes:
             self._report.warn(f"a piece of a long chat is left out: {cause}", whole.origin)
         self._report.num_characters_lost += num_characters_lost
@@ -128,7 +128,7 @@ class SplittingEncoder(ChatEncoder):
     def _beyond_length(self, planned: PlannedPiece, size: int) -> UnusableChatError:
         """Notes the length that a piece needs, and returns the error that leaves it out."""
         self._report.note_long(planned.num_tokens, size)
-        return UnusableChatError(f"no answer within {self._limit}")
+        return LeftOutChatError(f"no answer within {self._limit}")
 
     def _count_tokens(self, piece: Conversation) -> int:
         """Measures a candidate for a piece. One that the template refuses does not fit."""

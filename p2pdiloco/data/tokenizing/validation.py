@@ -1,21 +1,26 @@
-"""Reads the owner's validation files, `data.eval_paths`, which are then the held-out data."""
+"""Reads the rows that are set aside for evaluation: `data.eval_paths`, or a split of the data."""
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
+import math
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from hashlib import blake2b
 from itertools import islice
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
+from p2pdiloco.data.checks.refusals import require_few_bad_rows
+from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Example, Record
-from p2pdiloco.data.sources import Source
+from p2pdiloco.data.sources import Source, evaluation_sources, file_sources, of_split
 from p2pdiloco.data.task_reader import reader_for
-from p2pdiloco.data.tokenizing.examples import to_examples
-from p2pdiloco.errors import UserError
-from p2pdiloco.files.splits import USUAL_SPLITS
+from p2pdiloco.data.tokenizing.examples import num_characters, to_examples
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.files.splits import TRAIN, preferred_first, selected_splits
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 
@@ -29,8 +34,11 @@ class Validation:
 
     The constructor reads the files, and raises UserError if they have no rows. They are read as
     text unless the `task` has a reader of its own, which may need the `tokenizer`. Of several
-    splits, the first among `USUAL_SPLITS` is read.
+    splits, the first among `EVALUATION_SPLITS` is read.
     """
+
+    name = "data.eval_paths"
+    """What messages call these records."""
 
     def __init__(
         self,
@@ -39,26 +47,24 @@ class Validation:
         task: DataFormat | None = None,
         tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> None:
-        errors = []
-        for split in USUAL_SPLITS:
-            self.report = DataReport()
-            update = {"source": "files", "paths": data.eval_paths, "dataset": None, "split": split}
-            self._data = data.model_copy(update=update)
-            self._reader = reader_for(task, self._data, tokenizer)
-            try:
-                with _naming_the_key():
-                    self.sources = self._reader.files(base, self.report)
-                    records = self._records(DataReport())
-                    self._origins = {self._digest(each): each.origin for each in records}
-                return
-            except UserError as error:
-                errors.append(error)
-        raise errors[0]
+        self._task = task
+        self._tokenizer = tokenizer
+        self.report = DataReport()
+        data = data.model_copy(update={"paths": data.eval_paths})
+        with self._naming_errors():
+            self.files = file_sources(data.paths, base, self.report, TRAIN)
+            self._select(data, "", self.files)  # No split is selected, so the report lists all.
+            seen = DataReport()
+            of_split(self.files, "", seen)
+            with suppress(UserError):
+                deque(self._records(seen), maxlen=0)
+            self._select(data, next(iter(preferred_first(seen.other_splits)), TRAIN), self.files)
+            self._read()
 
     def without_its_files(self, sources: list[Source], report: DataReport) -> list[Source]:
         """Returns the training sources without the validation files, which may share their
         folder."""
-        validation_paths = {Path(source.name).resolve() for source in self.sources}
+        validation_paths = {Path(source.name).resolve() for source in self.files}
         remaining = []
         for source in sources:
             if source.kind == "file" and Path(source.name).resolve() in validation_paths:
@@ -77,15 +83,26 @@ class Validation:
         so."""
         origin = self._origins.get(self._digest(record))
         if origin:
-            report.skip("a copy of a row in data.eval_paths", f"{record.origin} = {origin}")
+            report.skip(f"a copy of a row in {self.name}", f"{record.origin} = {origin}")
         return bool(origin)
 
     def examples(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> Iterator[Example]:
         """Yields the examples, in the format of the training data."""
         records = self._records(self.report)
-        with _naming_the_key():
+        with self._naming_errors():
             _, examples = to_examples(records, self._data, task, tokenizer, self.report)
             yield from examples
+            require_few_bad_rows(self._data, self.report)
+
+    def _select(self, data: DataSpec, split: str, files: Sequence[Source]) -> None:
+        """Prepares to read one split of the files."""
+        update = {"source": "files", "eval_paths": data.paths, "dataset": None, "split": split}
+        self._data = data.model_copy(update=update)
+        self._reader = reader_for(self._task, self._data, self._tokenizer)
+        self.sources = self._reader.data_files(of_split(files, split, DataReport()))
+
+    def _read(self) -> None:
+        self._origins = {self._digest(each): each.origin for each in self._records(DataReport())}
 
     def _records(self, report: DataReport) -> Iterator[Record]:
         records = (record for _, record in self._reader.records(self.sources, report))
@@ -98,11 +115,67 @@ class Validation:
         text = json.dumps(self._reader.identity(record), sort_keys=True)
         return blake2b(text.encode(), digest_size=16).digest()
 
+    @contextmanager
+    def _naming_errors(self) -> Iterator[None]:
+        """Prefixes any UserError with the name of these records."""
+        try:
+            yield
+        except UserError as error:
+            option = " (--eval-data)" if self.name == Validation.name else ""
+            raise UserError(f"{self.name}{option}: {error}") from error
 
-@contextmanager
-def _naming_the_key() -> Iterator[None]:
-    """Prefixes any UserError with the spec key and the option that name the validation files."""
-    try:
-        yield
-    except UserError as error:
-        raise UserError(f"data.eval_paths (--eval-data): {error}") from error
+
+class _SplitOfData(Validation):
+    """The records of an evaluation split of the training data."""
+
+    def __init__(
+        self,
+        data: DataSpec,
+        split: str,
+        files: Sequence[Source],
+        task: DataFormat | None,
+        tokenizer: PreTrainedTokenizerBase,
+    ) -> None:
+        self.name = f'the split "{split}"'
+        self._task = task
+        self._tokenizer = tokenizer
+        self.report = DataReport()
+        self.files = list(files)
+        self._select(data, split, files)
+        self._read()
+
+    def _records(self, report: DataReport) -> Iterator[Record]:
+        """Of data that is cut to `max_tokens`, this reads less than the training does."""
+        room = self._data.max_tokens or math.inf
+        return until_full(super()._records(report), num_characters, room)
+
+
+def validation_in_data(
+    data: DataSpec,
+    base: Path,
+    training: Sequence[Source],
+    seen: DataReport,
+    task: DataFormat,
+    tokenizer: PreTrainedTokenizerBase,
+    report: DataReport,
+) -> Validation | None:
+    """Returns the first of the data's evaluation splits that the task can use, if there is any.
+
+    `seen` is the report of a reading of the `training` sources. A split that is of no use, such as
+    test rows without answers, is noted in `report`.
+    """
+    files = evaluation_sources(data, base)
+    inside = set(seen.other_splits) if seen.names_splits else set()
+    splits = {*inside, *(file.split for file in files)} - selected_splits(data.split)
+    for split in preferred_first(splits):
+        mixed = training if split in inside else ()
+        sources = [*(replace(source, split=source.split or TRAIN) for source in mixed), *files]
+        try:
+            validation = _SplitOfData(data, split, sources, task, tokenizer)
+            next(validation.examples(task, tokenizer))
+        except UserError as error:
+            report.skip(f'the split "{split}", which cannot be held out', one_line(error))
+        else:
+            validation.report.restore(DataReport())
+            return validation
+    return None

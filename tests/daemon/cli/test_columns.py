@@ -344,7 +344,9 @@ def test_a_last_column_without_a_name_is_left_out_or_named(name: str) -> None:
     list(read_records(read_spec_file(Path("t.toml")).data, Path(), report := DataReport()))
     assert report.columns_with("left out") == ["unnamed_3"]
     WRITERS[name](Path(name), {"ticket": TEXTS * 2, "": [""] * 30 + ["late"] * 50})
-    chats = taught(None, "--prompt-column ticket --completion-column unnamed_2", name)
+    chats = taught(
+        None, "--prompt-column ticket --completion-column unnamed_2 --skip-bad-rows", name
+    )
     assert [answer for _, answer in chats] == ["late"] * 50
 
 
@@ -356,7 +358,11 @@ def test_a_header_is_found_above_a_full_last_column_without_a_name(name: str) ->
 
 def test_a_cell_does_not_slip_into_a_column_without_a_name() -> None:
     Path("t.csv").write_text("text,label,\na,x,\nb,y,note\nc,d,x,\ne,y\n")
-    chats = taught(None, "--prompt-column text --completion-column label")
+    flags = "--prompt-column text --completion-column label"
+    with pytest.raises(UserError, match=r"(?s)t\.csv, line 4: .*quote cells.*--skip-bad-rows"):
+        taught(None, flags)
+    assert not Path("t.toml").exists()
+    chats = taught(None, f"{flags} --skip-bad-rows")
     assert chats == [["a", "x"], ["b", "y"], ["e", "y"]]
 
 
@@ -616,13 +622,13 @@ def test_an_existing_file_keeps_its_meaning() -> None:
     assert taught({"text": TEXTS, "category": CLASSES}) == TEXTS
 
 
-def test_only_a_new_file_learns_lists_and_rows_with_label_0() -> None:
+def test_only_a_new_file_learns_lists() -> None:
     table: Table = {"q": ["a", "b", "c"], "target": ["x", "y", ["z"]], "label": [1, 0, 1]}
     WRITERS["t.jsonl"](Path("t.jsonl"), table)
     keys = 'paths = ["t.jsonl"]\nprompt_column = "q"\ncompletion_column = "target"'
     Path("t.toml").write_text(f'name = "t"\n[data]\n{keys}\n[end]\nepochs = 3\n')
     flags = "--prompt-column q --completion-column target"
-    assert taught(None, flags, "t.jsonl") == [["a", "x"]]
+    assert taught(None, flags, "t.jsonl") == [["a", "x"], ["b", "y"]]
     Path("t.toml").unlink()
     assert taught(None, flags, "t.jsonl") == [["a", "x"], ["b", "y"], ["c", '["z"]']]
 

@@ -67,9 +67,8 @@ def test_data_with_a_similar_name_is_read(names: str) -> None:
     assert read("data")[0] == names.split()
 
 
-@pytest.mark.parametrize("name", ["logs/a.jsonl", "dev_team_chats.jsonl"])
-def test_leaving_out_most_of_a_folder_draws_a_warning(name: str) -> None:
-    write("a.jsonl", name)
+def test_leaving_out_most_of_a_folder_draws_a_warning() -> None:
+    write("a.jsonl", "logs/a.jsonl")
     assert "larger than all that is read" in read("data")[1]
     write("longer-than-the-other.jsonl")
     assert "larger than all that is read" not in read("data")[1]

@@ -16,8 +16,8 @@ LINES = "".join(f"{json.dumps(row)}\n" for row in ROWS)
 MESSAGES = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "Hi"}]
 
 
-def read(path: Path, report: DataReport | None = None) -> list[PromptRow]:
-    return list(read_prompts(path.name, DataSpec(), path.parent, report or DataReport()))
+def read(path: Path, report: DataReport | None = None, **keys: bool) -> list[PromptRow]:
+    return list(read_prompts(path.name, DataSpec(**keys), path.parent, report or DataReport()))
 
 
 @pytest.mark.parametrize(
@@ -49,8 +49,10 @@ def test_a_text_file_has_a_prompt_on_each_line(tmp_path: Path) -> None:
 def test_bad_rows_are_skipped_and_reported(tmp_path: Path) -> None:
     bad = [{"prompt": " "}, {"prompt": [{"role": "x"}]}, {"prompt": "x" * ROW_BYTES_MAX}]
     (tmp_path / "a.jsonl").write_text(2 * LINES + "\n".join(map(json.dumps, bad)))
-    assert read(tmp_path / "a.jsonl", report := DataReport()) == 2 * ROWS
+    assert read(tmp_path / "a.jsonl", report := DataReport(), skip_bad_rows=True) == 2 * ROWS
     assert len(report.skipped) == len(bad)
+    with pytest.raises(UserError, match=r"(?s)prompt is empty.*--skip-bad-rows"):
+        read(tmp_path / "a.jsonl")
 
 
 @pytest.mark.parametrize(("name", "text"), [("a.jsonl", '{"ask": "1"}'), ("a.csv", "ask,b\n1,2")])

@@ -448,7 +448,7 @@ def test_of_a_dataset_only_the_split_is_read(
     for name, rows in splits.items():
         write(table(rows), f"plain/{name}.csv")
     assert read("saved")[0] == TEXTS
-    assert read("plain")[0] == TEXTS and "named like test data" in read("plain")[1]
+    assert read("plain")[0] == TEXTS and "other split: test" in read("plain")[1]
     for name in ("saved", "plain"):
         assert read(dataset=name)[0] == TEXTS
         assert read(dataset=name, split="test")[0] == TEXTS[:1]
@@ -475,7 +475,7 @@ def test_streamed_json_does_not_depend_on_the_chunks(
     rows = [ROWS[0], *values]
     text = json.dumps({"tags": [1], "data": rows, "version": 1.25}, indent=indent)
     chunks = (text[start : start + size] for start in range(0, len(text), size))
-    parser = json_rows.JsonRows(Shapes(DataSpec()), "train", DataReport(), "data")
+    parser = json_rows.JsonRows(Shapes(DataSpec()), DataReport(), "data")
     assert [row for _, row in parser.from_values(chunks)] == rows
 
 

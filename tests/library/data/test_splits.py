@@ -1,83 +1,162 @@
-"""Data that is named like a test split is left out, or is trained on with a warning."""
+"""Rows that the data calls test rows are the held-out set, and are never trained on."""
 
 import json
+import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import datasets
+import openpyxl
 import pytest
 
 from p2pdiloco.data.formats import json_rows
-from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.prompts import held_out_prompts, read_prompts
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.tokenizing.validation import Validation
-from p2pdiloco.files.splits import EVALUATION_SPLITS
+from p2pdiloco.data.tokenizing import preparation
+from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.spec import DataSpec
 
-UNUSUAL_SPLITS = ("holdout", "held_out", "testing", "evaluation", "Test", "val_data", "devSet")
-ROW = {"question": "Q", "answer": "A"}
+Splits = dict[str, list[dict[str, str]]]
+NAMES = ("test", "Validation", "val", "DEV", "holdout", "held_out", "testing", "devSet")
 
 
-def read(folder: Path, content: object, **keys: Any) -> tuple[int, DataReport]:
-    """Returns the number of records in a JSON file, and the report."""
-    (folder / "a.json").write_text(json.dumps(content))
-    data = DataSpec(source="files", paths=("a.json",), **keys)
-    report = DataReport()
-    return len(list(read_records(data, folder, report))), report
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.parametrize("split", EVALUATION_SPLITS)
-def test_a_key_of_a_usual_split_is_left_out(tmp_path: Path, split: str) -> None:
-    num_records, report = read(tmp_path, {"train": [ROW] * 2, split: [ROW] * 3})
-    assert num_records == 2
-    assert report.skipped['not part of data.split "train"'].count == 3
-    assert not report.warnings
+def rows(letters: str) -> list[dict[str, str]]:
+    return [{"prompt": f"{letter}?", "answer": "!"} for letter in letters]
 
 
-@pytest.mark.parametrize("rules", ["0.6", "0.7"])
-@pytest.mark.parametrize("whole_max", [10, 10_000], ids=["streamed", "whole"])
-@pytest.mark.parametrize("split", UNUSUAL_SPLITS)
-def test_a_key_of_an_unusual_split_is_still_read_and_gets_a_warning(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, split: str, whole_max: int, rules: str
-) -> None:
-    monkeypatch.setattr(json_rows, "WHOLE_CHARACTERS_MAX", whole_max)
-    num_records, report = read(tmp_path, {"train": [ROW] * 2, split: [ROW] * 3}, rules=rules)
-    assert num_records == 5
-    [warning] = report.warnings
-    assert warning.startswith(f"key {split} is named like test data, but its rows are trained on")
+def as_lines(name: str, items: list[dict[str, str]]) -> str:
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text("".join(json.dumps(row) + "\n" for row in items))
+    return name
 
 
-@pytest.mark.parametrize("split", ["test", "holdout"])
-def test_nested_questions_of_a_test_split_get_a_warning(tmp_path: Path, split: str) -> None:
-    part = {"context": "A story.", "qas": [ROW, ROW]}
-    num_records, report = read(tmp_path, {"train": part, split: part}, rules="0.7")
-    assert num_records == 4
-    [warning] = report.warnings
-    assert warning.startswith(f"key {split} is named like test data")
+def in_column(splits: Splits, column: str = "split") -> list[dict[str, str]]:
+    return [row | {column: split} for split, items in splits.items() for row in items]
 
 
-@pytest.mark.parametrize("split", [*EVALUATION_SPLITS, *UNUSUAL_SPLITS])
-def test_a_cell_that_names_a_test_split_gets_a_warning(tmp_path: Path, split: str) -> None:
-    _, report = read(tmp_path, [ROW | {"split": "train"}, ROW | {"split": split}])
-    [(warning, note)] = report.warnings.items()
-    assert warning.startswith("column split may say what not to learn")
-    assert note.count == 1
+def as_keys(splits: dict[str, Any]) -> str:
+    Path("all.json").write_text(json.dumps(splits))
+    return "all.json"
 
 
-@pytest.mark.parametrize("key", ["data", "latest", "interval"])
-def test_a_key_that_names_no_split_gets_no_warning(tmp_path: Path, key: str) -> None:
-    assert not read(tmp_path, {key: [ROW]})[1].warnings
+def as_csv(splits: Splits) -> str:
+    lines = [",".join(row.values()) for row in in_column(splits)]
+    Path("all.csv").write_text("\n".join(["prompt,answer,Set", *lines]))
+    return "all.csv"
 
 
-def test_a_split_that_is_asked_for_gets_no_warning(tmp_path: Path) -> None:
-    num_records, report = read(tmp_path, {"train": [ROW], "holdout": [ROW] * 3}, split="holdout")
-    assert num_records == 3
-    assert not report.warnings
+def as_parquet(splits: Splits) -> str:
+    datasets.Dataset.from_list(in_column(splits, "subset")).to_parquet("all.parquet")
+    return "all.parquet"
 
 
-def test_a_file_for_validation_gives_its_holdout_without_a_warning(tmp_path: Path) -> None:
-    (tmp_path / "a.json").write_text(json.dumps({"train": [ROW], "holdout": [ROW] * 3}))
-    data = DataSpec(source="files", paths=("b.json",), eval_paths=("a.json",))
-    validation = Validation(data, tmp_path)
-    report = DataReport()
-    assert len(list(validation._records(report))) == 3
-    assert not report.warnings
+def as_sheets(splits: Splits) -> str:
+    book = openpyxl.Workbook()
+    for split, items in splits.items():
+        sheet = book.create_sheet(split)
+        for cells in (items[0], *(row.values() for row in items)):
+            sheet.append(list(cells))
+    book.save("all.xlsx")
+    return "all.xlsx"
+
+
+def as_files(splits: Splits, pattern: str = "all/boats_{}.jsonl") -> str:
+    for split, items in splits.items():
+        as_lines(pattern.format(split), items)
+    return "all"
+
+
+def as_saved(splits: Splits) -> str:
+    saved = {split: datasets.Dataset.from_list(items) for split, items in splits.items()}
+    datasets.DatasetDict(saved).save_to_disk("all")
+    return "all"
+
+
+FORMS: dict[str, Callable[[Splits], str]] = {
+    "keys": as_keys,
+    "column": lambda splits: as_lines("all.jsonl", in_column(splits)),
+    "CSV": as_csv,
+    "Parquet": as_parquet,
+    "sheets": as_sheets,
+    "files": as_files,
+    "folders": lambda splits: as_files(splits, "all/{}/0.jsonl"),
+    "archive": lambda splits: shutil.make_archive("all", "zip", as_files(splits)),
+    "saved": as_saved,
+}
+
+
+def prepared(*paths: str, **keys: Any) -> tuple[str, str]:
+    """Returns the letters of the rows that are trained on, and of those that are held out."""
+    data = DataSpec(source="files", paths=paths, rules="0.7", **keys)
+    tokenizer = load_tokenizer("bytes")
+    made = Preparation(data, "text", tokenizer, Path(), DataReport())
+    task, examples = made.examples()
+    held_out = made.validation.examples(task, tokenizer) if made.validation else ()
+    trained, spared = ("".join(chr(e.tokens[0]) for e in part) for part in (examples, held_out))
+    return "".join(sorted(trained)), spared
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_validation_rows_are_held_out_and_test_rows_stay_unused(form: str) -> None:
+    path = FORMS[form]({"train": rows("abc"), "Test": rows("xy"), "val": rows("vw")})
+    assert prepared(path) == ("abc", "vw")
+    assert prepared(path, eval_paths=(as_lines("quiz.jsonl", rows("q")),)) == ("abc", "q")
+    assert prepared(as_lines("more.jsonl", rows("m")), eval_paths=(path,)) == ("m", "vw")
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_data_that_has_only_test_rows_is_trained_on(form: str) -> None:
+    assert prepared(FORMS[form]({"test": rows("xy")})) == ("xy", "")
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_the_prompts_of_rl_are_held_out_alike(form: str) -> None:
+    path = FORMS[form]({"train": rows("abc"), "test": rows("xy")})
+    trained = read_prompts(path, DataSpec(), Path(), DataReport())
+    assert [row["prompt"] for row in trained] == ["a?", "b?", "c?"]
+    assert [row["prompt"] for row in held_out_prompts(path, DataSpec(), Path())] == ["x?", "y?"]
+
+
+@pytest.mark.parametrize("form", ["keys", "CSV", "files"])
+@pytest.mark.parametrize("name", NAMES)
+def test_all_forms_know_the_same_names(name: str, form: str) -> None:
+    assert prepared(FORMS[form]({"Training": rows("ab"), name: rows("x")})) == ("ab", "x")
+
+
+@pytest.mark.parametrize("name", ["latest", "interval", "unit test generation"])
+def test_another_subset_is_trained_on(name: str) -> None:
+    assert prepared(as_csv({"train": rows("ab"), name: rows("x")})) == ("abx", "")
+
+
+def test_test_rows_at_the_end_of_large_data_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_rows, "WHOLE_CHARACTERS_MAX", 10)
+    monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 400)
+    assert prepared(as_keys({"train": rows("abcdefg"), "test": rows("x")})) == ("abcdefg", "x")
+
+
+def test_nested_questions_keep_their_split() -> None:
+    parts = {"train": {"qas": rows("ab")}, "holdout": {"qas": rows("x")}}
+    assert prepared(as_keys(parts)) == ("ab", "x")
+
+
+def test_a_copy_of_a_held_out_row_is_not_trained_on() -> None:
+    assert prepared(as_csv({"train": rows("abx"), "test": rows("x")})) == ("ab", "x")
+
+
+def test_test_rows_without_answers_are_neither_held_out_nor_refused() -> None:
+    unlabelled = [{"prompt": "x?", "answer": ""}]
+    assert prepared(as_csv({"train": rows("ab"), "test": unlabelled})) == ("ab", "")
+
+
+@pytest.mark.parametrize(
+    ("split", "trained"), [("all", "abx"), ("train+test", "abx"), ("test", "x")]
+)
+def test_the_spec_may_select_other_splits(split: str, trained: str) -> None:
+    assert prepared(as_csv({"train": rows("ab"), "test": rows("x")}), split=split) == (trained, "")

@@ -110,8 +110,8 @@ def _add_data_options(parser: argparse._ActionsContainer) -> None:
         default=[],
         metavar="PATH",
         help="your validation files for text or chats, in the formats of --data; the model is "
-        "evaluated on them, and they are sent to the members (default: about 2 %% of --data is "
-        "held out, unless that is small)",
+        "evaluated on them, and they are sent to the members (default: the validation or test "
+        "rows of --data, or else about 2 %% of it, unless that is small)",
     )
     parser.add_argument(
         "--max-tokens",
@@ -119,6 +119,14 @@ def _add_data_options(parser: argparse._ActionsContainer) -> None:
         metavar="N",
         help="take only the start of the data, such as 500M tokens; the rest is neither "
         "downloaded nor read (default: all of it)",
+    )
+    parser.add_argument(
+        "--skip-bad-rows",
+        dest="data.skip_bad_rows",
+        action="store_const",
+        const=True,
+        help="train even if more than 1 %% of the rows cannot be read, and leave those out "
+        "(data.skip_bad_rows)",
     )
     parser.add_argument(
         "--own-data",

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from p2pdiloco.data.checks.dropped_data import with_length_advice
 from p2pdiloco.data.checks.judgement import Judge
+from p2pdiloco.data.checks.refusals import require_few_bad_rows
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED
@@ -104,7 +105,9 @@ def _write_tokens(
     _make_empty(files.data)
     write_shards = shard_writer_for(definition_of_format(kind), data)
     length = data.sequence_length
-    made = write_shards(examples, kind, tokenizer, length, files.data, data.max_tokens)
+    validation = preparation.validation
+    test_rows = validation.examples(kind, preparation.tokenizer) if validation else None
+    made = write_shards(examples, kind, tokenizer, length, files.data, data.max_tokens, test_rows)
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
     held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
@@ -144,6 +147,7 @@ def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress:
     images = prepare_images(source, processing.resize, report, progress)
     _make_empty(files.data)
     made = write_image_shards(images, classes, processing.size, files.data, report)
+    require_few_bad_rows(data, report)
     return f"{made.num_images:,} images to train on, {made.num_held_out:,} held out"
 
 

@@ -41,6 +41,7 @@ from p2pdiloco_daemon.owner.drafting.pictures import (
     refuse_text_model,
     with_picture_task,
 )
+from p2pdiloco_daemon.owner.drafting.row_check import with_rows_checked
 from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, with_settings
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
@@ -78,7 +79,7 @@ def draft_run(
     end = draft.end
     if not os.path.lexists(file):
         columns, column_notes = _columns(draft, file.parent, options, cache, must_settle_columns)
-        draft = with_settings(draft, columns)
+        draft = with_rows_checked(with_settings(draft, columns), file.parent)
         implied = _implied_by_node(draft, options)
         draft = with_settings(draft, implied)
         fixed = [*options.settings, *implied]

@@ -27,6 +27,14 @@ SETTING_FLAGS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
     "data.text_column": ("text-column dataset-text-field", str, "NAME", "a column of plain text"),
     "data.messages_column": ("messages-column", str, "NAME", "a column of conversations"),
     "data.system": ("system system-prompt", str, "TEXT", "a system message for chats without one"),
+    "data.label_means": (
+        "label-means",
+        *(str.lower, "WHAT", "a column label beside chats is a class, or a verdict on the answer"),
+    ),
+    "data.answer_numbers": (
+        "answer-numbers",
+        *(str.lower, "HOW", "a multiple choice's answer counts from-0 or from-1, or is its text"),
+    ),
     "inner.learning_rate": ("learning-rate lr", float, "RATE", "AdamW's peak rate, such as 2e-4"),
     "inner.batch_size": (
         "batch-size per-device-train-batch-size batch bs",
@@ -47,13 +55,16 @@ SETTING_FLAGS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
 }
 """For each spec key: its flags, separated by spaces, their type, metavar and help text."""
 
+SWITCH_FLAGS = {"data.header": "--no-header", "data.skip_bad_rows": "--skip-bad-rows"}
+"""The flags that take no value, by the spec key that they set."""
+
 
 def settings_in(parsed: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the values that the options set, by `table.key`.
 
     Raises UserError for options that contradict each other, and for an empty column name.
     """
-    values = {key: parsed[key] for key in (*SETTING_FLAGS, "data.header")}
+    values = {key: parsed[key] for key in (*SETTING_FLAGS, *SWITCH_FLAGS)}
     flags = {key: value for key, value in values.items() if value is not None}
     prompts = flags.get("data.prompt_column", ())
     if len(prompts) == 1:
@@ -116,8 +127,8 @@ def _as_names(value: object) -> str | list[str]:
 
 def _flag(key: str) -> str:
     """Returns the flag that sets a spec key, for use in messages."""
-    if key == "data.header":
-        return "--no-header"
+    if key in SWITCH_FLAGS:
+        return SWITCH_FLAGS[key]
     if key not in SETTING_FLAGS:
         return f"--set {key}"
     names = SETTING_FLAGS[key][0].split()

@@ -82,9 +82,9 @@ def write_data(
         return WrittenData(task, example_tokens_max)
     data_set = inputs.data
     files.data.mkdir(parents=True, exist_ok=True)
-    validation = data_set.validation
     with progress_bar("tokenizing") as progress:
         data_task, examples = data_set.examples(progress)
+        validation = data_set.validation
         held_out = validation.examples(data_task, data_set.tokenizer) if validation else None
         num_embeddings = probes.num_embeddings(model)
         if len(tokenizer) > num_embeddings:
@@ -157,6 +157,7 @@ def _data_facts(
         sample_targets=preview.targets,
         sample_rejected=preview.rejected,
         validation_files=replace(validation.report, answers=Answers()) if validation else None,
+        validation_name=validation.name if validation else "",
         num_validation=written.num_validation,
         num_copies=written.num_copies,
         num_rows=written.num_rows,

@@ -14,11 +14,11 @@ from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import find_files, locate
 from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.sources import Source, file_sources, list_sources
+from p2pdiloco.data.sources import Source, evaluation_sources, file_sources, list_sources
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.exclusions import is_hidden, metadata_names
 from p2pdiloco.files.model_files import is_tokenizer_file
-from p2pdiloco.files.splits import USUAL_SPLITS
+from p2pdiloco.files.splits import TRAIN
 from p2pdiloco.spec import DataSpec, RunSpec
 
 HUB_TIMEOUT_S = 5.0
@@ -60,17 +60,17 @@ def training_files(draft: RunSpec, base: Path, is_known: Callable[[Path], bool])
         if draft.traits.classifies_images:
             return _image_files(data, base)
         if data.dataset:
-            return _with_data(list_sources(data, base, DataReport()), draft, is_known)
+            sources = [*list_sources(data, base, DataReport()), *evaluation_sources(data, base)]
+            return _with_data(sources, draft, is_known)
         return _with_data(file_sources(data.paths, base, DataReport(), data.split), draft, is_known)
     return []
 
 
 def validation_files(draft: RunSpec, base: Path, is_known: Callable[[Path], bool]) -> list[Path]:
-    """Returns the files of `data.eval_paths`, from the first split that has any."""
-    for split in USUAL_SPLITS:
-        with suppress(UserError, OSError):
-            sources = file_sources(draft.data.eval_paths, base, DataReport(), split)
-            return _with_data(sources, draft, is_known)
+    """Returns the files of `data.eval_paths`."""
+    with suppress(UserError, OSError):
+        sources = file_sources(draft.data.eval_paths, base, DataReport(), TRAIN)
+        return _with_data(sources, draft, is_known)
     return []
 
 

@@ -79,7 +79,9 @@ class DataFacts(BaseModel):
     sample_rejected: str = ""
     """The rejected answer, if the first example is a preference pair."""
     validation_files: DataReport | None = None
-    """The report on the files of `data.eval_paths`, from which the held-out examples then come."""
+    """The report on `data.eval_paths` or on the data's test rows, if those are held out."""
+    validation_name: str = "data.eval_paths"
+    """What messages call those rows."""
     num_validation: int = 0
     """The examples in those files, of which only a sample may be held out."""
     num_copies: int = 0
@@ -603,7 +605,7 @@ def _held_out_lines(data: DataFacts, mark: Mark) -> list[str]:
     if data.num_held_out < data.num_validation:
         count = f"an even sample of the {count}"
     return [
-        f"held out: {count} in data.eval_paths, and nothing of the training data",
+        f"held out: {count} in {data.validation_name}, and nothing of the training data",
         *(f"held out: {mark(line)}" for line in data.validation_files.lines()),
     ]
 

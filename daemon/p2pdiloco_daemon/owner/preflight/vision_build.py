@@ -5,6 +5,7 @@ from pathlib import Path
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
 
+from p2pdiloco.data.checks.refusals import require_few_bad_rows
 from p2pdiloco.data.classification.reader import open_images, prepare_images, usual_side
 from p2pdiloco.data.classification.shards import Classes, ImageSummary, write_image_shards
 from p2pdiloco.errors import UserError
@@ -122,7 +123,9 @@ def _write_images(
     classes = Classes(data.classes or source.classes, bool(data.classes), as_in_checkpoint)
     with progress_bar("reading the images") as progress:
         images = prepare_images(source, processing.resize, report, progress)
-        return write_image_shards(images, classes, processing.size, files.data, report)
+        written = write_image_shards(images, classes, processing.size, files.data, report)
+    require_few_bad_rows(inputs.draft.data, report)
+    return written
 
 
 def _original_model(inputs: Inputs, config: PretrainedConfig) -> PreTrainedModel:

@@ -192,13 +192,13 @@ def test_reasoning_is_found_beyond_the_first_rows(
     assert list(faults(trained, row_of("reasoning"))) == []
 
 
-def test_reasoning_that_the_sample_has_missed_is_warned_of(tmp_path: Path) -> None:
+def test_a_model_that_never_reasons_is_evaluated_without_reasoning(tmp_path: Path) -> None:
     asking = train(QWEN3.tokenizer(), [row_of("plain")], tmp_path).asking
     report = DataReport()
     chat = Conversation(row_of("inline")["messages"], "row 1")
     [example] = to_examples(iter([chat]), DataSpec(sequence_length=512), "chat", asking, report)[1]
     assert "Thought" not in asking.decode(example.tokens)
-    assert list(report.warnings) == [THINKING_IS_OFF]
+    assert list(report.left_out) == [THINKING_IS_OFF]
 
 
 def test_the_lost_reasoning_of_a_greeting_is_warned_of(tmp_path: Path) -> None:

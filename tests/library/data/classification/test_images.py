@@ -28,7 +28,7 @@ from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import DataReport, Pixels
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.files.splits import IMAGE_EVALUATION_SPLITS
+from p2pdiloco.files.splits import EVALUATION_SPLITS
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD
 
@@ -169,7 +169,7 @@ def test_val_is_held_out_and_a_class_that_it_lacks_gives_up_some(
         ("trainset", "valset"),
         ("TrainData", "test1"),
         ("train/train", "test/test"),
-        *(("train", split) for split in IMAGE_EVALUATION_SPLITS),
+        *(("train", split) for split in EVALUATION_SPLITS),
     ],
 )
 def test_splits_are_recognized_by_a_word_of_their_name(
@@ -320,8 +320,9 @@ def test_a_plain_parquet_file_of_bytes_and_numbers_is_read(tmp_path: Path) -> No
 def test_a_table_beside_the_images_may_name_their_classes(tmp_path: Path) -> None:
     folder = write_photos(tmp_path, ["flat"], 6) / "flat"
     rows = [{"file_name": f"{n}.png", "label": "odd" if n % 2 else "even"} for n in range(6)]
-    rows = [{**row, "split": "train"} for row in rows]
+    splits = ["train"] * 4 + ["Val", "test"]
+    rows = [{**row, "Split": split} for row, split in zip(rows, splits, strict=True)]
     (folder / "metadata.jsonl").write_text("\n".join(map(json.dumps, rows)))
     written = Written(tmp_path, "flat")
-    assert written.counts == {"even": 2, "odd": 2}
-    assert "warning: column split" in written.notes
+    assert written.counts == {"even": 2, "odd": 1}  # No row holds out the class odd.
+    assert "other split: test" in written.notes

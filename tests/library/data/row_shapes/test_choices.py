@@ -1,20 +1,20 @@
-"""An answer that points to a choice is shown by the prompt, or else the owner is warned."""
+"""A prompt shows its choices with their marks, and the answer is a mark or a choice's text."""
 
 import csv
 import json
-import shlex
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import pyarrow.parquet
 import pytest
 
-from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.row_shapes.choices import ROWS_JUDGED
 from p2pdiloco.data.tables.columns import completion_keys
 from p2pdiloco.data.tables.fallback_columns import with_keys
+from p2pdiloco.data.tokenizing import preparation
+from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 NEW = DataSpec(source="files", paths=("data",), rules="0.7")
@@ -22,7 +22,7 @@ COLOURS = ["red", "green", "blue", "white"]
 FROM_0 = [0, 1, 2, 3]
 FROM_1 = [1, 2, 3, 4]
 LETTERS = list("ABCD")
-ARC = {"text": COLOURS, "label": LETTERS}
+ASKED = "Which?\n\nA. red\nB. green\nC. blue\nD. white"
 ENDINGS = ["jsonl", "csv", "parquet"]
 
 
@@ -37,10 +37,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rows_of(choices: dict[str, Any], answers: list[Any], name: str = "answer") -> list[Any]:
-    return [
-        {"question": f"Which boat is number {number}?", **choices, name: answer}
-        for number, answer in enumerate(answers * 5)
-    ]
+    return [{"question": "Which?", **choices, name: answer} for answer in answers]
 
 
 def write(rows: list[Any], ending: str = "jsonl") -> None:
@@ -56,125 +53,88 @@ def write(rows: list[Any], ending: str = "jsonl") -> None:
         path.write_text("\n".join(map(json.dumps, rows)))
 
 
-def warning(*names: str, count: int | None = None, **keys: object) -> str:
-    """Returns the warning about choices, if the columns `names` are read, or else the usual."""
+def learnt(*names: str, **keys: object) -> tuple[set[str], list[str]]:
+    """Returns the prompts and the answers, if the columns `names` are read, or else the usual."""
     data = with_keys(NEW, completion_keys(names[:-1], names[-1])) if names else NEW
-    report = DataReport()
-    list(islice(read_records(data.model_copy(update=keys), Path(), report), count))
-    return "".join(each for each in report.warnings if "choices," in each)
+    tokenizer = load_tokenizer("bytes")
+    made = Preparation(data.model_copy(update=keys), "text", tokenizer, Path(), DataReport())
+    parts = [tokenizer.decode(each.tokens).rpartition("\n\n") for each in made.examples()[1]]
+    return {prompt for prompt, _, _ in parts}, [answer for _, _, answer in parts]
 
 
-@pytest.mark.parametrize("ending", ["jsonl", "parquet"])
-@pytest.mark.parametrize("answers", [FROM_0, FROM_1, list("0123"), [0.0, 1.0], list("abcd")])
-@pytest.mark.parametrize("choices", [{"choices": COLOURS}, {"options": COLOURS}, {"choices": ARC}])
-def test_a_mark_that_a_list_does_not_show_is_warned_of(
-    choices: dict[str, Any], answers: list[Any], ending: str
-) -> None:
+@pytest.mark.parametrize("answers", [FROM_0, FROM_1, list("0123"), LETTERS, list("abcd"), COLOURS])
+@pytest.mark.parametrize(
+    ("choices", "ending"),
+    [
+        *(({"choices": COLOURS}, ending) for ending in ENDINGS),
+        ({"choices": {"text": COLOURS, "label": LETTERS}}, "parquet"),
+        ({"options": columns(*LETTERS)}, "jsonl"),
+        ({"options": ASKED.splitlines()[2:]}, "jsonl"),
+        ({"endings": COLOURS}, "parquet"),
+        ({"answer_options": "|".join(COLOURS)}, "csv"),
+        (columns(*LETTERS), "csv"),
+        (columns("opa", "opb", "opc", "opd"), "csv"),
+        (columns("option1", "option2", "option3", "option4"), "jsonl"),
+    ],
+)
+def test_choices_get_their_marks(choices: dict[str, Any], ending: str, answers: list[Any]) -> None:
     write(rows_of(choices, answers), ending)
-    assert "replace each answer with the text of its choice" in warning()
+    assert learnt() == ({ASKED}, COLOURS if answers == COLOURS else LETTERS)
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
-@pytest.mark.parametrize(
-    ("choices", "answers"),
-    [
-        ({"endings": COLOURS}, list("0123")),
-        ({"choices": COLOURS}, LETTERS),
-        ({"answer_options": "|".join(COLOURS)}, FROM_1),
-        (columns("opa", "opb", "opc", "opd"), FROM_0),
-        (columns("sol1", "sol2"), [0, 1]),
-        (columns("choice1", "choice2", "choice3", "choice4"), FROM_0),
-        (columns("answera", "answerb", "answerc"), [1, 2, 3]),
-        (columns("a", "b", "c", "d"), FROM_0),
-    ],
-)
-def test_a_mark_that_named_columns_do_not_show_is_warned_of(
-    choices: dict[str, Any], answers: list[Any], ending: str
+@pytest.mark.parametrize("choices", [{"choices": COLOURS}, columns(*"abcd")])
+def test_named_columns_get_them_too(choices: dict[str, Any]) -> None:
+    write(rows_of(choices, FROM_0, "label"))
+    assert learnt("question", "label") == learnt("question", *choices, "label")
+    assert learnt("question", "label") == ({ASKED}, LETTERS)
+
+
+def test_the_last_row_may_tell_how_the_answers_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 400)
+    write(rows_of({"choices": COLOURS}, [1] * 9 + [4]))
+    assert learnt() == ({ASKED}, ["A"] * 9 + ["D"])
+
+
+@pytest.mark.parametrize("answers", [[1, 2], [0, 1, 2, 4]])
+def test_numbers_that_may_count_either_way_are_refused(answers: list[int]) -> None:
+    write(rows_of({"choices": COLOURS}, answers))
+    with pytest.raises(UserError, match=r"column answer .*line 1.*--answer-numbers from-0"):
+        learnt()
+    assert learnt(answer_numbers="from-1", skip_bad_rows=True)[1][:2] == ["A", "B"]
+
+
+@pytest.mark.parametrize(("answers", "expected"), [([2, 8], ["2", "8"]), ([2, 0], ["C", "A"])])
+def test_numbers_are_texts_only_if_each_is_a_choice(
+    answers: list[int], expected: list[str]
 ) -> None:
-    write(rows_of(choices, answers, "label"), ending)
-    assert "does not show" in warning("question", *choices, "label")
-    assert "not in the prompt" in warning("question", "label")
+    write(rows_of({"choices": [2, 4, 6, 8]}, answers))
+    assert learnt()[1] == expected
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
-@pytest.mark.parametrize(
-    ("choices", "answers"),
-    [
-        (columns("A", "B", "C", "D"), LETTERS),
-        (columns("option_a", "option_b"), ["(a)", "(b)"]),
-        (columns("option1", "option2"), [1, 2]),
-        ({"endings": ["0. red", "1. green"]}, [0, 1]),
-    ],
-)
-def test_the_flags_of_the_warning_bring_the_marks_into_the_prompt(
-    choices: dict[str, Any], answers: list[Any], ending: str
-) -> None:
-    write(rows_of(choices, answers), ending)
-    words = shlex.split(warning().partition("add them with ")[2])
-    names = [word for word in words if not word.startswith("--")]
-    assert names == ["question", *map(str.lower, choices), "answer"]
-    assert not warning(*names)
+def test_choices_that_the_question_lists_are_not_repeated() -> None:
+    write([row | {"question": ASKED} for row in rows_of({"choices": COLOURS}, FROM_0)])
+    assert learnt() == ({ASKED}, COLOURS)
 
 
 @pytest.mark.parametrize(
-    ("choices", "answers"),
+    ("others", "name"),
     [
-        ({"choices": COLOURS}, LETTERS),
-        ({"choices": COLOURS}, COLOURS),
-        ({"choices": ARC}, LETTERS),
-        ({"choices": {"text": COLOURS, "label": list("1234")}}, list("1234")),
-        ({"options": columns(*LETTERS)}, LETTERS),
-        ({"options": ["A)21", "B)22"]}, ["A", "B"]),
-        ({"choices": FROM_1}, FROM_1),
-        ({"choices": ["1 boat", "2 boats"]}, [1, 2]),
-        ({"choices": COLOURS, "passage": "The boats are in the harbour."}, LETTERS),
+        ({"tags": COLOURS}, "label"),
+        ({"options": COLOURS}, "rating"),
+        ({"answers": ["0", "1", "one"]}, "label"),
+        (columns("sentence1", "sentence2"), "label"),
+        (columns("a", "b", "c"), "answer"),
     ],
 )
-def test_an_answer_that_the_prompt_shows_is_not_warned_of(
-    choices: dict[str, Any], answers: list[Any]
-) -> None:
-    write(rows_of(choices, answers))
-    assert not warning()
+def test_ratings_amounts_and_classes_stay_as_they_are(others: dict[str, Any], name: str) -> None:
+    write(rows_of(others, [0, 1], name))
+    assert learnt("question", name) == ({"Which?"}, ["0", "1"])
 
 
-@pytest.mark.parametrize(
-    ("others", "answers", "name"),
-    [
-        ({}, FROM_0, "answer"),
-        ({}, LETTERS, "answer"),
-        ({"tags": COLOURS}, FROM_1, "label"),
-        ({"options": COLOURS}, FROM_1, "rating"),
-        ({"options": COLOURS}, [1, 2, 30, 400], "answer"),
-        ({"choices": None}, FROM_0, "answer"),
-        (columns("sentence1", "sentence2"), [0, 1], "label"),
-        (columns("a", "b"), [0, 1], "label"),
-        ({"solution": "Count the red boats, and then the blue."}, FROM_0, "answer"),
-    ],
-)
-def test_ratings_amounts_and_classes_are_not_warned_of(
-    others: dict[str, Any], answers: list[Any], name: str
-) -> None:
-    write(rows_of(others, answers, name))
-    assert not warning("question", name)
-
-
-@pytest.mark.parametrize(("names", "is_shown"), [(LETTERS, True), (list("0123"), False)])
-def test_a_class_is_judged_by_the_name_that_is_learnt(names: list[str], is_shown: bool) -> None:
-    features = {"answer": {"_type": "ClassLabel", "names": names}}
-    table = pyarrow.Table.from_pylist(rows_of({"choices": COLOURS}, FROM_0))
+@pytest.mark.parametrize("class_names", [False, True])
+def test_the_number_of_a_class_counts_from_0(class_names: bool) -> None:
+    features = {"answer": {"_type": "ClassLabel", "names": LETTERS}}
+    table = pyarrow.Table.from_pylist(rows_of({"choices": COLOURS}, [1, 2]))
     metadata = {"huggingface": json.dumps({"info": {"features": features}})}
     pyarrow.parquet.write_table(table.replace_schema_metadata(metadata), "data/rows.parquet")
-    assert bool(warning(class_names=True)) != is_shown
-    assert warning(class_names=False)
-
-
-def test_the_warning_does_not_wait_for_the_end_of_the_file() -> None:
-    write(rows_of({"choices": COLOURS}, FROM_0 * ROWS_JUDGED))
-    assert warning(count=ROWS_JUDGED)
-
-
-def test_the_rows_are_read_as_a_signed_run_read_them() -> None:
-    write(rows_of({"choices": COLOURS[:2]}, [1]))
-    first: Any = next(read_records(NEW, Path(), DataReport()))
-    contents = [message["content"] for message in first.messages]
-    assert contents == ["Which boat is number 0?\n\n- red\n- green", "1"]
+    assert learnt(class_names=class_names) == ({ASKED}, ["B", "C"])

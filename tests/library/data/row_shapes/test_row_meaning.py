@@ -56,11 +56,17 @@ class Learnt:
     """The texts of some rows, their runs of targets without the end token, and the remarks."""
 
     def __init__(
-        self, *rows: Any, ending: str = "jsonl", template: str = PLAIN, task: DataFormat = "chat"
+        self,
+        *rows: Any,
+        ending: str = "jsonl",
+        template: str = PLAIN,
+        task: DataFormat = "chat",
+        **keys: Any,
     ) -> None:
         tokenizer, report = small_tokenizer(template), DataReport()
         self.texts, self.targets = [], []
-        data = Preparation(saved(rows, ending), task, tokenizer, Path(), report)
+        spec = saved(rows, ending).model_copy(update=keys)
+        data = Preparation(spec, task, tokenizer, Path(), report)
         for example in data.examples()[1]:
             self.texts.append(str(tokenizer.decode(example.tokens)))
             for is_target, run in groupby(range(len(example.tokens)), example.is_target.item):
@@ -88,15 +94,71 @@ def answered(content: object, **keys: object) -> dict[str, object]:
 def test_marked_rows_are_left_out_even_if_they_are_most(
     ending: str, column: str, yes: object, no: object
 ) -> None:
-    rows = [{"messages": [USER, a], column: mark} for a, mark in [(GOOD, yes), *[(BAD, no)] * 7]]
-    learnt = Learnt(*rows, ending=ending)
+    bad = [(BAD | {"content": f"bad {n}"}, no) for n in range(7)]
+    rows = [{"messages": [USER, answer], column: mark} for answer, mark in [(GOOD, yes), *bad]]
+    learnt = Learnt(*rows, ending=ending, label_means="verdict" if column == "Label" else None)
     assert learnt.targets == ["good"]
     assert learnt.remarks.startswith("skipped") and learnt.remarks.endswith("2 more (7 in all)")
 
 
 def test_labels_that_are_classes_are_no_marks() -> None:
     learnt = Learnt(*({**PAIR, "label": label} for label in (2, 0, 1)))
-    assert len(learnt.targets) == 3 and "warning: column label" in learnt.remarks
+    assert len(learnt.targets) == 3 and not learnt.remarks
+
+
+def labelled(answers: list[str], labels: list[object]) -> list[dict[str, object]]:
+    return [answered(a) | {"label": label} for a, label in zip(answers, labels, strict=True)]
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "csv", "parquet"])
+@pytest.mark.parametrize("labels", [[0, 1], [1, 0], [-1, 1], [0.0, 1.0]])
+def test_a_number_that_decides_the_answer_is_a_class(labels: list[object], ending: str) -> None:
+    answers = ["spam", "ham"] * 3
+    assert Learnt(*labelled(answers, labels * 3), ending=ending).targets == answers
+
+
+@pytest.mark.parametrize(
+    ("answers", "labels"),
+    [
+        (["a", "b", "c", "d"], [0, 1, 0, 1]),
+        (["spam", "ham", "spam", "ham"], [False, True, False, True]),
+        (["a", "b", "c", "d"], ["bad", "good", "bad", "neutral"]),
+    ],
+)
+def test_a_label_that_may_be_a_class_or_a_verdict_is_refused_until_a_flag_settles_it(
+    answers: list[str], labels: list[object]
+) -> None:
+    rows = labelled(answers, labels)
+    with pytest.raises(UserError, match=r"column label .*line 1\..*--label-means class.*verdict"):
+        Learnt(*rows)
+    assert Learnt(*rows, label_means="class").targets == answers
+    assert Learnt(*rows, label_means="verdict").targets == answers[1::2]
+
+
+@pytest.mark.parametrize(
+    ("row", "cause"),
+    [
+        ({"messages": [{"role": "customer", "content": "Q"}, GOOD]}, "role"),
+        ({"messages": [USER]}, "no assistant message"),
+        (PAIR | {"completion": "nan"}, "missing value"),
+        (answered("[object Object]"), "missing value"),
+        ({"messages": [{"role": "system", "content": "!"}, USER, GOOD]}, "template refuses"),
+    ],
+)
+def test_more_than_one_bad_row_in_a_hundred_is_refused_unless_a_flag_accepts_it(
+    row: object, cause: str
+) -> None:
+    template = "{{ raise_exception('no') if messages[0].content == '!' else '' }}" + PLAIN
+    unlearnt = [PAIR | {"weight": 0}] * 5
+    assert len(Learnt(*[PAIR] * 99, row, *unlearnt, template=template).targets) == 99
+    with pytest.raises(UserError, match=rf"(?s)1 of the 99 rows.*line 99: .*{cause}.*--skip-bad"):
+        Learnt(*[PAIR] * 98, row, *unlearnt, template=template)
+    assert len(Learnt(PAIR, row, row, template=template, skip_bad_rows=True).targets) == 1
+
+
+@pytest.mark.parametrize("answer", ["None", "null", "N/A", "Nan"])
+def test_an_answer_that_may_name_a_class_is_learnt(answer: str) -> None:
+    assert Learnt(answered(answer), PAIR | {"completion": answer}).targets == [answer] * 2
 
 
 def test_a_marked_document_is_left_out() -> None:
@@ -146,9 +208,13 @@ def test_a_marked_part_is_context(row: object, targets: list[str]) -> None:
     assert (learnt.targets, learnt.remarks) == (targets, "")
 
 
-def test_the_text_task_says_that_it_ignores_marks() -> None:
-    row = {"messages": [USER, {**BAD, "weight": 0}, USER, GOOD]}
-    assert "marked not to learn are learnt" in Learnt(row, task="text").remarks
+def test_the_text_task_learns_no_marked_answer() -> None:
+    in_part = answered(
+        [{"type": "text", "text": "bad", "weight": 0}, {"type": "text", "text": "!"}]
+    )
+    learnt = Learnt({"messages": [USER, {**BAD, "weight": 0}, USER, GOOD]}, in_part, task="text")
+    assert learnt.texts == Learnt(PAIR, task="text").texts
+    assert "marked not to be learnt" in learnt.remarks
 
 
 EARLIER = [{**USER, "content": "P"}, {**GOOD, "content": "before"}, USER]
@@ -252,7 +318,7 @@ def test_calls_and_results_may_be_parts(row: object) -> None:
     ],
 )
 def test_a_row_that_needs_a_picture_is_skipped(row: object, cause: str) -> None:
-    learnt = Learnt(PAIR, row)
+    learnt = Learnt(PAIR, row, skip_bad_rows=True)
     assert learnt.targets == ["good"] and cause in learnt.remarks
 
 
@@ -277,7 +343,6 @@ def test_pictures_in_parquet_are_named_without_being_read() -> None:
         ("usable", False),
         ("flagged", True),
         ("status", "rejected"),
-        ("split", "test"),
     ],
     ids=lambda value: str(value)[:20],
 )

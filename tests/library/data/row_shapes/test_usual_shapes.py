@@ -328,7 +328,7 @@ def pictures_learnt(*paths: str) -> tuple[list[object], DataReport]:
 def test_only_the_training_split_of_class_folders_is_learnt(other: str) -> None:
     answers, report = pictures_learnt("train/boat/0.png", "train/buoy/0.png", other)
     assert answers == ["boat", "buoy"]
-    assert report.skipped and not report.warnings
+    assert report.other_splits and not report.warnings
 
 
 def test_splits_are_not_learnt_as_classes() -> None:

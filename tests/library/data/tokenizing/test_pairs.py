@@ -164,7 +164,8 @@ def test_a_note_is_not_advised_as_the_prompt(tmp_path: Path, note: dict[str, str
 def test_an_empty_list_is_a_gap_in_a_pair(tmp_path: Path) -> None:
     row = {"ticket": "Q", "Better one": [GOOD], "worse": [BAD]}
     keys: dict[str, Any] = NAMED | {"prompt_column": "ticket", "labelled": True}
-    sides, remarks = read(tmp_path / "a.jsonl", row | {"Better one": []}, row, **keys)
+    rows = [row | {"Better one": []}, row]
+    sides, remarks = read(tmp_path / "a.jsonl", *rows, skip_bad_rows=True, **keys)
     assert sides == SIDES and "column better_one is empty" in remarks
 
 
@@ -249,7 +250,7 @@ def test_pairs_without_the_task_get_a_hint_of_it(tmp_path: Path, row: object) ->
 def test_a_row_without_a_preference_is_skipped_with_its_cause(
     tmp_path: Path, row: object, cause: str
 ) -> None:
-    sides, remarks = read(tmp_path / "a.jsonl", PAIR, row)
+    sides, remarks = read(tmp_path / "a.jsonl", PAIR, row, skip_bad_rows=True)
     assert (
         sides == SIDES
         and cause in remarks

@@ -201,7 +201,8 @@ def test_sizes_come_with_the_listing(hub: LocalHub) -> None:
     hub.num_listings = 0
     HfFileSystem.clear_instance_cache()
     prepare(on_hub(), lambda _, total: totals.add(total))
-    assert totals == {sum(hub.sent.values())} and hub.num_listings == num_listings
+    assert totals == {sum(hub.sent.values())}
+    assert hub.num_listings == num_listings + 1  # That one looks for a split to hold out.
 
 
 @pytest.mark.loopback

@@ -1,4 +1,4 @@
-"""The owner's validation files are the held-out data, and a file that looks like one is noticed."""
+"""The owner's validation files are the held-out data, and so is a file that is named like one."""
 
 import gzip
 import json
@@ -168,10 +168,9 @@ def test_the_training_file_itself_is_refused() -> None:
         Prepared("./train.jsonl")
 
 
-def suspects(*paths: str) -> list[str]:
+def set_aside(*paths: str) -> list[str]:
     list(read_records(DataSpec(source="files", paths=paths), Path(), report := DataReport()))
-    notes = (note for what, note in report.warnings.items() if "--eval-data" in what)
-    return [place for note in notes for place in note.places]
+    return [place for note in report.other_splits.values() for place in note.places]
 
 
 @pytest.mark.parametrize(
@@ -182,17 +181,17 @@ def suspects(*paths: str) -> list[str]:
         *("val/0", "val/test"),
     ],
 )
-def test_a_file_that_is_named_for_validation_beside_others_is_warned_of_once(name: str) -> None:
+def test_a_file_that_is_named_for_validation_beside_others_is_set_aside(name: str) -> None:
     path = write(f"{name}.jsonl", chats(range(3)))
-    assert suspects("train.jsonl", path) == [path]
-    assert suspects("train.jsonl", f"{path[:-1]}?") == [path]
+    assert set_aside("train.jsonl", path) == [path]
+    assert set_aside("train.jsonl", f"{path[:-1]}?") == [path]
 
 
 @pytest.mark.parametrize("name", ["latest", "values", "medieval", "devices", "interval", "testa"])
 def test_a_name_that_only_contains_such_a_word_is_not(name: str) -> None:
-    assert suspects("train.jsonl", write(f"{name}.jsonl", chats(range(3)))) == []
+    assert set_aside("train.jsonl", write(f"{name}.jsonl", chats(range(3)))) == []
 
 
 def test_nor_is_the_only_file_or_the_folder_of_all() -> None:
-    assert suspects(write("test.jsonl", chats(range(3)))) == []
-    assert suspects(*(write(f"dev/{n}.jsonl", chats(range(3))) for n in "ab")) == []
+    assert set_aside(write("test.jsonl", chats(range(3)))) == []
+    assert set_aside(*(write(f"dev/{n}.jsonl", chats(range(3))) for n in "ab")) == []

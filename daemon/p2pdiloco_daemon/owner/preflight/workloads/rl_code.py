@@ -17,7 +17,7 @@ from itertools import product
 from pydantic import JsonValue
 
 from p2pdiloco.data.paths import locate, shown
-from p2pdiloco.data.prompts import read_prompts
+from p2pdiloco.data.prompts import held_out_prompts, read_prompts
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import SAMPLE_SIZE, conventions_of_prompts
@@ -78,7 +78,8 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
         data = inputs.draft.data
         needs_prompt = not contents.has_environment
         rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, needs_prompt=needs_prompt)
-        contents = write_rows(rows, files.task, contents)
+        test_rows = held_out_prompts(rl.prompts, data, inputs.base, needs_prompt=needs_prompt)
+        contents = write_rows(rows, files.task, contents, test_rows)
         # Exports need to know the system message that nearly all prompts have, if there is one.
         seeds = _spread_seeds(contents.num_training_rows, SAMPLE_SIZE)
         prompts = [read_row(files.task, TRAINING, seed).get("prompt") for seed in seeds]

@@ -12,11 +12,11 @@ import struct
 from collections.abc import Iterable
 from contextlib import ExitStack, closing
 from hashlib import blake2b
+from itertools import islice
 from pathlib import Path
 
-from pydantic import JsonValue
-
 from p2pdiloco.data.records import PromptRow
+from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.training.code_facts import Contents
 
 CONTENTS_FILE = "contents.json"
@@ -49,23 +49,43 @@ def read_row(folder: Path, part: str, index: int) -> PromptRow:
         return dict(json.loads(rows.readline()))
 
 
-def write_rows(rows: Iterable[PromptRow], folder: Path, contents: Contents) -> Contents:
+def write_rows(
+    rows: Iterable[PromptRow], folder: Path, contents: Contents, test_rows: Iterable[PromptRow] = ()
+) -> Contents:
     """Writes the rows, and returns `contents` with their columns and counts.
 
-    A task that occurs twice is never in both the training and the held-out part. Without an
-    environment, the prompt identifies a task. With one, the whole row does.
+    The first `test_rows` are held out, or without any, a part of the rows. A task is never in both
+    the training and the held-out part. Without an environment, the prompt identifies a task. With
+    one, the whole row does.
     """
+
+    def key_of(row: PromptRow) -> int:
+        task = row if contents.has_environment else row["prompt"]
+        text = json.dumps(task, sort_keys=True).encode()
+        return int.from_bytes(blake2b(text, digest_size=8).digest(), "little")
+
     columns: dict[str, None] = {}
     split = _Split()
+    test_keys = set()
     with ExitStack() as stack:
         training, held_out = (
             stack.enter_context(closing(_Writer(folder, part))) for part in (TRAINING, HELD_OUT)
         )
+        for row in islice(test_rows, HELD_OUT_MAX):
+            columns |= dict.fromkeys(row)
+            test_keys.add(key_of(row))
+            held_out.add(row)
         for row in rows:
             columns |= dict.fromkeys(row)
-            task = row if contents.has_environment else row["prompt"]
-            writer = held_out if split.holds_out(task) else training
-            writer.add(row)
+            key = key_of(row)
+            if not test_keys and split.holds_out(key):
+                held_out.add(row)
+            elif key not in test_keys:
+                training.add(row)
+    if test_keys and not training.num_rows:
+        raise UserError(
+            "rl.prompts: each prompt is also among the test rows; add others to train on"
+        )
     counts = {"num_training_rows": training.num_rows, "num_held_out_rows": held_out.num_rows}
     return contents.model_copy(update={"columns": list(columns), **counts})
 
@@ -77,9 +97,7 @@ class _Split:
         self._first: int | None = None
         self._held: set[int] = set()
 
-    def holds_out(self, task: JsonValue) -> bool:
-        text = json.dumps(task, sort_keys=True).encode()
-        key = int.from_bytes(blake2b(text, digest_size=8).digest(), "little")
+    def holds_out(self, key: int) -> bool:
         if self._first is None:
             self._first = key
         if key != self._first and key % HELD_OUT_ONE_IN == 0 and len(self._held) < HELD_OUT_MAX:

@@ -1,0 +1,41 @@
+"""Refuses a new draft whose data would be refused, if that data is small enough to be read now."""
+
+from collections import deque
+from itertools import islice
+from pathlib import Path
+
+from p2pdiloco.data.checks.refusals import settled
+from p2pdiloco.data.formats.reservoir import until_full
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.tables.file_sample import CHARACTERS_MAX, ROWS_MAX
+from p2pdiloco.errors import UserError
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.task import TaskTraits
+from p2pdiloco_daemon.owner.drafting.settings import with_settings
+
+
+def with_rows_checked(draft: RunSpec, base: Path) -> RunSpec:
+    """Returns the draft with what its rows have shown. Raises UserError if they leave a doubt.
+
+    Larger data, and any other fault, is left to the check that precedes the signing.
+    """
+    traits = draft.traits
+    has_rows = traits.has_sequences and traits.reader == TaskTraits().reader
+    if not (has_rows and draft.data.paths) or draft.data.max_tokens:
+        return draft
+    data = with_defaults(draft).data
+    report = DataReport()
+    records = read_records(data, base, report)
+    try:
+        head = until_full(islice(records, ROWS_MAX), lambda each: len(str(each)), CHARACTERS_MAX)
+        deque(head, maxlen=0)
+        if next(records, None):
+            return draft
+    except UserError:
+        return draft
+    numbers = settled(data, report).answer_numbers
+    if numbers == data.answer_numbers:
+        return draft
+    return with_settings(draft, {"data.answer_numbers": numbers})

@@ -1,0 +1,87 @@
+"""Refuses data that is ambiguous or has many bad rows, by the report of a reading of all of it."""
+
+from typing import get_args
+
+from p2pdiloco.data.limits import ACCEPT_BAD_ROWS
+from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import DataReport, LabelUse
+from p2pdiloco.errors import UserError
+from p2pdiloco.spec.data import AnswerNumbers, DataSpec
+
+BAD_SHARE_MAX = 0.01
+"""The share of bad rows that is skipped without the user's word. Most large data has a few."""
+
+_LABEL_FLAGS = (
+    "add --label-means class to learn all rows, or --label-means verdict to leave those out "
+    "(data.label_means)"
+)
+
+
+def settled(data: DataSpec, report: DataReport) -> DataSpec:
+    """Returns `data` with what its rows have shown, or raises UserError if they leave a doubt."""
+    require_few_bad_rows(data, report)
+    _require_clear_labels(report.labels)
+    numbers = _answer_numbers(report)
+    return data.model_copy(update={"answer_numbers": numbers}) if numbers else data
+
+
+def require_few_bad_rows(data: DataSpec, report: DataReport) -> None:
+    """Raises UserError if too many rows cannot be read, unless `data` accepts their loss."""
+    bad = report.bad_rows
+    if bad.count > BAD_SHARE_MAX * report.num_rows and not data.skip_bad_rows:
+        raise UserError(
+            f"{bad.count:,} of the {report.num_rows:,} rows read cannot be used. The first is "
+            f"{bad.places[0]}\n{ACCEPT_BAD_ROWS}"
+        )
+
+
+def _answer_numbers(report: DataReport) -> AnswerNumbers | None:
+    """Returns the one reading of numeric answers that all rows allow, or None if there are none."""
+    found = report.answer_numbers
+    if not found.column:
+        return None
+    readings: list[AnswerNumbers] = [
+        each for each in get_args(AnswerNumbers) if each not in found.ruled_out
+    ]
+    if "text" in readings or len(readings) == 1:
+        return readings[0]
+    doubt = f"no row tells whether it counts from 0 or from 1, as in {found.first_place}"
+    if not readings:
+        doubt = (
+            f"it does not count from 0 in {found.ruled_out['from-0']}, nor from 1 in "
+            f"{found.ruled_out['from-1']}"
+        )
+    raise UserError(
+        f"column {shown(found.column)} seems to hold the number of the right choice, but {doubt}; "
+        "add --answer-numbers from-0 or from-1, or --answer-numbers text to learn the numbers as "
+        "they are (data.answer_numbers)"
+    )
+
+
+def _require_clear_labels(labels: dict[str, LabelUse]) -> None:
+    """Raises UserError if the column `label` may mean something else than it was taken for.
+
+    Numbers were taken for classes, and words such as "false" for verdicts. A label is evidently a
+    class if it has a third value, or if it always comes with the same answer.
+    """
+    zero = labels.get("0")
+    if zero and "2" not in labels and not _decide_answers(zero, labels.get("1")):
+        raise _unclear(zero, "0")
+    no = labels.get("no")
+    if no and ("other" in labels or ("yes" in labels and _decide_answers(no, labels["yes"]))):
+        raise _unclear(no, 'false, or a word such as "bad",')
+
+
+def _decide_answers(negative: LabelUse, positive: LabelUse | None) -> bool:
+    """Returns whether each of two labels has one answer of its own, which its rows repeat."""
+    if positive is None:
+        return negative.count > 1 and negative.answer is not None
+    answers = {negative.answer, positive.answer}
+    return negative.count + positive.count > 2 and None not in answers and len(answers) == 2
+
+
+def _unclear(use: LabelUse, value: str) -> UserError:
+    return UserError(
+        f"column label is {value} in {use.count:,} of the rows, first in {use.first_place}. That "
+        f"may be a class, or a verdict that the answer is bad; {_LABEL_FLAGS}"
+    )

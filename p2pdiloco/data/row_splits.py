@@ -1,0 +1,50 @@
+"""Finds the split to which a row belongs, by a column such as `split` or by its place."""
+
+from collections.abc import Container
+from typing import Self
+
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import ClassNumber, Row, column_name
+from p2pdiloco.data.column_names import SPLIT_COLUMNS
+from p2pdiloco.data.marks import truth
+from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, split_in, split_named
+
+
+class InSplit(str):
+    """The origin of a row that lies under a split's name, such as a key of JSON."""
+
+    split_name: str | None
+
+    def __new__(cls, origin: str, split_name: str | None = None) -> Self:
+        text = super().__new__(cls, origin)
+        text.split_name = split_name
+        return text
+
+
+def split_of_row(row: Row, learnt_columns: Container[str] = ()) -> str | None:
+    """Returns the split that a row's place or cells name. A column that is learnt names none."""
+    origin, value = row
+    split = origin.split_name if isinstance(origin, InSplit) else None
+    if isinstance(value, dict):
+        for key, cell in value.items():
+            name = column_name(key)
+            if name in SPLIT_COLUMNS and name not in learnt_columns:
+                split = within(split, _split_of_cell(name, cell))
+    return split
+
+
+def _split_of_cell(column: str, cell: JsonValue) -> str | None:
+    """Returns the split that a cell of one of `SPLIT_COLUMNS` names."""
+    if column == "is_test":
+        return "test" if truth(cell) else TRAIN
+    name = cell.name if isinstance(cell, ClassNumber) else cell
+    if not isinstance(name, str):
+        return None
+    # A column such as `subset` may as well hold topics, such as "unit test generation".
+    return split_in(name[:100]) if "split" in column else split_named(name[:100])
+
+
+def within(outer: str | None, inner: str | None) -> str | None:
+    """Returns the split of a part of a whole. All that lies in test data is test data."""
+    return outer if outer in EVALUATION_SPLITS else inner or outer
