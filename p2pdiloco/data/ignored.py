@@ -20,7 +20,6 @@ from p2pdiloco.files.splits import without_evaluation_files
 
 PRIVATE = "ignored by git or named like a secret, so it is read only if --data or a row names it"
 
-IGNORED = PRIVATE
 _NAMED = "this is ignored by git or named like a secret, but is trained on because it is named"
 
 _TEXT_ENDINGS = TABLE_ENDINGS | {".xlsx", ".txt", ".md", ".tar", ".tgz"}
@@ -121,7 +120,9 @@ def _waiver_for(
     if left:
         with_tables = {file.parent for file in uncovered if _has_ending(file, TABLE_ENDINGS)}
         return blanket if all(file.parent in with_tables for file in left) else no_waiver
-    return blanket if uncovered else _hides_data
+    if uncovered:
+        return blanket
+    return _hides_data if left_by(_hides_data) else _hides_anything
 
 
 def _is_blanket(root: PurePath, rule: Rule, path: PurePath, is_folder: bool) -> bool:
@@ -133,6 +134,11 @@ def _is_blanket(root: PurePath, rule: Rule, path: PurePath, is_folder: bool) -> 
 def _hides_data(_rule: Rule, path: PurePath, is_folder: bool) -> bool:
     """Waives every rule for data files, and for the folders that may hold them."""
     return path.name not in _PACKAGES if is_folder else _has_ending(path, _DATA_ENDINGS)
+
+
+def _hides_anything(_rule: Rule, path: PurePath, _is_folder: bool) -> bool:
+    """Waives every rule, in a folder whose data has none of the usual endings."""
+    return path.name not in _PACKAGES
 
 
 def _has_ending(file: PurePath, endings: Collection[str]) -> bool:

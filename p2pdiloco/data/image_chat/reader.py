@@ -10,7 +10,6 @@ from p2pdiloco.data.classification.folders import is_named_like_image
 from p2pdiloco.data.formats.excerpts import EXCERPT_ROWS
 from p2pdiloco.data.formats.reservoir import reservoir
 from p2pdiloco.data.formats.unpacking import UnpackedSize
-from p2pdiloco.data.ignored import IGNORED
 from p2pdiloco.data.image_chat.chat import PictureChat
 from p2pdiloco.data.image_chat.folders import PictureFolder, picture_folder
 from p2pdiloco.data.image_chat.references import PictureFiles
@@ -57,9 +56,6 @@ def read_picture_chats(
 def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]:
     """Returns the data files. The pictures that lie among them are read when a row names them."""
     sources = list_sources(data, base, report)
-    if IGNORED in report.skipped:
-        what = "a picture that a row names is trained on even if git ignores it"
-        report.warn(what, shown(data.dataset or ", ".join(data.paths)))
     data_files = data_files_among(sources, data)
     if sources and not data_files:
         names = shown(data.dataset or ", ".join(data.paths))

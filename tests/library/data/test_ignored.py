@@ -151,7 +151,7 @@ def test_ignored_pictures_are_left_to_the_rows_that_name_them() -> None:
     repository("images/ private.csv", "labels.csv", "private.csv", "images/1.jpg")
     report = DataReport()
     [source] = list_picture_sources(DataSpec(source="files", paths=(".",)), Path(), report)
-    assert source.name == "labels.csv"
+    assert source.name == "labels.csv" and not report.warnings
 
 
 @pytest.mark.parametrize("split", ["train", "train[:100%]"])
@@ -239,6 +239,7 @@ def test_the_rule_of_the_data_is_waived_in_all_paths(first: str) -> None:
         ("diary.txt *.txt", "book.txt", "diary.txt"),
         ("*.txt *.csv", "book.txt", "passwords.csv"),
         ("*.jsonl *.yaml", "chats.jsonl", "local.yaml"),
+        ("*.rst secrets.yaml", "book.rst", "secrets.yaml"),
         ("* mine/", "book.rst", "mine/diary.rst"),
         ("data/ local.yaml", "data/book.txt", "local.yaml"),
         ("data/ venv/", "data/book.txt", "venv/iris.csv"),
