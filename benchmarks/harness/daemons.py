@@ -33,6 +33,7 @@ from p2pdiloco_daemon.status.control import request_headers
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET, SIBLING_SOCKET
+from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.training.learner.handshake import SOCKET_OWNER
 
 T = TypeVar("T")
@@ -216,9 +217,15 @@ class PagedDaemon(Daemon):
         return wait_until(f"the page of {self.name}", self._find_page)
 
     @property
+    def token(self) -> str:
+        """The token of its page, once that answers. A supervised daemon does not print it."""
+        if not self._token:
+            self.get()
+        return self._token
+
+    @property
     def page_with_token(self) -> str:
-        """The address that it has printed, which opens the whole page."""
-        return f"{self.page}/?token={self._token}"
+        return f"{self.page}/?token={self.token}"
 
     @property
     def port(self) -> int:
@@ -229,9 +236,8 @@ class PagedDaemon(Daemon):
         if self._page is None:
             with self.log.open(errors="replace") as log:
                 log.seek(self._log_start)
-                told = re.search(r"the status page is at (\S+)/(?:\?token=(\w+))?\n", log.read())
-            if told:
-                self._page, self._token = told.groups("")
+                told = re.search(r"the status page is at (\S+)/(?:\?token=\w+)?\n", log.read())
+            self._page = told[1] if told else None
         return self._page
 
     def status(self) -> JsonObject | None:
@@ -242,9 +248,13 @@ class PagedDaemon(Daemon):
         url = f"{page}/api/status?token={self._token}"
         try:
             status: JsonObject = json.loads(self.ask(url, timeout_s=2))
-            return status
         except (OSError, ValueError, http.client.HTTPException):
             return None
+        noted = noted_page(Path(status["directory"])) if status.get("is_redacted") else None
+        if noted is None or noted.token == self._token:
+            return status
+        self._token = noted.token
+        return self.status()
 
     def get(self) -> JsonObject:
         """Waits for its status."""
@@ -393,7 +403,7 @@ class NodeProcess(PagedDaemon):
 
     def post(self, name: str, body: bytes = b"") -> None:
         """Asks for an action that its page offers."""
-        url, headers = f"{self.page}/api/{name}", request_headers(self._token)
+        url, headers = f"{self.page}/api/{name}", request_headers(self.token)
         self.ask(urllib.request.Request(url, body, headers, method="POST"))
 
     def settle(self) -> None:

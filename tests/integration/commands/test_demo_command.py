@@ -67,7 +67,8 @@ def outcome_with_a_kill(tmp_path: Path, *arguments: str, gain: float = 1.0) -> J
             wait_until("all to merge", partial(has_merged, demo, port + offset, MERGES))
         wait_until("the demo to tell so", partial(says_that_node_2_merges, tmp_path / "said"))
         pid = pid_of(tmp_path / "demo" / "node-2")
-        assert f"{port + 1}/ (process {pid})" in (tmp_path / "said").read_text()
+        line = rf"{port + 1}/\?token=\w+ \(process {pid}\)"
+        assert re.search(line, (tmp_path / "said").read_text())
         os.kill(pid, signal.SIGKILL)
         before = wait_until("a status", lambda: status_of(port))["merges_total"]
         wait_until("more merges", partial(has_merged, demo, port, before + 2 * MERGES))
