@@ -137,6 +137,7 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
         ("problem", (own.get("control") or {}).get("problem")),
         ("for newcomers", (own.get("access") or {}).get("join_command")),
         ("page", _address(whole)),
+        ("node's page", None if whole is own else _address(own)),
     ]
     lines = [own["sentence"], *_row_lines(dict.fromkeys(rows))]
     lines += _card_lines(_cards(whole).get("headline", []))

@@ -203,7 +203,8 @@ def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
         token = note_page(bootstrap_peer, 1).token
         assert shown().startswith("Following.") and f"/?token={token}\n" in shown()
         with lock_directory(node):
-            note_page(node, 2)
+            own_token = note_page(node, 2).token
+            assert token in shown() and own_token in shown()
             assert shown().startswith("Training.") and "whole run     Following." in shown()
             assert "The bootstrap peer:\nFollowing." in shown("--all")
             assert shown("--dir", str(bootstrap_peer)).startswith("Following.")
