@@ -55,6 +55,7 @@ from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, WorkerLoad
 from p2pdiloco_daemon.training.rl.worker.trajectories import LocalWorker
@@ -107,9 +108,9 @@ class Workload:
     sync: dict[str, object] = field(default_factory=dict)
     """Keys that the draft sets."""
 
-    def step(self, number: int) -> turns.Step:
+    def step(self, number: int, draw: int) -> turns.Step:
         prompts = (PROMPT_TOKENS,) * self.num_groups
-        return turns.Step(number=number, prompt_tokens=prompts, group_size=GROUP_SIZE)
+        return turns.Step(number=number, prompt_tokens=prompts, group_size=GROUP_SIZE, draw=draw)
 
     def answer_tokens(self, turn: TurnId) -> int:
         """Draws an answer's length, which is the same for whichever worker generates it."""
@@ -254,6 +255,7 @@ class PacedNode:
             Rules(turns_max=1, tokens_max=TOKENS_MAX, answer_tokens_max=ANSWER_TOKENS_MAX),
             spec.sync.inner_steps,
             checker,
+            RewardWatch(self.view, workload.num_groups, GROUP_SIZE),
         )
         node.start_learner(learner)
         node.tasks.create_task(self._engine.run(), name="engine")

@@ -492,9 +492,10 @@ class DispatcherIdle:
 
 @dataclass(frozen=True, slots=True)
 class CodeFailed:
-    """In an RL run: this machine cannot run the owner's code, though others can."""
+    """In an RL run: the owner's code fails on this machine, which stays out for `pause_s`."""
 
     reason: str
+    pause_s: float
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,8 +62,6 @@ IDLE_S = 60.0
 Otherwise an unresponsive peer would cost a timeout in every term that it leads.
 """
 IDLE_MAX_S = 3600.0
-ASIDE_S = 600.0
-"""A node on which the owner's code fails stays out of the rounds for this long."""
 UNBELIEVED_AFTER = 3
 """After this many consecutive failures, the heads that a peer announces are ignored."""
 REFUSALS_KEPT = 64
@@ -449,8 +447,11 @@ class CoreState:
 
     @property
     def stands_aside(self) -> bool:
-        """Whether this node stays out of the rounds, because the owner's code has failed on it."""
-        return self.now < self.aside_until
+        """Whether this node stays out of the rounds, because the owner's code has failed on it.
+
+        The end of a run needs no code, so the node takes part in that.
+        """
+        return self.now < self.aside_until and not self.is_ending
 
     @property
     def ready_peers(self) -> list[PeerId]:

@@ -30,6 +30,7 @@ from p2pdiloco_daemon.network.client import Busy, Refused, Unreachable
 from p2pdiloco_daemon.training.rl.dispatch.arbiter import Arbiter
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import (
     DOUBTED,
     NotYet,
@@ -68,10 +69,10 @@ def rollout_config(step: int) -> RolloutConfig:
     )
 
 
-def step_of(number: int) -> Step:
+def step_of(number: int, draw: int = 0) -> Step:
     rules = rollout_config(number)
     prompts = [len(rules.conversation(g * GROUP_SIZE).tokens) for g in range(NUM_GROUPS)]
-    return Step(number=number, prompt_tokens=tuple(prompts), group_size=GROUP_SIZE)
+    return Step(number=number, prompt_tokens=tuple(prompts), group_size=GROUP_SIZE, draw=draw)
 
 
 def episode_of(step: int, trajectory: int, salt: str = "") -> Episode:
@@ -249,6 +250,7 @@ class Node:
             checker,
             lambda: self,
         )
+        self.watch = RewardWatch(self, NUM_GROUPS, GROUP_SIZE)
         self.dispatcher_ = Dispatcher(
             self,
             lambda peer: self.worker if peer == name else Remote(world.peers_of(name), peer),
@@ -258,6 +260,7 @@ class Node:
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
             checker,
+            self.watch,
         )
 
     @property
@@ -285,6 +288,9 @@ class Node:
 
     def skip_synchronizer(self, reason: str) -> None:
         self.world.passed_over.append(self.me)
+
+    def step_aside(self, reason: str, seconds: float) -> None:
+        self.world.aside_until[self.me] = asyncio.get_running_loop().time() + seconds
 
     def note(self, text: str) -> None:
         self.notes.append(text)
@@ -411,6 +417,8 @@ class World:
     dead: dict[PeerId, float] = field(default_factory=dict)
     """Since when."""
     deaf: set[PeerId] = field(default_factory=set)
+    aside_until: dict[PeerId, float] = field(default_factory=dict)
+    """Who has stepped aside, and so is not elected."""
     nodes: dict[PeerId, Node] = field(default_factory=dict)
     claims: dict[PeerId, PeerId] = field(default_factory=dict)
     """Who dispatches in the view of some nodes, where it is not the usual."""
@@ -427,9 +435,10 @@ class World:
         now = asyncio.get_running_loop().time()
         return [n for n in self.nodes if n not in self.dead or now < self.dead[n] + SILENCE_S]
 
-    def dispatcher_seen_by(self, name: PeerId) -> PeerId:
-        seen = self.seen()
-        return self.claims.get(name, seen[self.version % len(seen)])
+    def dispatcher_seen_by(self, name: PeerId) -> PeerId | None:
+        now = asyncio.get_running_loop().time()
+        seen = [each for each in self.seen() if now >= self.aside_until.get(each, now)]
+        return self.claims.get(name, seen[self.version % len(seen)] if seen else None)
 
     def start(self, name: PeerId) -> Node:
         self._lives[name] += 1

@@ -22,6 +22,7 @@ RULES: tuple[Callable[[Facts], Finding | None], ...] = (
     machine.learner_dead,
     machine.learner_stuck,
     machine.rollouts_dead,
+    run.reward_fails,
     network.key_in_use,
     network.connection,
     network.unavailable,

@@ -114,6 +114,10 @@ class Facts:
 
     is_step_overdue: bool = False
     """Whether an RL step takes much longer than those before it."""
+    reward_failure: str | None = None
+    """Why an RL run's reward keeps failing: on this node or, at the bootstrap peer, on a member."""
+    failing_names: Sequence[str] = ()
+    """The names of those members, which only the bootstrap peer knows."""
     learning: Learning | None = None
     """The RL results of all members, which only the bootstrap peer has."""
     poor_gain: GainEstimate | None = None

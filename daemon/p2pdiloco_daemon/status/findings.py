@@ -29,6 +29,7 @@ class Cause(Enum):
     LEARNER_DEAD = "learner_dead", "Learner down", "bad", NodeState.ERROR
     LEARNER_STUCK = "learner_stuck", "Learner stuck", "bad", NodeState.ERROR
     ROLLOUTS_DEAD = "rollouts_dead", "Rollout worker down", "bad", None
+    REWARD_FAILS = "reward_fails", "Reward fails", "bad", None
     KEY_IN_USE = "key_in_use", "Key used twice", "warn", None
     NETWORK_DOWN = "network_down", "Network process down", "warn", None
     REFUSED = "refused", "Refused", "bad", None

@@ -10,6 +10,7 @@ step counts, words the status sentence, and asks to have a round put off while t
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from p2pdiloco.display import duration
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.pacing.policies import Moment
@@ -18,7 +19,7 @@ from p2pdiloco.protocol.accounting.ledger import BRANCH
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning import learner
 from p2pdiloco.protocol.membership import REPORTERS_MAX
-from p2pdiloco.protocol.state import ASIDE_S, Lease
+from p2pdiloco.protocol.state import Lease
 from p2pdiloco.protocol.wire import (
     Committed,
     ContributionReady,
@@ -198,12 +199,10 @@ class QuorumStrategy(Strategy):
             case events.DispatcherIdle(reason):
                 # The event occurs only in RL, whose runs have a single fragment.
                 synchronizer.skip_synchronizer(state.registers[0], reason)
-            case events.CodeFailed(reason) if not state.stands_aside:
-                state.aside_until = state.now + ASIDE_S
-                state.note(f"this node steps aside for {ASIDE_S / 60:.0f} minutes: {reason}")
+            case events.CodeFailed(reason, pause_s):
+                state.aside_until = max(state.aside_until, state.now + pause_s)
+                state.note(f"this node steps aside for {duration(pause_s)}: {reason}")
                 self.heartbeats.broadcast()
-            case events.CodeFailed():
-                pass
             case _:
                 raise AssertionError(f"{event} in a run with synchronizers")
 
@@ -279,7 +278,7 @@ class QuorumStrategy(Strategy):
     def describe(self, peers: str, activity: str) -> str:
         state = self.state
         if state.stands_aside:
-            return f"Standing aside for {ASIDE_S / 60:.0f} minutes; the run continues with {peers}."
+            return "Standing aside, because the run's code fails here."
         if state.lacks_quorum:
             return (
                 f"Training with {peers}; {state.config.times.quorum} nodes are needed for a merge, "

@@ -1,18 +1,38 @@
 """Derives a step's tasks and seeds from nothing but the run, the step and their assignee.
 
-No node can thus choose easy tasks or favourable noise, and a verifier knows what was assigned.
+No worker can thus choose easy tasks or favourable noise, and a verifier knows what was assigned.
 
-Trajectory i belongs to group i // group_size. A group shares its environment's seed, but each
-trajectory has its own sampling noise.
+A step normally has one *draw* of tasks, number 0. If that brings no reward, its dispatcher makes
+another. A trajectory's number holds its draw, and its index within the draw.
+
+The trajectory with index i belongs to the draw's group i // group_size. A group shares its
+environment's seed, but each trajectory has its own sampling noise.
 """
 
 from dataclasses import dataclass
 from hashlib import blake2b
 
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.wire import HELD_MAX
 
 SHARED = PeerId("")
 """The assignee of the tasks that a dispatcher places."""
+
+
+def trajectory_of(draw: int, index: int) -> int:
+    """Returns a trajectory's number. A draw has at most `HELD_MAX` trajectories."""
+    return draw * HELD_MAX + index
+
+
+def index_of(trajectory: int) -> int:
+    """Returns a trajectory's index within its draw."""
+    return trajectory % HELD_MAX
+
+
+def group_of(trajectory: int, group_size: int) -> int:
+    """Returns the number of a trajectory's group, which no group of another draw has."""
+    index = index_of(trajectory)
+    return trajectory - index + index // group_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +52,7 @@ class StepTasks:
         return self.num_groups * self.group_size
 
     def group_of(self, trajectory: int) -> int:
-        return trajectory // self.group_size
+        return group_of(trajectory, self.group_size)
 
     def environment_seed(self, trajectory: int) -> int:
         """Returns a seed below 2^63, the same for a whole group."""

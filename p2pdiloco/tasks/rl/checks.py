@@ -32,7 +32,7 @@ from hashlib import blake2b
 
 from p2pdiloco.learn.text import Tokenizer
 from p2pdiloco.rollout.request import Request, Token
-from p2pdiloco.tasks.rl.assignment import StepTasks
+from p2pdiloco.tasks.rl.assignment import StepTasks, index_of
 from p2pdiloco.tasks.rl.conversation import Conversation, Limits, Policy
 from p2pdiloco.tasks.rl.environments import EnvironmentFailed, Task
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
@@ -157,10 +157,7 @@ def check_history(episode: Episode, rules: RolloutConfig) -> Refusal | None:
 
 
 def placeholder(step: int, trajectory: int) -> Episode:
-    """Returns a failed episode that stands in for a lost one.
-
-    It has one generated token, since a round merges only learners that have counted some tokens.
-    """
+    """Returns a failed episode that stands in for a lost one."""
     answers = (Answer(1, (0.0,), (step,)),)
     return Episode(
         step=step,
@@ -228,7 +225,7 @@ def _played(episode: Episode, rules: RolloutConfig) -> Conversation | Refusal:
 def _foreign(episode: Episode, rules: RolloutConfig) -> Refusal | None:
     """Refuses an episode of another step, policy or vocabulary."""
     tasks = rules.tasks
-    if episode.step != tasks.step or episode.trajectory >= tasks.num_trajectories:
+    if episode.step != tasks.step or index_of(episode.trajectory) >= tasks.num_trajectories:
         return Refusal(Reason.NOT_ASSIGNED, 0)
     old = next((p for p, _, version in episode.chosen() if version not in rules.versions), None)
     if old is not None:

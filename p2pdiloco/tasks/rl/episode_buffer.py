@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.assignment import index_of
 from p2pdiloco.tasks.rl.dispatch.turns import Step, TurnId
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 
@@ -55,6 +56,7 @@ class _TrajectoryProgress:
     givers: list[PeerId | None] = field(default_factory=list)
     holder: PeerId | None = None
     is_ended: bool = False
+    has_reward: bool = False
 
 
 class EpisodeBuffer:
@@ -64,23 +66,28 @@ class EpisodeBuffer:
         self._step = step
         self._progress = [_TrajectoryProgress() for _ in range(step.num_trajectories)]
 
+    @property
+    def has_reward(self) -> bool:
+        """Whether any episode has ended with a reward."""
+        return any(progress.is_ended and progress.has_reward for progress in self._progress)
+
     def history(self, turn: TurnId) -> bytes | None:
         """Returns the packed episode before this turn, or None if another turn is next."""
-        progress = self._progress[turn.trajectory]
+        progress = self._of(turn.trajectory)
         is_next = len(progress.givers) == turn.turn and not progress.is_ended
         return progress.data if is_next else None
 
     def holder(self, trajectory: int) -> PeerId | None:
         """Returns the worker that probably holds the whole trajectory."""
-        return self._progress[trajectory].holder
+        return self._of(trajectory).holder
 
     def givers(self, trajectory: int) -> Sequence[PeerId | None]:
         """Returns the sender of each turn; None for those that were `found`."""
-        return tuple(self._progress[trajectory].givers)
+        return tuple(self._of(trajectory).givers)
 
     def take(self, grown: Grown, giver: PeerId) -> bool:
         """Appends a turn. Returns False if it is a duplicate, or its history was revoked."""
-        progress = self._progress[grown.episode.trajectory]
+        progress = self._of(grown.episode.trajectory)
         if progress.is_ended or len(progress.givers) != grown.num_turns - 1:
             return False
         self._put(progress, grown, [*progress.givers, giver], giver)
@@ -88,7 +95,7 @@ class EpisodeBuffer:
 
     def found(self, grown: Grown, holder: PeerId) -> None:
         """Stores an episode that a worker holds from a previous dispatcher; senders are unknown."""
-        self._put(self._progress[grown.episode.trajectory], grown, [None] * grown.num_turns, holder)
+        self._put(self._of(grown.episode.trajectory), grown, [None] * grown.num_turns, holder)
 
     def revoke(self, giver: PeerId | None) -> Iterator[tuple[TurnId, int]]:
         """Drops a sender's turns, and all turns after them.
@@ -97,7 +104,7 @@ class EpisodeBuffer:
 
         Yields the next turn and the remaining length of each affected trajectory.
         """
-        for trajectory, progress in enumerate(self._progress):
+        for index, progress in enumerate(self._progress):
             if giver not in progress.givers:
                 continue
             num_left = progress.givers.index(giver)
@@ -109,18 +116,21 @@ class EpisodeBuffer:
                 progress.data = pack(left)
                 progress.num_tokens = len(left.tokens)
             else:
-                group = trajectory // self._step.group_size
+                group = index // self._step.group_size
                 progress.data = b""
                 progress.num_tokens = self._step.prompt_tokens[group]
-            yield TurnId(self._step.number, trajectory, num_left), progress.num_tokens
+            yield self._step.turn_id(index, num_left), progress.num_tokens
 
     def ended(self) -> dict[int, list[bytes]]:
         """Returns the finished episodes by group."""
         groups: dict[int, list[bytes]] = {}
-        for trajectory, progress in enumerate(self._progress):
+        for index, progress in enumerate(self._progress):
             if progress.is_ended:
-                groups.setdefault(trajectory // self._step.group_size, []).append(progress.data)
+                groups.setdefault(index // self._step.group_size, []).append(progress.data)
         return groups
+
+    def _of(self, trajectory: int) -> _TrajectoryProgress:
+        return self._progress[index_of(trajectory)]
 
     @staticmethod
     def _put(
@@ -131,6 +141,7 @@ class EpisodeBuffer:
         progress.holder = holder
         progress.givers = givers
         progress.is_ended = grown.is_ended
+        progress.has_reward = not grown.episode.has_failed
 
 
 def grown(history: bytes, data: bytes, turn: TurnId, *, is_ended: bool) -> Grown:

@@ -1,19 +1,17 @@
 """Generates a whole step on one engine, without a dispatcher."""
 
-from contextlib import suppress
-
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Conversation
+from p2pdiloco.tasks.rl.environments import EnvironmentFailed
 from p2pdiloco.tasks.rl.episodes import Episode
 
 
 def play_step(engine: Backend, rules: RolloutConfig) -> list[Episode]:
     """Returns all episodes of a step, ordered by trajectory."""
     rollout = LocalRollout(engine, rules)
-    while not rollout.is_done:
-        rollout.step()
+    rollout.finish()
     return sorted(rollout.episodes, key=lambda episode: episode.trajectory)
 
 
@@ -26,20 +24,31 @@ class LocalRollout:
 
     def __init__(self, engine: Backend, rules: RolloutConfig) -> None:
         self.engine = engine
+        self.rules = rules
         self.episodes: list[Episode] = []
         """The episodes that have ended, in that order."""
+        self.failures: list[str] = []
+        """The reason of each trajectory on which the environment has failed, even at its start."""
         self._playing: dict[str, tuple[Conversation, list[Token]]] = {}
         """Each open conversation with its answer so far, by request id."""
         conversations = []
         for trajectory in range(rules.tasks.num_trajectories):
-            with suppress(ValueError):
+            try:
                 conversations.append(rules.conversation(trajectory))
+            except EnvironmentFailed as error:
+                self.failures.append(str(error))
+            except ValueError:
+                continue
         for conversation in conversations:
             self._begin_turn(conversation)
 
     @property
     def is_done(self) -> bool:
         return not self._playing
+
+    def finish(self) -> None:
+        while not self.is_done:
+            self.step()
 
     def step(self) -> None:
         """Runs one pass, and has the environment reply to the answers that it completes."""
@@ -54,6 +63,8 @@ class LocalRollout:
                 self._begin_turn(conversation)
             else:
                 self.episodes.append(conversation.episode)
+            if conversation.failure:
+                self.failures.append(conversation.failure)
 
     def _begin_turn(self, conversation: Conversation) -> None:
         request = conversation.request()

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from p2pdiloco.errors import PeerError
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Progress, Token
+from p2pdiloco.tasks.rl.assignment import index_of
 from p2pdiloco.tasks.rl.checks import Refusal, RolloutConfig, resume
 from p2pdiloco.tasks.rl.conversation import Conversation
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
@@ -80,7 +81,7 @@ class Player:
 
     def _conversation(self, turn: TurnId, history: bytes) -> Conversation:
         tasks = self.rules.tasks
-        if turn.step != tasks.step or turn.trajectory >= tasks.num_trajectories:
+        if turn.step != tasks.step or index_of(turn.trajectory) >= tasks.num_trajectories:
             raise PeerError(
                 f"{turn} is none of step {tasks.step}, which has {tasks.num_trajectories}"
                 " trajectories"

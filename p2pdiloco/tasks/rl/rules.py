@@ -12,7 +12,7 @@ from p2pdiloco.features import Features
 from p2pdiloco.learn.text import Tokenizer, open_tokenizer
 from p2pdiloco.registry import ENVIRONMENTS, environment_key
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
-from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
+from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks, trajectory_of
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.turns import Step
@@ -87,15 +87,24 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     )
 
 
-def step_of(rules: RolloutConfig) -> Step:
-    """Describes the step for placement. A prompt without room for an answer counts as the maximum
-    length, so that placement drops it."""
+def step_of(rules: RolloutConfig, draw: int = 0) -> Step:
+    """Describes a draw of the step for placement. A task that cannot begin, as for lack of room for
+    an answer, counts as the maximum length, so that placement drops it."""
     tasks = rules.tasks
-    group_starts = range(0, tasks.num_trajectories, tasks.group_size)
+    prompt_tokens = []
+    failures = []
+    for index in range(0, tasks.num_trajectories, tasks.group_size):
+        try:
+            prompt_tokens.append(len(rules.conversation(trajectory_of(draw, index)).tokens))
+        except ValueError as error:
+            prompt_tokens.append(rules.limits.tokens_max)
+            failures.append(str(error))
     return Step(
         number=tasks.step,
-        prompt_tokens=tuple(_prompt_tokens(rules, first) for first in group_starts),
+        prompt_tokens=tuple(prompt_tokens),
         group_size=tasks.group_size,
+        draw=draw,
+        why_unplayable=failures[-1] if len(failures) == tasks.num_groups else None,
     )
 
 
@@ -104,13 +113,6 @@ def _num_logits(spec: RunSpec) -> int:
         case {"text_config": {"vocab_size": int(size)}} | {"vocab_size": int(size)}:
             return size
     return 0
-
-
-def _prompt_tokens(rules: RolloutConfig, trajectory: int) -> int:
-    try:
-        return len(rules.conversation(trajectory).tokens)
-    except ValueError:
-        return rules.limits.tokens_max
 
 
 @cache

@@ -3,6 +3,9 @@
 A share of step s waits for model version s, and is dropped after version s + `lag_max`. Each share
 is split into H parts, one for each inner step, even if it is empty or all its rewards are equal. A
 swarm without a learning signal would otherwise never reach its next merge.
+
+Only the tokens of episodes with a reward count as progress. A share without any counts as a single
+token, because a round needs tokens, and the step's rewards may all have been lost on their way.
 """
 
 from collections import deque
@@ -11,6 +14,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, zip_longest
 from statistics import fmean
 
+from p2pdiloco.tasks.rl.assignment import group_of
 from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.losses import Variant, advantages
 from p2pdiloco.tasks.rl.packing import Weighted, select
@@ -54,15 +58,17 @@ class Part:
 
     chosen: Sequence[Weighted]
     alike: Sequence[Episode]
-    """Episodes of groups with equal rewards, which yield no gradient."""
+    """Episodes of groups with equal rewards, and failed ones, which yield no gradient."""
     share_size: int = 0
     """The number of episodes in all parts of its share."""
+    num_tokens_min: int = 0
 
     @property
     def num_tokens(self) -> int:
-        """The number of generated tokens."""
+        """The number of generated tokens in the episodes that have a reward."""
         episodes = [*(weighted.episode for weighted in self.chosen), *self.alike]
-        return sum(episode.num_generated for episode in episodes)
+        num_tokens = sum(episode.num_generated for episode in episodes if not episode.has_failed)
+        return max(self.num_tokens_min, num_tokens)
 
 
 @dataclass(slots=True, eq=False)
@@ -208,13 +214,15 @@ class Shares:
 
     def _split(self, share: _Share, version: int) -> Iterator[Part]:
         selection = select(self._groups(share), version, self._lag_max, self._variant)
+        is_lost = bool(share.episodes) and all(episode.has_failed for episode in share.episodes)
         for first in range(self._inner_steps):
             stride = slice(first, None, self._inner_steps)
             ends = (len(selection.chosen) * n // self._inner_steps for n in (first, first + 1))
             chosen = selection.chosen[slice(*ends) if self._keeps_groups else stride]
-            yield Part(chosen, selection.alike[stride], len(share.episodes))
+            num_tokens_min = 1 if is_lost and first == 0 else 0
+            yield Part(chosen, selection.alike[stride], len(share.episodes), num_tokens_min)
 
     def _groups(self, share: _Share) -> Iterator[list[Episode]]:
         ordered = sorted(share.episodes, key=lambda episode: episode.trajectory)
-        for _, group in groupby(ordered, key=lambda e: e.trajectory // self._group_size):
+        for _, group in groupby(ordered, key=lambda e: group_of(e.trajectory, self._group_size)):
             yield list(group)

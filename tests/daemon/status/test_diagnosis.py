@@ -87,7 +87,8 @@ EVENTS: dict[str, dict[str, Any]] = {
     "ordered": {"going_back_to": 40},
     "jumped": {"loss_jump": LossJump(loss=7.0, kept_version=40, kept_loss=2.0)},
     "diverged": {"loss_jump": LossJump(loss=None, kept_version=40, kept_loss=2.0)},
-    "failing": {"learning": Learning(steps_unlearnt=5)},
+    "failing": {"reward_failure": "rewards.py, line 3: KeyError"},
+    "anna": {"failing_names": ["Anna"]},
     "stale": {"learning": Learning(steps_unlearnt=5, reward=0.5, alike_share=0.5)},
     "cut": {"learning": Learning(steps_unlearnt=5, reward=0, alike_share=1, cut_share=0.9)},
     "equal": {"learning": Learning(steps_unlearnt=5, reward=0, alike_share=1, cut_share=0)},
@@ -148,7 +149,8 @@ swarm short                | training  | training little_gain          | per fra
 first short                | following | following little_gain         | unlikely to beat
 swarm overdue              | training  | training step_overdue         | much longer than those
 swarm overdue paused       | paused    | paused                        | Paused until 18:00.
-first failing              | following | following not_learning        | gives no reward
+swarm failing              | training  | reward_fails training         | line 3: KeyError
+first failing anna         | following | reward_fails following        | failing for Anna
 first stale                | following | following not_learning        | too old
 first cut                  | following | following not_learning        | cuts off 90%
 first equal                | following | following not_learning        | the same reward

@@ -13,6 +13,7 @@ from p2pdiloco_daemon.member.provision.provisioner import Fetch
 from p2pdiloco_daemon.member.workloads.interface import MemberParts, Resources
 from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
 from p2pdiloco_daemon.training.learner.supervision.lending import Evaluator
@@ -75,7 +76,8 @@ class RlWorkload(ServingWorkload):
     def add_routes(self, server: web.Application) -> None:
         super().add_routes(server)
         self._service.add_to(server)
-        add_results(server, self._shares, self._episodes, self._parts.traffic)
+        watch = self._service.watch
+        add_results(server, self._shares, self._episodes, lambda: watch.outage, self._parts.traffic)
 
     def on_learner(self, event: LearnerEvent) -> None:
         self._service.on_learner(event)
@@ -102,8 +104,13 @@ class RlWorkload(ServingWorkload):
         status = replace(super().add_sections(status, now), dispatching=self._service.status())
         return with_results(status, self._shares, tuple(self._episodes.newest_first))
 
+    def add_facts(self, facts: Facts) -> Facts:
+        outage = self._service.watch.outage
+        return replace(super().add_facts(facts), reward_failure=outage.reason if outage else None)
+
     def _on_worker(self, report: RolloutReport, event: RolloutEvent) -> None:
         super()._on_worker(report, event)
         self._episodes.take(event)
+        self._service.watch.on_worker(event)
         if self._evaluator:
             self._evaluator.on_worker(event)

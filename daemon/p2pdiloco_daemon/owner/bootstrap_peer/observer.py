@@ -32,7 +32,6 @@ from p2pdiloco.planning.evaluation import own_result_budget_s
 from p2pdiloco.protocol.deadline import is_move
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Finish, Order
-from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 from p2pdiloco_bootstrap.libp2p.host import Host
@@ -198,7 +197,7 @@ class Observer:
         # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
         threads = usable_cores() if options.flags.supervisor_fd is None else 1
         spec = options.signed.spec
-        self.workload = _choose_workload(peer, shell, curves)
+        self.workload = _choose_workload(peer, shell, curves, self._evaluator)
         self._learner = OwnLearner(
             spec, options.directory, options.node_directory, threads, options.device
         )
@@ -602,11 +601,10 @@ def _limit_writes(peer: BootstrapPeer, node: OpenNode) -> None:
 
 
 def _choose_workload(
-    peer: BootstrapPeer, shell: NodeShell, curves: CurveWriter
+    peer: BootstrapPeer, shell: NodeShell, curves: CurveWriter, evaluator: Evaluator
 ) -> BootstrapWorkload:
     if peer.options.signed.spec.traits.rolls_out:
-        files = RunFiles.in_directory(peer.options.directory)
-        return RlBootstrapWorkload(shell, peer.exchange, curves, files)
+        return RlBootstrapWorkload(peer, shell, curves, evaluator.status)
     return BootstrapWorkload()
 
 

@@ -1,6 +1,7 @@
 """The rules for problems of the training itself, which no one machine or link explains."""
 
 from p2pdiloco.planning.gain import remedies
+from p2pdiloco.protocol.presence.common_start import name_list
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding
@@ -10,6 +11,19 @@ UNLEARNT_STEPS = 5
 """The owner is told after this many consecutive RL steps without a gradient."""
 
 LITTLE_GAIN = "This swarm is unlikely to beat its fastest member."
+
+
+def reward_fails(facts: Facts) -> Finding | None:
+    if facts.reward_failure is None:
+        return None
+    where = f"for {name_list(facts.failing_names)}" if facts.failing_names else "on this machine"
+    return Finding.of(
+        Cause.REWARD_FAILS,
+        f"The reward keeps failing {where}.",
+        as_sentence(f"the last error: {facts.reward_failure}"),
+        "Answers without a reward do not count. The node tries again after growing pauses, and at "
+        "once if it is restarted.",
+    )
 
 
 def faulty(facts: Facts) -> Finding | None:
@@ -61,13 +75,10 @@ def step_overdue(facts: Facts) -> Finding | None:
 def not_learning(facts: Facts) -> Finding | None:
     """Reports an RL run whose recent steps had no gradient, with the likeliest reason."""
     last = facts.learning
-    if last is None or last.steps_unlearnt < UNLEARNT_STEPS:
+    if last is None or last.reward is None or last.steps_unlearnt < UNLEARNT_STEPS:
         return None
     cut = last.cut_share or 0
-    if last.reward is None:
-        why = "The task's code gives no reward."
-        advice = "The members' logs have its errors."
-    elif (last.alike_share or 0) < 1:
+    if (last.alike_share or 0) < 1:
         why = "The learners drop their episodes as too old, or their gradients are not finite."
         advice = "The members' status pages show which of the two it is."
     elif cut > 0.5:

@@ -1,7 +1,6 @@
 """Evaluates a policy on tasks that its run has not trained on. This module imports torch."""
 
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 
@@ -14,18 +13,21 @@ from p2pdiloco.rollout.engines import open_engine
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.checks import RolloutConfig
-from p2pdiloco.tasks.rl.environments import Task
-from p2pdiloco.tasks.rl.episodes import Episode
-from p2pdiloco.tasks.rl.local_rollout import play_step
+from p2pdiloco.tasks.rl.environments import NO_HELD_OUT_REWARD, Task
+from p2pdiloco.tasks.rl.local_rollout import LocalRollout
 from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.training.memory.worker_needs import CACHED_TRAJECTORIES, trajectory_bytes
-from p2pdiloco_daemon.training.rl.user_code.task import OwnTask, open_rl_task
+from p2pdiloco_daemon.training.rl.user_code.task import NO_REWARD, OwnTask, open_rl_task
 
 HELD_OUT_TASKS = 64
 """The number of tasks in an RL evaluation, which are played with fixed sampling noise.
 
 For rewards of 0 or 1, the mean then has a standard error of at most about 0.06.
 """
+FAILED_SHARE_MAX = 0.1
+"""An evaluation has no result if the code fails on more of its tasks, since the mean of the rest
+would not compare with other evaluations."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +35,9 @@ class Played:
     """The result of an evaluation."""
 
     reward: float
-    """The mean reward. A failed episode counts as 0."""
+    """The mean reward of the tasks that have one."""
+    num_tasks: int
+    """The number of those tasks."""
     sample: str
     """The text of the first trajectory."""
 
@@ -48,8 +52,9 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
         least = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
         limits = Limits(cache_bytes=max(Limits().cache_bytes, least), num_waiting_max=num_tasks)
         engine = open_engine(model.eval(), limits, time.monotonic, is_exact=False)
-        episodes = play_step(engine, rules)
-    return Played(mean_reward(episodes), rules.tokenizer.decode(episodes[0].tokens))
+        rollout = LocalRollout(engine, rules)
+        rollout.finish()
+    return result_of(rollout)
 
 
 def held_out_rules(spec: RunSpec, task: Task | None, num_tasks: int) -> RolloutConfig:
@@ -64,10 +69,19 @@ def held_out_rules(spec: RunSpec, task: Task | None, num_tasks: int) -> RolloutC
     return replace(rules, tasks=replace(rules.tasks, num_groups=num_tasks, group_size=1))
 
 
-def mean_reward(episodes: Sequence[Episode]) -> float:
-    """Returns the mean reward of held-out episodes. Raises UserError if all have failed."""
-    if all(episode.has_failed for episode in episodes):
-        raise UserError(
-            "no held-out task got a reward: the prompts are too long, or the task's code fails"
-        )
-    return fmean(episode.reward for episode in episodes)
+def result_of(rollout: LocalRollout) -> Played:
+    """Returns the result of a finished rollout. Raises UserError if too many tasks have failed.
+
+    A task for which the code returns None does not count as failed, unless all are such.
+    """
+    rewarded = [episode for episode in rollout.episodes if not episode.has_failed]
+    errors = [reason for reason in rollout.failures if reason != NO_REWARD.reason]
+    num_tasks = len(rewarded) + len(rollout.failures)
+    if not num_tasks:
+        raise UserError("no held-out prompt leaves room for an answer within data.sequence_length")
+    if not rewarded or len(errors) > FAILED_SHARE_MAX * num_tasks:
+        reason = private((errors or rollout.failures)[-1])
+        raise UserError(f"{len(rollout.failures)} of {num_tasks} {NO_HELD_OUT_REWARD}: {reason}")
+    first = min(rewarded, key=lambda episode: episode.trajectory)
+    reward = fmean(episode.reward for episode in rewarded)
+    return Played(reward, len(rewarded), rollout.rules.tokenizer.decode(first.tokens))

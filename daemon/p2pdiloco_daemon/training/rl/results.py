@@ -2,10 +2,11 @@
 
     GET /v1/results/{step}/{count}   JSON: the shares from `step` on, and `count` episodes
 
-The figures are the member's own claims. They are only displayed, and decide nothing.
+The results are the member's own claims. The figures are only displayed, and `OutageWatch` says how
+far a reported outage is believed.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace
 
 from aiohttp import web
@@ -13,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.tasks.rl.environments import REWARD_MAX
+from p2pdiloco.tasks.rl.outages import Outage
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, send_body
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status import view
@@ -32,6 +34,7 @@ class Results(BaseModel):
 
     shares: Sequence[ShareProcessed] = Field(default=(), max_length=SHARES_KEPT)
     episodes: Sequence[Episode] = Field(default=(), max_length=EPISODES_MAX)
+    outage: Outage | None = None
 
 
 def with_results(
@@ -47,7 +50,11 @@ def with_results(
 
 
 def add_results(
-    app: web.Application, shares: ShareReport, episodes: RecentEpisodes, traffic: Traffic
+    app: web.Application,
+    shares: ShareReport,
+    episodes: RecentEpisodes,
+    outage: Callable[[], Outage | None],
+    traffic: Traffic,
 ) -> None:
     """Adds the route that serves this member's results."""
 
@@ -56,6 +63,7 @@ def add_results(
         results = Results(
             shares=[share for share in shares.recent if share.step >= step],
             episodes=list(episodes.newest_first)[:count],
+            outage=outage(),
         )
         return await send_body(request, results.model_dump_json().encode(), "results", traffic)
 

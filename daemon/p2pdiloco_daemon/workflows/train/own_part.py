@@ -58,7 +58,8 @@ class OwnPart:
     async def run(
         self, peer: BootstrapPeer, observer: Observer | None, members: MembersWriter
     ) -> None:
-        """Trains to the end and exports. Raises UserError if this machine cannot do its part."""
+        """Trains to the end and exports. Raises UserError if this machine cannot do its part, or
+        the run gives no result."""
         if observer:
             await self._run_with_observer(peer, observer, members)
         elif self.trains:
@@ -75,7 +76,7 @@ class OwnPart:
         async with asyncio.TaskGroup() as tasks:
             training = tasks.create_task(self._train(peer, observer), name="own node")
             asking = tasks.create_task(_go_on_at_enter(peer, observer), name="Enter")
-            await observer.concluded.wait()
+            await first_of(observer.concluded.wait(), observer.workload.raise_on_failure())
             asking.cancel()
             # The owner's node knows no deadline, and still waits for the partners given up here.
             is_unconfirmed = not observer.shell.node.read.progress().is_final
@@ -85,6 +86,8 @@ class OwnPart:
                 training.cancel()
                 await asyncio.wait((training,))
             await members.write()  # The export learns from this file that the run has ended.
+            if problem := await observer.workload.why_no_result():
+                raise UserError(f"no model is exported: {problem}")
             may_evaluate = not (observer.evaluation().problem or observer.is_skipping)
             await self.export(may_evaluate, observer.export)
             observer.is_exported = True

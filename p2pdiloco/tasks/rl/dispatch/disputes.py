@@ -20,6 +20,8 @@ from p2pdiloco.tasks.rl.dispatch.reputation import WORKERS_MAX
 
 DISPUTES_MAX = 16.0
 """The limit of a sum. It may be generous, since no disputed episode is learnt from."""
+ASIDE_S = 600.0
+"""A machine that finds itself at fault stays out of the run for this long."""
 VOUCHED_S = 1800.0
 """For this long, reproducing any peer's result shows that this machine is sound.
 

@@ -37,6 +37,7 @@ from dataclasses import dataclass, replace
 from typing import Literal, Self, assert_never
 
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.tasks.rl.assignment import index_of
 from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
 from p2pdiloco.tasks.rl.dispatch.scores import Candidate, Form, Order, Swarm, War, pairs
 from p2pdiloco.tasks.rl.dispatch.trajectories import (
@@ -559,6 +560,4 @@ class Placement:
 
     def _trajectory(self, turn: TurnId) -> Trajectory | None:
         """Returns the turn's trajectory, or None if it does not belong to this step."""
-        if turn.step != self.step.number or turn.trajectory >= len(self.trajectories):
-            return None
-        return self.trajectories[turn.trajectory]
+        return self.trajectories[index_of(turn.trajectory)] if self.step.has(turn) else None

@@ -141,4 +141,4 @@ def trajectories_of(step: Step, now: float) -> list[Trajectory]:
 
 
 def turn_id(step: Step, trajectory: Trajectory) -> TurnId:
-    return TurnId(step.number, trajectory.id, trajectory.turn)
+    return step.turn_id(trajectory.id, trajectory.turn)

@@ -17,6 +17,7 @@ from pydantic import Field
 
 from p2pdiloco.protocol.ids import Count, PeerId, Seconds
 from p2pdiloco.protocol.wire import HELD_MAX
+from p2pdiloco.tasks.rl.assignment import index_of, trajectory_of
 
 TOKENS_MAX = 1 << 24
 """A bound on reported trajectory lengths, far above any model's context."""
@@ -38,16 +39,28 @@ class TurnId:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """The trajectories of one step: trajectory i belongs to group i // group_size."""
+    """The trajectories of one draw of a step: index i belongs to group i // group_size."""
 
     number: int
     prompt_tokens: tuple[int, ...]
     """The prompt length of each group."""
     group_size: int
+    draw: int = 0
+    """Which of the step's draws of tasks this is (assignment.py)."""
+    why_unplayable: str | None = None
+    """Why its last task cannot begin, if none of them can."""
 
     @property
     def num_trajectories(self) -> int:
         return len(self.prompt_tokens) * self.group_size
+
+    def turn_id(self, index: int, turn: int) -> TurnId:
+        return TurnId(self.number, trajectory_of(self.draw, index), turn)
+
+    def has(self, turn: TurnId) -> bool:
+        """Returns whether the turn is of this step and this draw."""
+        index = index_of(turn.trajectory)
+        return index < self.num_trajectories and turn == self.turn_id(index, turn.turn)
 
 
 class Holding(Enum):

@@ -21,6 +21,8 @@ REWARD_MAX = 1e9
 """The largest magnitude of a reward."""
 SCORES_MAX = 16
 """The most reward functions whose individual scores are reported."""
+NO_HELD_OUT_REWARD = "held-out tasks got no reward"
+"""The words in the error of an evaluation on which the environment has failed."""
 
 
 @dataclass(frozen=True, slots=True)

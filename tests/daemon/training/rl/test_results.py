@@ -1,6 +1,7 @@
 """A member's results reach the bootstrap peer as they are, or not at all."""
 
 import asyncio
+import json
 from dataclasses import replace
 from math import inf, nan
 from typing import Any
@@ -8,6 +9,7 @@ from typing import Any
 import pytest
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.tasks.rl.outages import Outage
 from p2pdiloco_daemon.training.learner.messages import ShareProcessed
 from p2pdiloco_daemon.training.rl.results import Results, fetch_results
 
@@ -41,6 +43,13 @@ def test_an_honest_share_arrives_also_with_an_infinite_drift() -> None:
 def test_figures_that_no_share_has_are_refused(changes: dict[str, Any]) -> None:
     with pytest.raises(PeerError):
         fetched(Results(shares=[replace(SHARE, **changes)]).model_dump_json())
+
+
+@pytest.mark.parametrize("reason", ["\x1b[2J", "two\nlines", "x" * 1000])
+def test_an_outage_is_a_line_of_plain_text(reason: str) -> None:
+    assert fetched(Results(outage=Outage(1, "down")).model_dump_json()).outage == Outage(1, "down")
+    with pytest.raises(PeerError):
+        fetched(json.dumps({"outage": {"num_tries": 1, "reason": reason}}))
 
 
 @pytest.mark.parametrize("body", ["", "[]", '{"shares": [{}]}', '{"episodes": [1]}'])

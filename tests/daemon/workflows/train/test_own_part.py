@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload
 from p2pdiloco_daemon.workflows.train import own_part
 from p2pdiloco_daemon.workflows.train.own_part import OwnPart
 
@@ -31,6 +32,7 @@ def test_the_final_model_is_promised_while_it_is_served_and_only_then(
         observer.shell.node.read.members.return_value = []
         observer.until_skipping = asyncio.Event().wait
         observer.is_skipping = False
+        observer.workload = BootstrapWorkload()
         part = OwnPart(
             JoinOptions(dir=tmp_path),
             None,
@@ -69,6 +71,7 @@ def test_after_a_skip_the_export_waits_for_nobody_and_evaluates_nothing(
     exports: list[tuple[bool, float]] = []
     began_at: list[float] = []
     observer = Mock(concluded=AsyncMock(), until_skipping=AsyncMock(), is_skipping=True)
+    observer.workload = BootstrapWorkload()
     observer.evaluation.return_value.problem = None
     observer.shell.node.read.members.return_value = [Mock(is_alive=True)]
     monkeypatch.setattr(own_part, "run_own_node", lambda *_: asyncio.Event().wait())

@@ -47,6 +47,16 @@ def test_a_share_makes_as_many_parts_as_a_period_has_steps() -> None:
     assert not some.has_part
 
 
+def test_tokens_without_a_reward_do_not_count() -> None:
+    failed = [replace(each, has_failed=True) for each in group(2, (0.0,) * GROUP)]
+    some = shares()
+    some.add(5, [*MIXED, *ALIKE, *failed])
+    assert sum(make_step(some).num_tokens for _ in range(H)) == 24
+    lost = shares()
+    lost.add(5, failed)
+    assert sum(make_step(lost).num_tokens for _ in range(H)) == 1  # A round needs one.
+
+
 def test_what_became_of_a_share_is_told_when_it_ends() -> None:
     some = shares()
     some.add(5, [*MIXED, *ALIKE])

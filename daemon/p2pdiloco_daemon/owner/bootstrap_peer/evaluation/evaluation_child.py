@@ -437,8 +437,10 @@ def _evaluate_reward(
     with avoiding_fp16():
         policy = task.policy(placement.precision, placement.device)
     set_weights(policy, task.spec, anchors)
-    reward = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS).reward
-    return HeldOutScore(-reward, precision=placement.precision, num_examples=HELD_OUT_TASKS)
+    played = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS)
+    return HeldOutScore(
+        -played.reward, precision=placement.precision, num_examples=played.num_tasks
+    )
 
 
 if __name__ == "__main__":

@@ -1,23 +1,37 @@
 """The workload of the bootstrap peer in an RL run.
 
 The workload collects each step's results from the members, for the status page, the metrics and
-TensorBoard.
+TensorBoard. It also follows the members on which the reward keeps failing.
 """
 
 import asyncio
 import logging
 import random
 from collections import defaultdict
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
+from typing import NoReturn
 
-from p2pdiloco.errors import PeerError
+import numpy as np
+
+from p2pdiloco.errors import PeerError, UserError
+from p2pdiloco.optim.fragment_state import unpack_state
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco.tasks.rl.environments import NO_HELD_OUT_REWARD
+from p2pdiloco.tasks.rl.outages import Outage, OutageWatch, Report
+from p2pdiloco.views import MemberView
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_INVITE
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload, Curves
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.facts import Facts
+from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
+from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.training.learner.messages import ShareProcessed
 from p2pdiloco_daemon.training.learner.supervision.report import ShareReport
 from p2pdiloco_daemon.training.rl.results import Results, fetch_results, with_results
@@ -25,7 +39,7 @@ from p2pdiloco_daemon.training.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 POLL_S = 1.0
-"""The interval between checks for a new merge."""
+"""The interval between checks for a new merge, and for outages."""
 ASK_S = 10.0
 """The timeout of a request for a member's results."""
 MEMBERS_MAX = 64
@@ -42,29 +56,119 @@ class RlBootstrapWorkload(BootstrapWorkload):
 
     A step's figures cover the shares that have ended by then.
 
-    The constructor blocks, because it reads the names of the rewards from `files`.
+    The constructor blocks, because it reads the names of the rewards from the run's files.
     """
 
     evaluates_loss = False
 
     def __init__(
-        self, shell: NodeShell, exchange: Exchange, curves: Curves, files: RunFiles
+        self,
+        peer: BootstrapPeer,
+        shell: NodeShell,
+        curves: Curves,
+        evaluation: Callable[[], Evaluation],
     ) -> None:
+        files = RunFiles.in_directory(peer.options.directory)
+        self._peer = peer
         self._shell = shell
-        self._exchange = exchange
+        self._evaluation = evaluation
         self._curves = curves
         self._shares = ShareReport(names=reward_names(files.task))
         self._episodes: Sequence[Episode] = ()
         self._text_due_at = 0.0
+        self._outages: dict[PeerId, Outage] = {}
+        self._fatal_error = ""
+        self._is_given_up = asyncio.Event()
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
-        return {"rewards": self._collect_results()}
+        return {"rewards": self._collect_results(), "outages": self._follow_outages()}
+
+    async def raise_on_failure(self) -> NoReturn:
+        await self._is_given_up.wait()
+        raise UserError(
+            "the reward keeps failing on every member, so no model is exported:\n"
+            f"  {private(self._fatal_error)}\n"
+            "If something that the code needs was down, type the same command again to resume. If "
+            "the code is at fault, correct it and type the same command. Changed code needs a new "
+            "run, which `train` starts or says how to start"
+        )
+
+    async def why_no_result(self) -> str | None:
+        if not await asyncio.to_thread(self._has_initial_weights):
+            return None
+        if self._reported_error:
+            why = f"the reward kept failing:\n  {private(self._reported_error)}"
+        elif self._shell.node.read.progress().tokens_merged:
+            why = "the rewards never differed among the answers to a prompt"
+        else:
+            why = "it ended before any answer with a reward was learnt from"
+        return f"the run has learnt nothing, and its model is still the base, because {why}"
 
     def add_sections(self, status: view.Status, now: float) -> view.Status:
         return with_results(status, self._shares, self._episodes)
 
     def add_facts(self, facts: Facts) -> Facts:
-        return replace(facts, learning=self._shares)
+        invite_name_of = self._peer.registry.invite_name_of
+        return replace(
+            facts,
+            learning=self._shares,
+            reward_failure=self._reported_error,
+            failing_names=[
+                label_of(each, invite_name_of(each) or "", "") for each in self._outages
+            ],
+        )
+
+    @property
+    def _reported_error(self) -> str | None:
+        return next((outage.reason for outage in self._outages.values()), None)
+
+    def _has_initial_weights(self) -> bool:
+        """Returns whether the held model is the one with which the run began. This blocks."""
+        state = self._shell.storage.replica.state(0)
+        options = self._peer.options
+        assert state and options.signed.spec.genesis
+        digest = options.signed.spec.genesis.state_digests[0]
+        path = genesis_path(options.directory, 0)
+        with disk_access(path):
+            initial = unpack_state(path.read_bytes(), 0, len(state.anchor), digest)
+        return np.array_equal(state.anchor, initial.anchor)
+
+    async def _follow_outages(self) -> None:
+        read = self._shell.node.read
+        invite_name_of = self._peer.registry.invite_name_of
+        watch = OutageWatch(OWNER_INVITE, read.progress().tokens_merged, read.now())
+        while True:
+            await asyncio.sleep(POLL_S)
+            if read.progress().is_ending:
+                continue
+            members = [each for each in read.members() if each.is_alive and not each.is_observer]
+            await self._ask_for_outages(members)
+            reports = {
+                each.peer: Report(invite_name_of(each.peer), self._outages.get(each.peer))
+                for each in members
+            }
+            tokens = read.progress().tokens_merged
+            error = watch.verdict(reports, tokens, self._has_evaluation_failed(), read.now())
+            if error is not None:
+                self._fatal_error = error
+                self._is_given_up.set()
+
+    async def _ask_for_outages(self, members: Sequence[MemberView]) -> None:
+        """Renews the outages. A member has a new one only if it has stepped aside."""
+        peers = [each.peer for each in members if not each.is_ready or each.peer in self._outages]
+        step = max(0, self._shell.node.read.fragment(0).version)
+        async with asyncio.TaskGroup() as tasks:
+            answers = {
+                peer: tasks.create_task(self._ask(peer, step, 0)) for peer in peers[:MEMBERS_MAX]
+            }
+        outages = {peer: answer.result().outage for peer, answer in answers.items()}
+        self._outages = {peer: outage for peer, outage in outages.items() if outage}
+
+    def _has_evaluation_failed(self) -> bool:
+        """Returns whether the reward has failed on the held-out tasks, on this machine."""
+        evaluation = self._evaluation()
+        problems = (evaluation.problem, evaluation.comparison_problem)
+        return any(NO_HELD_OUT_REWARD in problem for problem in problems if problem)
 
     async def _collect_results(self) -> None:
         read = self._shell.node.read
@@ -92,7 +196,7 @@ class RlBootstrapWorkload(BootstrapWorkload):
     async def _ask(self, peer: str, step: int, count: int) -> Results:
         try:
             async with asyncio.timeout(ASK_S):
-                return await fetch_results(self._exchange, peer, step, count)
+                return await fetch_results(self._peer.exchange, peer, step, count)
         except (OSError, PeerError) as error:
             logger.debug("the curves lack the results of %s: %s", peer, error)
             return Results()

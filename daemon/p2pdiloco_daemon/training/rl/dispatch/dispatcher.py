@@ -7,6 +7,9 @@ makes the next version.
     wait --elected--> roll out --all have ended--> share --next version--> wait
                            ^----a forged turn-----|
 
+A step in which no episode has a reward is not shared, so nothing is merged or counted. It is rolled
+out again with other tasks, and `RewardWatch` pauses a node on which the reward keeps failing.
+
 The core elects a dispatcher for each version. If the dispatcher or the lineage changes in mid-step,
 all state here is dropped: the successor asks workers what they hold and members what they accepted.
 Two nodes that both believe they are elected only duplicate work, since members accept shares by
@@ -24,15 +27,14 @@ from functools import partial
 
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.tasks.rl.checks import placeholder
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
 from p2pdiloco.tasks.rl.dispatch.turns import Step
-from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.share_sender import ShareSender
 from p2pdiloco_daemon.training.rl.dispatch.step_rollout import WORKERS_MAX, StepRollout
@@ -51,8 +53,8 @@ PING_S = 15.0
 """Every member is pinged this often, several times within its dispatcher timeout."""
 POLL_S = 0.25
 """The interval between checks of whether this node is elected."""
-RETRY_S = 5.0
-"""The delay before a step in which no trajectory ended is skipped."""
+RETRY_S = 1.0
+"""The delay before a step without any reward is rolled out again."""
 
 
 class Dispatcher:
@@ -64,15 +66,16 @@ class Dispatcher:
         worker_of: Callable[[PeerId], Worker],
         receiver: ShareReceiver,
         exchange: Exchange,
-        step_of: Callable[[int], Step],
+        step_of: Callable[[int, int], Step],
         rules: Rules,
         inner_steps: int,
         checker: Checker,
+        watch: RewardWatch,
     ) -> None:
         """Creates an idle dispatcher.
 
-        `step_of` builds a version's step, and runs in a thread. `rules` are the settings for
-        placing turns on workers. `receiver` takes this node's own share.
+        `step_of` builds a draw of a version's step, and runs in a thread. `rules` are the settings
+        for placing turns on workers. `receiver` takes this node's own share.
         """
         self._swarm = swarm
         self._worker_of = worker_of
@@ -82,6 +85,7 @@ class Dispatcher:
         self._rules = rules
         self._inner_steps = inner_steps
         self._checker = checker
+        self._watch = watch
         self._reputation = WorkerReputation()
         self._rollout: StepRollout | None = None
         self._sender: ShareSender | None = None
@@ -173,7 +177,24 @@ class Dispatcher:
 
     async def _dispatch(self, version: int) -> None:
         """Generates a step's episodes, and then offers the shares until it is cancelled."""
-        step = await asyncio.to_thread(self._step_of, version)
+        rollout = await self._roll_out(version)
+        if not rollout.buffer.has_reward:
+            self._swarm.note(f"step {version} brought no reward, so other tasks are drawn")
+        while not rollout.buffer.has_reward:
+            self._watch.draw_failed(rollout.step)
+            await asyncio.sleep(RETRY_S)
+            rollout = await self._roll_out(version)
+        self._watch.rewarded()
+        groups = rollout.buffer.ended()
+        recheck = partial(self._recheck, rollout)
+        self._sender = ShareSender(
+            version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange, recheck
+        )
+        await self._sender.run()
+
+    async def _roll_out(self, version: int) -> StepRollout:
+        """Draws tasks for the step, and returns their finished rollout."""
+        step = await asyncio.to_thread(self._step_of, version, self._watch.next_draw(version))
         checker = (
             self._checker.replaying_all() if self._redone_version == version else self._checker
         )
@@ -185,26 +206,7 @@ class Dispatcher:
         began = now()
         await rollout.run()
         self._rules = self._rules.after_step_of(now() - began)
-        groups = rollout.buffer.ended() or await self._pass_over(step)
-        recheck = partial(self._recheck, rollout)
-        self._sender = ShareSender(
-            version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange, recheck
-        )
-        await self._sender.run()
-
-    async def _pass_over(self, step: Step) -> dict[int, list[bytes]]:
-        """Returns one failed episode per group, for a step in which no trajectory has ended.
-
-        The learners still need shares, because only a merge leads to the next step and its new
-        tasks.
-        """
-        self._swarm.note(
-            f"step {step.number} brought nothing to learn from, and is skipped: its prompts"
-            " leave no room within data.sequence_length, or the task's code or the workers failed"
-        )
-        await asyncio.sleep(RETRY_S)
-        firsts = enumerate(range(0, step.num_trajectories, step.group_size))
-        return {group: [pack(placeholder(step.number, first))] for group, first in firsts}
+        return rollout
 
     async def _ping_all(self) -> None:
         while True:

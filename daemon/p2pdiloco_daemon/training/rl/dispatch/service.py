@@ -7,9 +7,9 @@ from aiohttp import ClientSession, web
 from aiohttp.typedefs import Handler
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.state import ASIDE_S
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco.tasks.rl.dispatch.disputes import ASIDE_S
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.environments import Task
 from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, task_key
@@ -21,6 +21,7 @@ from p2pdiloco_daemon.training.rl.dispatch.arbiter import Arbiter
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.client import RemoteWorker, WorkerClient, worker_client
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
@@ -46,6 +47,7 @@ class RlService:
         self._traffic = traffic
         self._swarm = SwarmView(shell)
         rl = rl_of(signed.spec)
+        self.watch = RewardWatch(self._swarm, rl.num_groups, rl.group_size)
         rules_of = partial(rulebook_of, self._spec, task_key(self._spec, signed.run_id), task=task)
         self._checker = Checker(
             own=lambda: self.rollouts,
@@ -57,7 +59,7 @@ class RlService:
         self._shares = ShareReceiver(
             self._swarm, rl.group_size, self._checker, lambda: self.learner
         )
-        self._routes = RolloutRoutes(lambda: self.rollouts, traffic, lambda: self._swarm.dispatcher)
+        self._routes = RolloutRoutes(self._player, traffic, lambda: self._swarm.dispatcher)
         self._dispatcher: Dispatcher | None = None
 
     def add_to(self, app: web.Application) -> None:
@@ -78,7 +80,7 @@ class RlService:
                 partial(self._worker, client),
                 self._shares,
                 exchange,
-                lambda version: step_of(self._checker.rulebook_of(version)),
+                lambda version, draw: step_of(self._checker.rulebook_of(version), draw),
                 Rules(
                     turns_max=limits.turns_max,
                     tokens_max=limits.tokens_max,
@@ -86,6 +88,7 @@ class RlService:
                 ),
                 self._spec.sync.inner_steps,
                 self._checker,
+                self.watch,
             )
             await self._dispatcher.run()
 
@@ -93,16 +96,21 @@ class RlService:
         return self._dispatcher.status() if self._dispatcher else view.Dispatching()
 
     def _step_aside(self, reason: str) -> None:
-        self._swarm.step_aside(reason)
+        self._swarm.step_aside(reason, ASIDE_S)
         if self.rollouts:
             self.rollouts.rest(reason, ASIDE_S)
+
+    def _player(self) -> Rollouts | None:
+        """Returns this node's worker, unless it is to get no turns now."""
+        return None if self.watch.is_pausing else self.rollouts
 
     def _worker(self, client: WorkerClient, peer: PeerId) -> Worker:
         if peer != self._swarm.me:
             return RemoteWorker(client, peer)
-        if self.rollouts is None:
-            raise RolloutsBusy("this node has no rollout worker")
-        return self.rollouts
+        player = self._player()
+        if player is None:
+            raise RolloutsBusy("this node plays no turns now")
+        return player
 
     @web.middleware
     async def _notice(self, request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -7,8 +7,9 @@ the model, and a replay recomputes its tokens with the model.
                                      409 refused; 422 invalid token: recheck; 503 retry; 413
     GET  /v1/rollouts/share/{step}   {"groups": [...]} in msgpack: the accepted groups; 404
 
-A share is accepted only for our version, and from a peer that may dispatch it. Each trajectory
-counts once, whoever sends it. A restarted learner gets its share again.
+A share is accepted only for our version, and from a peer that may dispatch it. Each index of a
+trajectory counts once, whoever sends it and of whichever draw it is. A restarted learner gets its
+share again.
 
 The sender checks every transcript, so it is blamed for an invalid transcript at once. It replays
 only a sample of the tokens, so the first invalid token is reported to it, and only the second is
@@ -32,6 +33,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.tasks.rl.assignment import index_of
 from p2pdiloco.tasks.rl.checks import Verdict, placeholder
 from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, pack, unpack
 from p2pdiloco_bootstrap.libp2p.transport.serving import sender
@@ -74,7 +76,8 @@ class Share:
     head: str | None
     parts: list[tuple[bytes, ...]] = field(default_factory=list)
     """The packed episodes of each accepted upload, since a share may arrive in several."""
-    trajectories: set[int] = field(default_factory=set)
+    indexes: set[int] = field(default_factory=set)
+    """The indexes of the accepted trajectories."""
 
 
 _Judged = tuple[bytes, Verdict]
@@ -131,7 +134,7 @@ class ShareReceiver:
         share = self._of(step)
         if share is None:
             return None
-        return {trajectory // self._group_size for trajectory in share.trajectories}
+        return {index // self._group_size for index in share.indexes}
 
     def learner_started(self) -> None:
         """Resends the current share, which a restarted learner has lost."""
@@ -144,7 +147,7 @@ class ShareReceiver:
         async with self._lock:
             self._require_dispatcher(peer, step)
             share = self._of(step) or Share(step, self._swarm.head)
-            new = await asyncio.to_thread(_new, step, episodes, share.trajectories)
+            new = await asyncio.to_thread(_new, step, episodes, share.indexes)
             if share is self._share and not new:
                 return
             unusable: Mapping[int, Verdict] = {}
@@ -160,7 +163,7 @@ class ShareReceiver:
             placeholders = {each: pack(placeholder(step, each)) for each in unusable}
             part = tuple((new | placeholders).values())
             share.parts.append(part)
-            share.trajectories.update(new)
+            share.indexes.update(map(index_of, new))
             self._share = share
             self._verified = (None, {})
             self._send_to_learner(step, part)
@@ -223,7 +226,7 @@ class ShareReceiver:
         refused = {}
         for trajectory, data in episodes.items():
             # A placeholder stands for a lost episode, and has nothing to check.
-            if trajectory < EPISODES_MAX and data == pack(placeholder(step, trajectory)):
+            if data == pack(placeholder(step, trajectory)):
                 continue
             known, verdict = judged.get(trajectory, (None, Verdict()))
             if known != data:  # These bytes have not been judged yet.
@@ -311,14 +314,17 @@ def _is_proven(verdict: Verdict) -> bool:
 def _new(step: int, episodes: Sequence[bytes], known: Collection[int]) -> dict[int, bytes]:
     """Returns the new episodes by trajectory. Raises PeerError for a duplicate or a wrong step."""
     new: dict[int, bytes] = {}
+    indexes: set[int] = set()
     for data in episodes:
         episode = unpack(data)
-        if episode.step != step or episode.trajectory in new:
+        index = index_of(episode.trajectory)
+        if episode.step != step or index in indexes:
             raise PeerError(
                 f"trajectory {episode.trajectory} of step {episode.step} twice, or in a share"
                 f" of step {step}"
             )
-        if episode.trajectory not in known:
+        if index not in known:
+            indexes.add(index)
             new[episode.trajectory] = data
     return new
 

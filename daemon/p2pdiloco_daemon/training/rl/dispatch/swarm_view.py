@@ -87,9 +87,9 @@ class SwarmView:
         """Makes the core elect the next dispatcher."""
         self._shell.post(events.DispatcherIdle(reason))
 
-    def step_aside(self, reason: str) -> None:
-        """Makes the core neither dispatch nor learn for `ASIDE_S`."""
-        self._shell.post(events.CodeFailed(reason))
+    def step_aside(self, reason: str, seconds: float) -> None:
+        """Makes the core neither dispatch nor learn for this long."""
+        self._shell.post(events.CodeFailed(reason, seconds))
 
     def note(self, text: str) -> None:
         """Shows a message among the node's events."""

@@ -107,13 +107,11 @@ class Takeover:
 
     def _claims(self) -> dict[int, list[_Claim]]:
         """Lists the workers that claim to hold each trajectory, the furthest first."""
-        step = self._step
         claims: dict[int, list[_Claim]] = {}
         for worker, status in sorted(self._loads.items()):
             for held in status.load.held:
-                turn = held.turn
-                if turn.step == step.number and turn.trajectory < step.num_trajectories:
-                    claims.setdefault(turn.trajectory, []).append((worker, held))
+                if self._step.has(held.turn):
+                    claims.setdefault(held.turn.trajectory, []).append((worker, held))
         for holders in claims.values():
             holders.sort(key=lambda claim: _num_completed_turns(claim[1]), reverse=True)
         return claims

@@ -83,8 +83,8 @@ class Server:
 
     def _failure(self, error: BaseException) -> Json:
         frames = traceback.walk_tb(error.__traceback__)
-        lines = [line for frame, line in frames if frame.f_code.co_filename == self._path]
-        line = lines[-1] if lines else None
+        own = [(at.f_code, line) for at, line in frames if at.f_code.co_filename == self._path]
+        line = own[-1][1] if own else None
         cause = f"{type(error).__name__}: {error}"
         if isinstance(error, Misuse):
             cause = str(error)
@@ -96,7 +96,8 @@ class Server:
             cause = "it needs more memory than rl.code_memory_mb allows"
         is_fatal = isinstance(error, MemoryError) or not isinstance(error, Exception)
         cause = cause[:500].encode(errors="backslashreplace").decode()
-        return {"error": cause, "line": line, "is_fatal": is_fatal}
+        function = own[0][0].co_name if own else None
+        return {"error": cause, "line": line, "function": function, "is_fatal": is_fatal}
 
     def _line_of(self, function: Function | None) -> int | None:
         code = getattr(inspect.unwrap(function), "__code__", None) if function else None

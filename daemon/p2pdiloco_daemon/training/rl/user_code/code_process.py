@@ -72,6 +72,8 @@ class Reply(BaseModel):
     error: str | None = None
     line: int | None = None
     """The line of the owner's file at which `error` arose."""
+    function: str | None = None
+    """The owner's function that had been called then."""
     is_fatal: bool = False
     """Whether the process must not be used again, as after it has run out of memory."""
 
@@ -118,11 +120,15 @@ class CodeProcess:
         except (OSError, ValueError) as error:
             own_limit = f"{self.code.timeout_s:g} s (rl.code_timeout_s)"
             limit = f"{timeout_s:g} s" if timeout_s else own_limit
-            reply = Reply(error=child.cause(error, limit), line=child.last_line(), is_fatal=True)
+            cause = child.cause(error, limit)
+            line, function = child.last_place()
+            reply = Reply(error=cause, line=line, function=function, is_fatal=True)
         if reply.is_fatal:
             self._stop()
         if reply.error is not None:
-            raise self.failure(reply.error, reply.line)
+            is_named = reply.function and reply.function.isidentifier()  # unlike "<module>"
+            cause = f"{reply.error} (in {reply.function})" if is_named else reply.error
+            raise self.failure(cause, reply.line)
         return reply
 
     def failure(self, cause: str, line: int | None = None) -> EnvironmentFailed:
@@ -203,15 +209,15 @@ class _Child:
         how = signal.strsignal(-status) if status < 0 else f"exit status {status}"
         return f"its process ended ({how})"
 
-    def last_line(self) -> int | None:
-        """Returns the line of the code at which the process died, if its stack trace shows one."""
+    def last_place(self) -> tuple[int | None, str | None]:
+        """Returns the `line` and `function` at which the process died, if its trace shows them."""
         with suppress(OSError, ValueError):
             trace = os.pread(self._trace.fileno(), _READ_BYTES, 0).decode(errors="replace")
             ending = re.escape(f"{self._path.parent.name}/{self._path.name}")
-            # faulthandler writes `File "PATH", line N` for each frame, the innermost first.
-            if found := re.search(rf'{ending}", line (\d+)', trace):
-                return int(found[1])
-        return None
+            # faulthandler writes `File "PATH", line N in NAME` for each frame, the innermost first.
+            if frames := re.findall(rf'{ending}", line (\d+) in (\S+)', trace):
+                return int(frames[0][0]), frames[-1][1]
+        return None, None
 
     def close(self) -> None:
         with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie

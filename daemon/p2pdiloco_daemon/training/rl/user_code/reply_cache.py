@@ -8,13 +8,15 @@ start.
 
 import json
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import count
 
-from p2pdiloco.tasks.rl.environments import REWARD_MAX
+from p2pdiloco.tasks.rl.circuit_breaker import CircuitBreaker
+from p2pdiloco.tasks.rl.environments import REWARD_MAX, EnvironmentFailed
 from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.rl.user_code.code_process import CodeProcess, Reply
 
@@ -31,11 +33,14 @@ class History:
     request: Mapping[str, object]
     before: "History | None"
     key: bytes
+    task: bytes
+    """The key of the first request, which all trajectories of a group share."""
 
     @classmethod
     def of(cls, request: Mapping[str, object], before: "History | None" = None) -> "History":
         text = (before.key if before else b"") + json.dumps(request).encode()
-        return cls(request, before, blake2b(text, digest_size=16).digest())
+        key = blake2b(text, digest_size=16).digest()
+        return cls(request, before, key, before.task if before else key)
 
 
 class ReplyCache:
@@ -45,6 +50,7 @@ class ReplyCache:
         self._process = process
         self._attempts_max = attempts_max
         self._waiting = waiting
+        self._breaker = CircuitBreaker(process.code.timeout_s)
         self._lock = threading.Lock()
         self._numbers = count()
         self._attempts: OrderedDict[bytes, int] = OrderedDict()
@@ -60,14 +66,24 @@ class ReplyCache:
             if history.key in self._replies:
                 self._replies.move_to_end(history.key)
                 return self._replies[history.key][0]
-            if not self._process.is_running:
-                self._attempts.clear()
-                with self._waiting():
-                    self._process.start()
-            return self._play(history)
+            began_at = time.monotonic()
+            if reason := self._breaker.refusal(history.task, began_at):
+                raise EnvironmentFailed(reason)
+            try:
+                reply = self._play(history)
+            except EnvironmentFailed as error:
+                self._breaker.failed(history.task, str(error), began_at, time.monotonic())
+                raise
+            if reply.reward is not None:
+                self._breaker.rewarded(history.task)
+            return reply
 
     def _play(self, history: History) -> Reply:
         """Sends the process the requests of the history that none of its attempts has seen."""
+        if not self._process.is_running:
+            self._attempts.clear()
+            with self._waiting():
+                self._process.start()
         unseen = [history]
         before = history.before
         while before and before.key not in self._attempts:

@@ -36,6 +36,7 @@ from p2pdiloco.tasks.rl.environments import (
     Task,
 )
 from p2pdiloco.tasks.rl.rules import rl_of, task_of
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.code_facts import Contents
 from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProcess
@@ -212,7 +213,8 @@ class _FailureLog:
         self._count += 1
         if self._count <= TOLD_AT_ONCE or time.monotonic() >= self._told_at + TELL_EVERY_S:
             self._told_at = time.monotonic()
-            self._tell(f"the task's code lost a trajectory ({self._count:,} so far): {cause}")
+            lost = f"the task's code lost a trajectory ({self._count:,} so far)"
+            self._tell(f"{lost}: {private(cause)}")
 
 
 class _Dialogue:

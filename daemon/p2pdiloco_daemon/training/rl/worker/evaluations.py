@@ -16,7 +16,7 @@ from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.rollout.backend import Backend, with_room
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.local_rollout import LocalRollout
-from p2pdiloco_daemon.training.rl.held_out import HELD_OUT_TASKS, mean_reward
+from p2pdiloco_daemon.training.rl.held_out import HELD_OUT_TASKS, Played, result_of
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Evaluate,
     Evaluated,
@@ -55,7 +55,7 @@ class Evaluations:
         self._post = post
         self._open: _Evaluation | None = None
         self._count_at = 0.0
-        self._rewards: dict[str, float] = {}
+        self._results: dict[str, Played] = {}
         """The results by the digest of their weights, since the run's result asks again."""
 
     @property
@@ -64,8 +64,8 @@ class Evaluations:
 
     def submit(self, command: Evaluate, weights: Mapping[str, Tensor], digest: str) -> None:
         """Begins an evaluation. The weights must stay as they are until it is answered."""
-        if digest in self._rewards:
-            self._post(self._answer(command, self._rewards[digest], busy_s=0.0))
+        if digest in self._results:
+            self._post(self._answer(command, self._results[digest], busy_s=0.0))
         else:
             self._open = _Evaluation(command, weights, digest)
 
@@ -117,9 +117,9 @@ class Evaluations:
         evaluation.busy_s += time.monotonic() - began_at
         if not evaluation.rollout.is_done:
             return None
-        reward = mean_reward(evaluation.rollout.episodes)
-        self._rewards[evaluation.digest] = reward
-        return self._answer(evaluation.command, reward, evaluation.busy_s)
+        result = result_of(evaluation.rollout)
+        self._results[evaluation.digest] = result
+        return self._answer(evaluation.command, result, evaluation.busy_s)
 
-    def _answer(self, command: Evaluate, reward: float, busy_s: float) -> Evaluated:
-        return Evaluated(command.id, reward, HELD_OUT_TASKS, self._precision, busy_s)
+    def _answer(self, command: Evaluate, result: Played, busy_s: float) -> Evaluated:
+        return Evaluated(command.id, result.reward, result.num_tasks, self._precision, busy_s)

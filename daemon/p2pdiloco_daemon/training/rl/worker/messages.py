@@ -209,6 +209,8 @@ class TurnPlayed:
     """Prompt tokens that came from the cache."""
     episode: bytes
     """The packed episode so far."""
+    failure: str = ""
+    """Why the trajectory has ended without a reward, if it has."""
 
 
 @dataclass(frozen=True, slots=True)

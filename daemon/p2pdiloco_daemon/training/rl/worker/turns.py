@@ -136,4 +136,5 @@ def _played(completed: Turned) -> TurnPlayed:
         num_tokens=len(conversation.tokens),
         num_reused=completed.num_reused,
         episode=pack(conversation.so_far() if ended is None else ended),
+        failure=conversation.failure or "",
     )

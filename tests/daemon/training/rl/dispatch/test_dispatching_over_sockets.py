@@ -16,6 +16,7 @@ from rollout_swarm import (
     GROUP_SIZE,
     INNER_STEPS,
     LIMITS,
+    NUM_GROUPS,
     NUM_TRAJECTORIES,
     Worker,
     rollout_config,
@@ -37,6 +38,7 @@ from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.client import RemoteWorker, worker_client
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.turn_wire import LOAD_PATH, TURNS_PATH, LoadReport, pack
@@ -145,6 +147,7 @@ async def dispatching(apps: Mapping[PeerId, web.Application]) -> AsyncIterator[M
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
             anna.checker,
+            RewardWatch(anna, NUM_GROUPS, GROUP_SIZE),
         )
         running = asyncio.create_task(dispatcher.run())
         try:

@@ -16,6 +16,7 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.request import Token
+from p2pdiloco.tasks.rl.assignment import index_of
 from p2pdiloco.tasks.rl.checks import (
     Refusal,
     RolloutConfig,
@@ -25,7 +26,7 @@ from p2pdiloco.tasks.rl.checks import (
     resume,
 )
 from p2pdiloco.tasks.rl.dispatch.disputes import DISPUTES_MAX, VOUCHED_S, Disputes, Finding
-from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
+from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Step, TurnId
 from p2pdiloco.tasks.rl.environments import (
     Completion,
     Ended,
@@ -109,7 +110,7 @@ class Coding(Worker):
             raise TurnRefused(str(error)) from error
         if isinstance(talk, Refusal):
             raise TurnRefused(str(talk))
-        talk.answered([Token(ord("a") + turn.trajectory, -1.0, turn.step)])
+        talk.answered([Token(ord("a") + index_of(turn.trajectory), -1.0, turn.step)])
         if (ended := talk.episode) is None:
             data = self._histories[turn.trajectory] = pack(talk.so_far())
             return Played(Held(replace(turn, turn=1), Holding.READY, len(talk.tokens)), 0, data)
@@ -134,8 +135,11 @@ class Outcome:
         return [episode for episode in self.learnt if not episode.has_failed]
 
 
-def play(num_steps: int, worker_of: Callable[[str], Coding]) -> Outcome:
-    """`worker_of` is asked for each node's name, and for that with a prime: its second process."""
+def play(num_steps: int, worker_of: Callable[[str], Coding], idle_s: float = 0.0) -> Outcome:
+    """`worker_of` is asked for each node's name, and for that with a prime: its second process.
+
+    The swarm runs for `idle_s`, and then until it has made the steps.
+    """
     outcome = Outcome([], set(), {})
 
     def arbiter_of(name: PeerId) -> Arbiter:
@@ -148,6 +152,7 @@ def play(num_steps: int, worker_of: Callable[[str], Coding]) -> Outcome:
         async with swarm(World(arbiter_of=arbiter_of)) as world:
             for name, node in world.nodes.items():
                 node.worker = worker_of(name)
+            await asyncio.sleep(idle_s)
             await world.until_version(num_steps, 3600)
             for node in world.nodes.values():
                 workers = node.dispatcher_.status().workers
@@ -165,7 +170,7 @@ def play(num_steps: int, worker_of: Callable[[str], Coding]) -> Outcome:
 def short_prompts(monkeypatch: pytest.MonkeyPatch) -> None:
     step_of = rollout_swarm.step_of
     monkeypatch.setattr(
-        rollout_swarm, "step_of", lambda n: replace(step_of(n), prompt_tokens=(7,) * 4)
+        rollout_swarm, "step_of", lambda *at: replace(step_of(*at), prompt_tokens=(7,) * 4)
     )
 
 
@@ -233,23 +238,39 @@ def test_a_worker_that_reports_failures_which_others_do_not_have_is_not_asked() 
 
 
 def test_code_that_runs_into_its_time_limit_on_every_answer_suspends_nobody() -> None:
-    outcome = play(2, lambda name: Coding(Code(name, "reply", 1.0, fails=True), code_s=62.0))
-    assert not (outcome.shunned or outcome.aside or outcome.scored)
-    assert {episode.step for episode in outcome.learnt} == {0, 1}
+    outcome = play(0, lambda name: Coding(Code(name, "reply", 1.0, fails=True), code_s=62.0), 900)
+    assert not (outcome.shunned or outcome.aside or outcome.learnt)
 
 
-@pytest.mark.parametrize("fault", ["too long", "refused by all"])
-def test_a_draw_of_which_nothing_can_be_played_is_passed_over(
+def test_nothing_is_learnt_while_no_worker_can_begin_a_task() -> None:
+    outcome = play(0, lambda name: Coding(Code(name, "prompt", 1.0, fails=True)), 60)
+    assert not (outcome.shunned or outcome.aside or outcome.learnt)
+
+
+@pytest.mark.parametrize("fault", ["too long", "no reward"])
+def test_a_step_whose_tasks_give_no_reward_is_rolled_out_again_with_others(
     fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    step_of = rollout_swarm.step_of
+    firsts = range(0, NUM_TRAJECTORIES, rollout_swarm.GROUP_SIZE)
+    bad_seeds = {rollout_config(1).tasks.environment_seed(first) for first in firsts}
+    step = Talk.step
+
+    def with_long_prompts(number: int, draw: int) -> Step:
+        length = rollout_swarm.LIMITS.tokens_max if (number, draw) == (1, 0) else 7
+        return replace(step_of(number, draw), prompt_tokens=(length,) * 4)
+
+    def with_bad_rows(talk: Talk, completion: Completion) -> Observed | Ended | Failed:
+        return Failed("a bad row") if talk.history[0] in bad_seeds else step(talk, completion)
+
     if fault == "too long":
-        step_of, lengths = rollout_swarm.step_of, (rollout_swarm.LIMITS.tokens_max,) * 4
-        monkeypatch.setattr(
-            rollout_swarm, "step_of", lambda n: replace(step_of(n), prompt_tokens=lengths)
-        )
-    outcome = play(2, lambda name: Coding(Code(name, "prompt", fault != "too long", fails=True)))
-    assert not (outcome.shunned or outcome.aside or outcome.scored)
-    assert {episode.step for episode in outcome.learnt if episode.num_generated} == {0, 1}
+        monkeypatch.setattr(rollout_swarm, "step_of", with_long_prompts)
+    else:
+        monkeypatch.setattr(Talk, "step", with_bad_rows)
+    outcome = play(3, lambda name: Coding(Code(name)))
+    assert not (outcome.shunned or outcome.aside) and outcome.scored == outcome.learnt
+    indexes = [index_of(episode.trajectory) for episode in outcome.learnt if episode.step == 1]
+    assert sorted(indexes) == list(range(NUM_TRAJECTORIES))
 
 
 def test_a_dispute_that_a_group_repeats_counts_once() -> None:

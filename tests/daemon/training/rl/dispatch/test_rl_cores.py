@@ -18,6 +18,7 @@ from rollout_swarm import (
     GROUP_SIZE,
     INNER_STEPS,
     LIMITS,
+    NUM_GROUPS,
     NUM_TRAJECTORIES,
     Peers,
     Remote,
@@ -36,7 +37,6 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.state import ASIDE_S
 from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S
@@ -45,6 +45,7 @@ from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 
@@ -109,6 +110,7 @@ class RlNode:
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
             self.checker,
+            RewardWatch(self.view, NUM_GROUPS, GROUP_SIZE),
         )
 
     def blame(self, peer: PeerId, reason: str) -> None:
@@ -330,17 +332,15 @@ def test_a_node_that_lives_and_does_not_dispatch_is_passed_over(tmp_path: Path) 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("dispatches", [True, False])
 def test_a_node_that_steps_aside_holds_up_nobody_and_comes_back(
-    tmp_path: Path, dispatches: bool, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, dispatches: bool
 ) -> None:
-    monkeypatch.setattr("p2pdiloco.strategies.quorum.strategy.ASIDE_S", ASIDE_S / 10)
-
     async def scenario(swarm: RlSwarm) -> None:
         swarm.start(A, B, C)
         await swarm.until_version(2)
         node = next(n for me, n in swarm.nodes.items() if (me == swarm.dispatcher()) == dispatches)
-        node.view.step_aside("no such module")
+        node.view.step_aside("no such module", 60.0)
         num_shares = len(node.learner.learnt)
-        await swarm.until_version(5, ASIDE_S / 10)
+        await swarm.until_version(5, 60.0)
         assert swarm.learnt(3) == swarm.learnt(4) == ALL
         assert len(node.learner.learnt) == num_shares
         await swarm.until(lambda: len(node.learner.learnt) > num_shares)

@@ -117,7 +117,7 @@ def test_a_fault_costs_one_trajectory_and_names_its_line(opened: Opener, told: l
     task = opened(FAULTY, code_timeout_s=2.0, code_memory_mb=200)
     causes = {
         "hangs": "rewards.py, line 6: it took more than 2 s",
-        "raises": "rewards.py, line 7: ZeroDivisionError",
+        "raises": "rewards.py, line 7: ZeroDivisionError: division by zero (in reward)",
         "exits": "rewards.py, line 8: SystemExit: 3",
         "vanishes": "rewards.py: its process ended (exit status 4)",
         "crashes": "rewards.py, line 10: its process ended (Segmentation fault",
@@ -136,6 +136,20 @@ def test_a_fault_costs_one_trajectory_and_names_its_line(opened: Opener, told: l
         assert play(task, f"after it {answer}") == Ended(1.0)
     assert len(told) == TOLD_AT_ONCE
     assert causes["hangs"] in told[0]
+
+
+def test_code_that_keeps_hanging_is_not_waited_for_again(opened: Opener, tmp_path: Path) -> None:
+    source = f"""
+        import time
+
+        def judge(completions):
+            print(file=open({str(tmp_path / "calls")!r}, "a"), flush=True)
+            time.sleep(60)
+    """
+    task = opened(source, code_timeout_s=1.0)
+    reasons = {play(task, "2", seed=seed).reason for seed in range(64)}
+    assert reasons == {"rewards.py, line 5: it took more than 1 s (rl.code_timeout_s) (in judge)"}
+    assert len((tmp_path / "calls").read_text()) < 8
 
 
 def test_a_changed_file_is_not_run(opened: Opener, tmp_path: Path) -> None:

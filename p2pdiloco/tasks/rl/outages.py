@@ -1,0 +1,142 @@
+"""Decides what happens when a reward keeps failing: when a node pauses, and when a run is given up.
+
+Each node counts its own *tries*. A try has failed once a step's worth of trajectories in a row have
+had no reward. The node then pauses, twice as long each time, and the others go on without it.
+
+The owner's peer collects the members' outages. It gives up once all members have failed another try
+after the run's patience was spent, so a shorter outage never ends a run.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from p2pdiloco.display import printable
+from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco.protocol.ids import Count, PeerId
+
+TRY_GROUPS_MIN = 4
+"""A try has at least this many groups, so that a few bad rows cannot fail one of a small step."""
+FAILED_DRAWS_MAX = 4
+"""A dispatcher makes room for another after more draws without a reward. Its own worker may have
+got too few of their turns to fail a try."""
+PAUSE_S = 3.0
+PAUSE_MAX_S = 1800.0
+"""The first and the longest pause. A dead reward then costs a night about two dozen steps."""
+TRIES_MIN = 3
+"""A run is not given up before each member has failed this many tries in a row."""
+PATIENCE_MIN_S = 300.0
+PATIENCE_MAX_S = 1200.0
+"""An outage may last as long as the reward has worked, within these bounds. They allow for the
+restart of a judge's server. A run that has never had a reward has no patience."""
+REASON_CHARS_MAX = 800
+"""The longest reason. It fits a file's name, a function's name and an exception."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """A node's failed tries since its last reward, and the reason of the last failure."""
+
+    num_tries: Count
+    reason: Annotated[str, Field(max_length=REASON_CHARS_MAX, pattern=r"^\P{Cc}*$")]
+
+
+class Tries:
+    """Counts a node's trajectories without a reward, and says when the node is to pause."""
+
+    def __init__(self, num_groups: int, group_size: int) -> None:
+        self.outage: Outage | None = None
+        self._try_size = max(num_groups, TRY_GROUPS_MIN) * group_size
+        self._num_failed = 0
+        self._num_failed_draws = 0
+        self._pause_ends_at = float("-inf")
+
+    def is_pausing(self, now: float) -> bool:
+        return now < self._pause_ends_at
+
+    def rewarded(self) -> None:
+        self.outage = None
+        self._num_failed = 0
+        self._num_failed_draws = 0
+
+    def draw_failed(self) -> float | None:
+        """Counts a dispatched draw without a reward. Returns how long to leave that to others."""
+        self._num_failed_draws += 1
+        excess = self._num_failed_draws - FAILED_DRAWS_MAX
+        return backoff_s(PAUSE_S, excess, PAUSE_MAX_S) if excess > 0 else None
+
+    def failed(self, reason: str, num_trajectories: int, now: float) -> float | None:
+        """Counts failed trajectories. Returns the length of the pause, if one begins now."""
+        if self.is_pausing(now):  # They were under way when the pause began.
+            return None
+        self._num_failed += num_trajectories
+        if self._num_failed < self._try_size:
+            return None
+        self._num_failed = 0
+        self._num_failed_draws = 0
+        num_tries = self.outage.num_tries + 1 if self.outage else 1
+        self.outage = Outage(num_tries, printable(reason[:REASON_CHARS_MAX]))
+        pause_s = backoff_s(PAUSE_S, num_tries, PAUSE_MAX_S)
+        self._pause_ends_at = now + pause_s
+        return pause_s
+
+
+class Report(NamedTuple):
+    """A present member's invite, and the outage that it claims to have."""
+
+    invite: str | None
+    outage: Outage | None
+
+
+class OutageWatch:
+    """Decides, at the owner's peer, whether a run's reward has failed for good.
+
+    Reports are only claims, so those of a single invite end nothing unless the owner's own machine
+    has failed too.
+    """
+
+    def __init__(self, owners_invite: str, tokens_merged: int, now: float) -> None:
+        self._owners_invite = owners_invite
+        self._tokens_merged = tokens_merged
+        self._began_at = now
+        self._worked_s = 0.0
+        """The time until the last merge."""
+        self._sound_at = now
+        """When there was last a merge, or a member without an outage, or no member."""
+        self._num_tries: dict[PeerId, int] = {}
+        """Each member's tries when the patience was spent, or when it came after that."""
+
+    def verdict(
+        self, reports: Mapping[PeerId, Report], tokens_merged: int, fails_here: bool, now: float
+    ) -> str | None:
+        """Takes the reports of all present members. Returns the error if the run is to be given up.
+
+        `fails_here` says that the reward has failed in an evaluation on the owner's machine.
+        """
+        has_merged = tokens_merged != self._tokens_merged
+        if has_merged:
+            self._tokens_merged = tokens_merged
+            self._worked_s = now - self._began_at
+        outages = {peer: report.outage for peer, report in reports.items() if report.outage}
+        if has_merged or not reports or len(outages) < len(reports):
+            self._sound_at = now
+            self._num_tries = {}
+            return None
+        if now < self._sound_at + self._patience_s:
+            return None
+        before = {peer: self._num_tries.get(peer, each.num_tries) for peer, each in outages.items()}
+        self._num_tries = before
+        if any(each.num_tries < max(TRIES_MIN, before[peer] + 1) for peer, each in outages.items()):
+            return None
+        by_invite = {reports[peer].invite: outages[peer] for peer in sorted(outages)}
+        if self._owners_invite in by_invite:
+            return by_invite[self._owners_invite].reason
+        return outages[min(outages)].reason if fails_here or len(by_invite) > 1 else None
+
+    @property
+    def _patience_s(self) -> float:
+        if not self._tokens_merged:
+            return 0.0
+        return min(max(PATIENCE_MIN_S, self._worked_s), PATIENCE_MAX_S)
