@@ -18,7 +18,8 @@ NESTING_MAX = 64
 TOO_LARGE = f"a row has more than {ROW_CHARACTERS_MAX:,} characters; split it, or save it as text"
 TOO_DEEP = f"a row is nested more than {NESTING_MAX} levels deep"
 ACCEPT_BAD_ROWS = (
-    "correct or remove them, or add --skip-bad-rows (data.skip_bad_rows = true) to skip them"
+    "correct or remove them, or accept their loss with --skip-bad-rows (in a run's file, as for "
+    "`check` and `bootstrap`: skip_bad_rows = true under [data])"
 )
 
 

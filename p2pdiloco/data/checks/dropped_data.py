@@ -27,7 +27,7 @@ warning. Empty rows also matter only from half of the rows on. The share is high
 data has some of these to spare."""
 
 _ROW = re.compile(r", (line|row) \d+($| = | \()")
-"""Matches a place that names a row, unless the row belongs to another split."""
+"""Matches a place that names a row."""
 
 
 Trainable = Callable[[int], int | None]

@@ -77,7 +77,7 @@ def _decide_answers(negative: LabelUse, positive: LabelUse | None) -> bool:
     if positive is None:
         return negative.count > 1 and negative.answer is not None
     answers = {negative.answer, positive.answer}
-    return negative.count + positive.count > 2 and None not in answers and len(answers) == 2
+    return min(negative.count, positive.count) > 1 and None not in answers and len(answers) == 2
 
 
 def _unclear(use: LabelUse, value: str) -> UserError:

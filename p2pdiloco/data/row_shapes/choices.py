@@ -83,12 +83,13 @@ def with_choices(
     *inputs, column = shape
     prompt = "\n".join(str(cells[name]) for name in inputs if name not in choices.columns)
     # A question that lists its choices below its first line has marks of its own, or none.
-    below = prompt.partition("\n")[2]
-    is_listed = not choices.are_in_context and all(t in below for t in choices.by_mark.values())
+    below = prompt.partition("\n")[2] + "\n"
+    endings = (f" {text}\n" for text in choices.by_mark.values())
+    is_listed = not choices.are_in_context and all(ending in below for ending in endings)
     lines = "" if is_listed or choices.are_in_context else option_lines(choices.by_mark)
     answer = as_text(cells[column], "the answer").strip()
     mark = _mark_named(answer, choices)
-    if mark:
+    if mark and not _NUMBER.fullmatch(answer):
         is_text = answer in choices.by_mark.values()
         return cells | {column: answer if is_text or is_listed else mark}, lines
     if isinstance(cells[column], ClassNumber):
@@ -114,14 +115,14 @@ def _mark_at(
     report: DataReport,
     origin: str,
 ) -> str | None:
-    """Returns the mark of the choice that a number points to, or None if the answer is a text."""
+    """Returns the mark of the choice that a number points to, or None if it is learnt as it is."""
     number = _NUMBER.fullmatch(answer)
     if not number:
         return None
     marks = dict(enumerate(choices.by_mark))
     index = int(number[1])
     readings: dict[AnswerNumbers, str | None] = {}
-    if answer in choices.by_mark.values():
+    if answer in (*choices.by_mark, *choices.by_mark.values()):
         readings["text"] = None
     if index in marks:
         readings["from-0"] = marks[index]

@@ -210,7 +210,16 @@ def _choose_by_rule(
     chats = [each for each in table.learnable_columns if each.holds_chats]
     if chats:
         return ColumnChoice({"messages_column": chats[0].name}, is_clear=len(chats) == 1)
-    return _choose_unnamed(table)
+    answers = (each.name for each in table.columns if each.is_named_answer)
+    choices = {name for answer in answers for name in _choice_columns(table, answer)}
+    rest = Table([{k: v for k, v in row.items() if k not in choices} for row in table.rows])
+    return _choose_unnamed(rest if choices and len(rest.learnable_columns) > 1 else table)
+
+
+def _choice_columns(table: Table, answer: str) -> set[str]:
+    """Returns the columns of this answer's choices, which the reader adds to the prompt itself."""
+    found = (choices_in(row, answer) for row in table.rows[:COMPARED_ROWS_MAX])
+    return {name for choices in found if choices for name in choices.columns}
 
 
 def _choose_for_files(files: list[FileSample]) -> ColumnChoice:
@@ -237,12 +246,9 @@ def _choose_for_recognized_columns(table: Table, shape: tuple[str, ...]) -> Colu
         if each.name not in (*inputs, answer, "history")
         and not (each.is_bookkeeping or is_a_note(each.name))
     ]
-    # The reader adds the choices to the prompt by itself.
-    found = (choices_in(row, answer) for row in table.rows[:COMPARED_ROWS_MAX])
-    with_choices = [each for each in found if each]
-    shown = {name for each in with_choices for name in each.columns}
-    unused = [each for each in unused if each.name not in shown]
-    further = _further_inputs(table, inputs, answer, unused, has_options=bool(with_choices))
+    choices = _choice_columns(table, answer)
+    unused = [each for each in unused if each.name not in choices]
+    further = _further_inputs(table, inputs, answer, unused, has_options=bool(choices))
     # The reader takes a column `user` for the prompt, but it may hold the names of people.
     prompt_holds_user_names = prompt == "user" and any(
         each.name == "user" and not each.is_prose for each in table.columns

@@ -194,8 +194,13 @@ class Preparation:
             self.validation = Validation(data, self._base, self._task, self._given_tokenizer)
 
     def _checked(self, examples: Iterator[Example]) -> Iterator[Example]:
-        """Yields the examples, and then counts the bad rows, with those that the encoder found."""
-        yield from examples
+        """Yields the examples, and counts the bad rows at their end, or at `data.max_tokens`."""
+        num_left = self._data.max_tokens or math.inf
+        for example in examples:
+            if 0 <= num_left < len(example.tokens):
+                require_few_bad_rows(self._data, self._report)
+            num_left -= len(example.tokens)
+            yield example
         require_few_bad_rows(self._data, self._report)
 
     def _without_copies(self, records: _Numbered) -> _Numbered:

@@ -92,6 +92,7 @@ class Validation:
         with self._naming_errors():
             _, examples = to_examples(records, self._data, task, tokenizer, self.report)
             yield from examples
+            self.report.other_splits.pop(TRAIN, None)
             require_few_bad_rows(self._data, self.report)
 
     def _select(self, data: DataSpec, split: str, files: Sequence[Source]) -> None:
@@ -141,7 +142,8 @@ class _SplitOfData(Validation):
         self._tokenizer = tokenizer
         self.report = DataReport()
         self.files = list(files)
-        self._select(data, split, files)
+        # Test rows often lack their answers, and no training is lost with them.
+        self._select(data.model_copy(update={"skip_bad_rows": True}), split, files)
         self._read()
 
     def _records(self, report: DataReport) -> Iterator[Record]:

@@ -63,7 +63,6 @@ def new() -> RunSpec:
         (SHORT | {"answer": LONG}, 10, True),
         (SHORT | {"answer": LONG}, 1, False),
         exhaustive(SHORT | {"question": LONG}, 1, False),
-        exhaustive(SHORT | {"answer": None}, 10, False),
         exhaustive(SHORT | {"weight": 0}, 10, False),
     ],
 )
@@ -77,7 +76,7 @@ def test_much_lost_data_and_lost_ends_are_pointed_out(
 
 
 def test_a_small_loss_is_not() -> None:
-    write([SHORT] * 30 + [SHORT | {"answer": None}])
+    write([SHORT] * 99 + [SHORT | {"answer": None}])
     assert warnings_of() == ""
 
 
@@ -214,9 +213,7 @@ def test_the_length_is_named_if_nothing_fits_and_new_keeps_one_that_is_given() -
     [
         exhaustive(SHORT | {"answer": LONG * 6}, {}, "the model takes --max-length 8192 at most"),
         (SHORT | {"ticket": "so it was " * 9}, {}, "add ticket to --prompt-column"),
-        exhaustive(
-            SHORT | {"label": 0}, {}, "column label marks its answer as undesirable (if not, rename"
-        ),
+        exhaustive(SHORT | {"label": False}, {}, "undesirable (if not, add --label-means class)"),
         exhaustive(
             {"text": "My card?", "category": "lost"}, {}, 'data.completion_column = "category"'
         ),

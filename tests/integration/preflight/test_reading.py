@@ -17,7 +17,7 @@ from p2pdiloco_daemon.owner.preflight.summary import summary_rows, summary_warni
 
 NEW = ["new", "run.toml", "--model", "base", "--adapter", "lora", "--data", "rows.jsonl"]
 ULTRACHAT = {"id": "0", "data": ["Why is it red?", "It is painted.", "By whom?", "By Anna."]}
-MMLU = {"question": "Which?", "choices": ["red", "blue"], "answer": 1}
+MMLU = {"question": "Which?", "choices": ["red", "blue"], "answer": 0}
 
 
 def chat_with(result: object) -> dict[str, Any]:
@@ -39,7 +39,7 @@ def write(row: object) -> None:
     ("row", "change", "text"),
     [
         (ULTRACHAT, "each item of the list data is read as a row", 'such as "Why is it red?'),
-        (MMLU, "options are taken apart", r"Which?\n\n- red\n- blue"),
+        (MMLU, "options are taken apart", r"Which?\n\nA. red\nB. blue"),
         (chat_with({"hull": "red"}), "result is written as JSON", '{"hull": "red"}'),
         (chat_with({"type": "text", "text": "hull", "size": 3}), "parts of a message", "hull"),
         (chat_with([{"type": "text", "text": "hull", "size": 3}]), "content[].size", "hull"),
@@ -61,18 +61,18 @@ def test_new_shows_no_example_of_an_ordinary_chat(capsys: pytest.CaptureFixture[
     assert "learns:" not in capsys.readouterr().out
 
 
-def test_the_summary_shows_the_example_and_warns_of_its_mark(
+def test_the_summary_shows_the_example_with_its_marks(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     write(MMLU | {"question": "Which boat? " * 12})
     assert main(NEW) == 0
-    assert "warning: column answer only points" in capsys.readouterr().out
+    assert "warning" not in capsys.readouterr().out
     assert main(["check", "run.toml", "--json"]) == 0
     report = Report.model_validate_json(capsys.readouterr().out)
     rows = summary_rows(report, read_spec_file(Path("run.toml")))
     assert "options are taken apart" in rows["changed"]
-    assert "Which boat? " * 12 + r"\n\n- red\n- blue" in rows["example"]
-    assert "only points to one of the choices" in "".join(summary_warnings(report))
+    assert "Which boat? " * 12 + r"\n\nA. red\nB. blue" in rows["example"]
+    assert "choices" not in "".join(summary_warnings(report))
 
 
 def test_a_member_sees_the_tools_result_in_its_own_example(tmp_path: Path) -> None:

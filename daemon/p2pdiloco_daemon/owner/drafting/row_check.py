@@ -36,6 +36,6 @@ def with_rows_checked(draft: RunSpec, base: Path) -> RunSpec:
     except UserError:
         return draft
     numbers = settled(data, report).answer_numbers
-    if numbers == data.answer_numbers:
+    if numbers in (data.answer_numbers, "text"):  # A stale "text" would hide a change of the data.
         return draft
     return with_settings(draft, {"data.answer_numbers": numbers})

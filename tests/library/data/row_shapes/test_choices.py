@@ -9,8 +9,9 @@ import pyarrow.parquet
 import pytest
 
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.tables.columns import completion_keys
+from p2pdiloco.data.tables.columns import choose_columns, completion_keys, names_in
 from p2pdiloco.data.tables.fallback_columns import with_keys
+from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing import preparation
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
@@ -109,6 +110,21 @@ def test_numbers_are_texts_only_if_each_is_a_choice(
 ) -> None:
     write(rows_of({"choices": [2, 4, 6, 8]}, answers))
     assert learnt()[1] == expected
+
+
+@pytest.mark.parametrize("answers", [FROM_0, FROM_1])
+def test_choices_keep_their_own_numbers(answers: list[int]) -> None:
+    write(rows_of({"choices": [f"{n}. {text}" for n, text in enumerate(COLOURS, 1)]}, answers))
+    assert learnt()[1] == list("1234")
+
+
+@pytest.mark.parametrize("name", ["answer", "label"])
+@pytest.mark.parametrize("choices", [{"choices": COLOURS}, columns(*LETTERS)])
+def test_choices_raise_no_doubt_about_the_columns(choices: dict[str, Any], name: str) -> None:
+    rows = rows_of(choices, FROM_0 * 5, name)
+    write([row | {"question": f"Which is number {n}?"} for n, row in enumerate(rows)])
+    choice = choose_columns(DataSurvey(NEW, Path()), {}, wants_pairs=False, may_lack_header=True)
+    assert choice.is_clear and names_in(choice.keys) in ([], ["question", name])
 
 
 def test_choices_that_the_question_lists_are_not_repeated() -> None:

@@ -14,6 +14,7 @@ from token_builders import CALLS, PROMPT, chatml, small_tokenizer, turns
 
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport
+from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.errors import UserError
@@ -99,6 +100,13 @@ def test_marked_rows_are_left_out_even_if_they_are_most(
     learnt = Learnt(*rows, ending=ending, label_means="verdict" if column == "Label" else None)
     assert learnt.targets == ["good"]
     assert learnt.remarks.startswith("skipped") and learnt.remarks.endswith("2 more (7 in all)")
+
+
+def test_one_row_that_reasons_turns_thinking_on_wherever_it_stands() -> None:
+    last = answered("good", reasoning_content="why")
+    with patch.object(TaskReader, "rows_surveyed", 2):
+        learnt = Learnt(*[PAIR] * 5, last, template=thinking("reasoning_content"))
+    assert "why" in learnt.targets[-1]
 
 
 def test_labels_that_are_classes_are_no_marks() -> None:

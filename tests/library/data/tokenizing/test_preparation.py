@@ -108,6 +108,7 @@ def files(kind: str, **keys: Any) -> DataSpec:
     for n in range(1 if kind == "one document" else 3):
         content = rows(n, are_chats=kind == "chats")
         Path(f"data/{n}").write_bytes(words(0, 27_000).encode() if "one" in kind else content)
+    keys["skip_bad_rows"] = True  # Each file has a broken line near its start.
     return DataSpec(source="files", paths=("data",), sequence_length=256, **keys)
 
 
@@ -171,6 +172,12 @@ def test_the_total_of_the_progress_follows_max_tokens() -> None:
     data = DataSpec(source="files", paths=("data",), max_tokens=size // 2)
     prepare(data, lambda *call: calls.append(call))
     assert calls[-1] == pytest.approx((size / 2, size / 2), rel=0.1)
+
+
+def test_bad_rows_count_in_the_part_that_is_trained_on() -> None:
+    data = files("texts", max_tokens=5000).model_copy(update={"skip_bad_rows": False})
+    with pytest.raises(UserError, match="line 10: the line is not valid JSON"):
+        prepare(data)
 
 
 def test_too_small_a_limit_is_named() -> None:
