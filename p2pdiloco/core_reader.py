@@ -61,6 +61,7 @@ class CoreReader:
             rollback_targets=tuple(targets_of(state.rollback)),
             is_rolling_back=bool(state.going_back),
             is_changing_lineage=state.change is not None,
+            has_unchecked_work=bool(state.trial.kept_unchecked),
             is_ending=state.is_ending,
             is_drained=state.end.is_drained,
             is_agreed=state.is_agreed,

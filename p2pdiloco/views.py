@@ -41,6 +41,8 @@ class ProgressView:
     is_rolling_back: bool
     is_changing_lineage: bool
     """Whether the held fragments may belong to two different models."""
+    has_unchecked_work: bool
+    """Whether the model has unwitnessed work that was kept without a check of its loss."""
 
     is_ending: bool
     """Whether the run has reached its end, which includes the time after it has finished."""

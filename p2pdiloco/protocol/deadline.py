@@ -50,7 +50,7 @@ class Hurry(Enum):
     PARTNERS = auto()
     """The wait for silent or unknown members that may hold a newer model."""
     EVERYTHING = auto()
-    """That wait, the check of unwitnessed work, and the evaluation."""
+    """That wait, and the evaluation. Unwitnessed work is checked all the same."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

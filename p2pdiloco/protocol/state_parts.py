@@ -13,6 +13,7 @@ from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import Amendment
+from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import Head, Seal
 
 NET_STEP_SMOOTHING = 1 / 16
@@ -21,7 +22,7 @@ NET_STEP_SMOOTHING = 1 / 16
 
 @dataclass
 class Trial:
-    """The trial of unwitnessed work that is under way. Only `ModelCheck` changes it."""
+    """The trial of unwitnessed work that is under way. `ModelCheck` maintains it."""
 
     heads: dict[int, Head] = field(default_factory=dict)
     """For each fragment that is following unchecked work, its head before that work."""
@@ -38,6 +39,8 @@ class Trial:
     """
     refuses_until: float = float("-inf")
     """Until when heartbeats say that this node refuses some unwitnessed work."""
+    kept_unchecked: dict[str, UncheckedWork] = field(default_factory=dict)
+    """By invite, the earliest work that was kept without a check. It outlasts the trial."""
 
     @property
     def fragments(self) -> set[int]:

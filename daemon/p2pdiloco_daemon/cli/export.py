@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,7 +30,6 @@ from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
@@ -49,8 +49,14 @@ from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.progress import STATUS_FILE_FLAG, publish_counts
 from p2pdiloco_daemon.system.terminal import TERSE_FLAG, Detail, is_brief, say
 from p2pdiloco_daemon.workflows.export import ollama
-from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, why_not_final
+from p2pdiloco_daemon.workflows.export.freshness import (
+    is_beaten,
+    newest_peer,
+    saved_progress,
+    why_not_final,
+)
 from p2pdiloco_daemon.workflows.export.ollama import in_shell
+from p2pdiloco_daemon.workflows.export.unchecked_work import solo_work_in
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.workflows.export.checkpoint import Exported
@@ -165,8 +171,9 @@ def run(arguments: argparse.Namespace) -> int:
     require_free_directory(arguments.directory)
     source = _saved_source(local, arguments)
     node = source.directory
-    if not (_needs_bootstrap_peer(arguments) or arguments.newest):
-        arguments.best = _falls_back_to_best(source, local)
+    if not (_needs_bootstrap_peer(arguments) or arguments.newest) and is_beaten(source, local):
+        print("an earlier model was clearly better, so it is written; --newest writes the last")
+        arguments.best = True
     _require_model(node, arguments.best)
     _require_usable_flags(arguments)
     if sys.stderr.isatty():
@@ -177,6 +184,7 @@ def run(arguments: argparse.Namespace) -> int:
     quiet_libraries()
     publish_counts(arguments.status_file)
     not_final = why_not_final(source, local)  # Ask first: the peer may finish during the export.
+    solo_warning = _check_solo_work(source, local, arguments)
     exported = export_checkpoint(
         node,
         arguments.directory,
@@ -209,6 +217,8 @@ def run(arguments: argparse.Namespace) -> int:
         give_to_ollama(arguments.ollama, arguments.directory / ollama.MODELFILE)
     if arguments.push is not None:
         _push(arguments.directory, arguments.push, num_merges)
+    if solo_warning and not is_brief():  # `train` says it in its own last lines.
+        print(f"warning: {solo_warning}", file=sys.stderr)
     return 0
 
 
@@ -438,20 +448,28 @@ def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
     return named or newest_peer(local)
 
 
-def _falls_back_to_best(source: LocalPeer, local: LocalRun) -> bool:
-    """Returns whether to export the peer's best model although `--best` was not given.
+def _check_solo_work(
+    source: LocalPeer, local: LocalRun, arguments: argparse.Namespace
+) -> str | None:
+    """Checks the work that a member did alone, if no trial has, and returns any warning about it.
 
-    That is so if the run has ended with a model that is clearly worse. The user is then told.
+    Raises UserError if the work fails, unless the user has asked for this very model.
     """
-    beaten = read_scores(source.directory).beaten
-    if not (beaten and best_path(source.directory).exists()):
-        return False
-    last = saved_progress(source, local)
-    # `beaten` identifies the worse model, by the last rollback that it follows and its merges.
-    is_beaten = last.is_at_end and beaten == (last.epoch, last.num_merges)
-    if is_beaten:
-        print("an earlier model was clearly better, so it is written; --newest writes the last")
-    return is_beaten
+    from p2pdiloco_daemon.workflows.export.checkpoint import compare_with_base
+
+    work = solo_work_in(source, local, is_best=arguments.best)
+    if work is None or arguments.kept is not None:
+        return None
+    if not (work.losses or source.is_node or arguments.best or arguments.no_evaluate):
+        print("checking the work that a member did alone ...", file=sys.stderr)
+        work = replace(work, losses=compare_with_base(source.directory, arguments.device))
+    if work.failure and not arguments.newest:
+        words = ["p2pdiloco", "export", str(arguments.directory), f"--from={source.directory}"]
+        raise UserError(
+            f"nothing is exported, because {work.failure}. To get that model all the same: "
+            f"{shlex.join([*words, '--newest'])}"
+        )
+    return work.failure or work.caveat
 
 
 def _require_model(node: Path, best: bool) -> None:

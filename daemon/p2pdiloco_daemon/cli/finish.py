@@ -45,9 +45,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     how.add_argument(
         "--skip-evaluation",
         action="store_true",
-        help="do not wait for the final evaluation, the members' results, or the check of work "
-        "that a member did alone, so that `train` exports at once; a run that has reached its "
-        "end can still be extended",
+        help="do not wait for the final evaluation or the members' results, so that `train` "
+        "exports as soon as it has checked any work that a member did alone; a run that has "
+        "reached its end can still be extended",
     )
     add_run_options(parser)
     parser.set_defaults(run=run)

@@ -11,6 +11,7 @@ from typing import Any
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.finish.finality import is_saved_model_final
 from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import SEAL
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.files import load_record
@@ -105,6 +106,13 @@ def has_node_finished(directory: Path) -> bool:
         if load_record(directory).ended == "finished":
             return True
     return is_undelivered(directory)
+
+
+def unchecked_work_in(directory: Path) -> list[UncheckedWork]:
+    """Returns the unwitnessed work that the peer has kept without a check of its loss."""
+    with suppress(*DAMAGE):
+        return [UncheckedWork(*each) for each in _saved_core(directory)["unchecked"].values()]
+    return []
 
 
 def _is_final(directory: Path, heads: Sequence[SavedHead]) -> bool:

@@ -36,7 +36,14 @@ from p2pdiloco.protocol.signed.lineage import (
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.trust import verdicts
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum import contributor, election, offers, stream_tree, unwitnessed_work
+from p2pdiloco.strategies.quorum import (
+    contributor,
+    election,
+    offers,
+    stream_tree,
+    unchecked_work,
+    unwitnessed_work,
+)
 from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
 from p2pdiloco.strategies.quorum.fallback import SharedFallback
 from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
@@ -232,7 +239,9 @@ class Follower(StateFetcher):
         the donor.
         """
         match offers.judge(self.node, offer, self.check.rivals):
-            case offers.Follow(records):
+            case offers.Follow(records, is_unchecked):
+                if is_unchecked:
+                    unchecked_work.add(self.node, records[-1], unchecked_work.num_merges(self.node))
                 return records
             case offers.Try(records, work):
                 is_due = self.check.take(register, work, replace(offer, records=records))

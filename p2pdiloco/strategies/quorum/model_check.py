@@ -14,7 +14,8 @@ The learner keeps training between the two evaluations. But a fragment on trial 
 rounds, because our signature in a round would vouch for the unchecked work.
 
 `offers.judge` decides which work is worth a trial. A rival's lineage is tried in the same way, but
-is kept only if its loss is lower than ours (`rivals.py`).
+is kept only if its loss is lower than ours (`rivals.py`). Work that cannot be evaluated is kept,
+and remembered for the export (`unchecked_work.py`).
 """
 
 import enum
@@ -28,7 +29,7 @@ from p2pdiloco.protocol.actions import EvaluateModel
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
-from p2pdiloco.strategies.quorum import unwitnessed_work
+from p2pdiloco.strategies.quorum import unchecked_work, unwitnessed_work
 from p2pdiloco.strategies.quorum.fallback import SharedFallback
 from p2pdiloco.strategies.quorum.rivals import Rivals
 from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
@@ -58,6 +59,11 @@ heard of a seal, because the sealed model needs no check and any other is suspec
 """
 
 
+def relative_rise(before: float, after: float) -> float:
+    """Returns the rise of a held-out loss, as the share that `RISE_MAX` limits."""
+    return (after - before) / max(before, LOSS_FLOOR)
+
+
 class Stage(enum.Enum):
     """The stage of a trial; see the module's docstring."""
 
@@ -73,6 +79,8 @@ class _Progress:
     """How far one trial has come. Each trial starts with a new instance."""
 
     epoch: int = 0
+    num_merges: int = 0
+    """The merges of the model at the start of the trial."""
     first_heads: tuple[str, ...] = ()
     """The digests of the heads at the start of the trial, and of those in the fallback.
 
@@ -249,6 +257,7 @@ class ModelCheck:
         """Advances the trial, and updates what the status and the heartbeats say about it."""
         if self.is_busy:
             self._advance(beats)
+        unchecked_work.review(self.node)
         if self._trial.refusal and self._witnessed > self._refused_at:
             self._trial.refusal = ""
         is_due = self._progress.evaluate_at is not None
@@ -300,8 +309,13 @@ class ModelCheck:
         self.stage = Stage.PREPARING
         self._fallback.hold(self)
         first_heads = (*digests, *self._fallback.digests)
-        self._progress = _Progress(epoch=node.epoch, first_heads=first_heads, work_since=node.now)
-        if self._last_evaluation.digests == digests:
+        self._progress = _Progress(
+            epoch=node.epoch,
+            num_merges=unchecked_work.num_merges(node),
+            first_heads=first_heads,
+            work_since=node.now,
+        )
+        if self._last_evaluation.digests == digests and self._last_evaluation.loss is not None:
             self._progress.before = self._last_evaluation
         else:
             self._progress.evaluate_at = node.now
@@ -426,7 +440,13 @@ class ModelCheck:
             return
         self.node.note(f"unwitnessed work is taken without a loss check: {sentence(failure)}")
         if self.stage is Stage.EVALUATING:
-            self._end()
+            self._keep_unchecked()
+
+    def _keep_unchecked(self) -> None:
+        for register in self._on_trial:
+            if register.chain and register.chain.head:
+                unchecked_work.add(self.node, register.chain.head, self._progress.num_merges)
+        self._end()
 
     def _judge(self, after: float | None) -> None:
         """Keeps or refuses the work. `after` is the held-out loss of the model that includes it."""
@@ -437,9 +457,9 @@ class ModelCheck:
         # Without two losses that can be compared, the work is kept.
         if before is None or after is None or not math.isfinite(before):
             self._trial.refusal = ""
-            self._end()
+            self._keep_unchecked()
             return
-        rise = max(0.0, self._rise + (after - before) / max(before, LOSS_FLOOR))
+        rise = max(0.0, self._rise + relative_rise(before, after))
         if math.isfinite(after) and self._has_owner_continued_alone:
             rise = self._rise
         losses = f"the held-out loss went from {before:.3f} to {after:.3f}"

@@ -30,6 +30,8 @@ class Follow:
     """The node may follow these records. They can end before the donor's head."""
 
     records: tuple[Record, ...]
+    is_unchecked: bool = False
+    """Whether they end with unwitnessed work that gets no trial."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +147,7 @@ def _judge_unwitnessed(
         reason = "it has merged alone while others can merge with each other"
         return Refuse(reason, usable, work, skips_maker=True)
     if _observes_only_member(node, register, work):
-        return Follow(records)
+        return Follow(records, is_unchecked=True)
     if usable and _displaces_more_work(node, offer, usable[-1]):
         return Follow(usable)
     return Try(records, work)

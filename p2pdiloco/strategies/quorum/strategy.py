@@ -20,6 +20,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning import learner
 from p2pdiloco.protocol.membership import REPORTERS_MAX
 from p2pdiloco.protocol.state import Lease
+from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import (
     Committed,
     ContributionReady,
@@ -108,11 +109,16 @@ class QuorumStrategy(Strategy):
 
     def save(self) -> dict[str, Any]:
         speeds = self.state.speeds
-        return {"speeds": speeds.save()} if speeds.made_at_s else {}
+        saved: dict[str, Any] = {"speeds": speeds.save()} if speeds.made_at_s else {}
+        if self.state.trial.kept_unchecked:
+            saved["unchecked"] = dict(self.state.trial.kept_unchecked)
+        return saved
 
     def resume(self, saved: Mapping[str, Any]) -> None:
         if "speeds" in saved:
             self.state.speeds.resume(saved["speeds"])
+        for invite, work in saved.get("unchecked", {}).items():
+            self.state.trial.kept_unchecked[invite] = UncheckedWork(*work)
 
     def ledger_restored(self) -> None:
         self.fetcher.reverts.resume()

@@ -240,7 +240,7 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
 
 
 @pytest.mark.slow
-def test_a_trial_whose_second_score_is_skipped_keeps_the_work_without_a_repetition(
+def test_a_trial_whose_second_score_is_missing_keeps_the_work_without_a_repetition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world, alone, (other, *_) = left_alone(WITHOUT)
@@ -259,6 +259,7 @@ def test_a_trial_whose_second_score_is_skipped_keeps_the_work_without_a_repetiti
     world.start(other)
     world.run(until=135.0)
     assert lone <= digests(world, other) and asked.count(other) == 2
+    assert world.node(other.name).read.progress().has_unchecked_work
 
 
 @pytest.mark.exhaustive

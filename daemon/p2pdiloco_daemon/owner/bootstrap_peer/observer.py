@@ -229,7 +229,7 @@ class Observer:
         return self._evaluations.skipping.is_set()
 
     def skip_evaluation(self) -> None:
-        """Makes the run's end wait for no check, no evaluation and no member's result.
+        """Makes the run's end wait for checks, but for no evaluation and no member's result.
 
         It holds from now on, also before the last step, until a run that has ended is extended.
         """

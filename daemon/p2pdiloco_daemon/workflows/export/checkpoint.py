@@ -10,6 +10,7 @@ held-out loss, which is either stored by the bootstrap peer or measured at the e
 These functions block for a long time, so they must not run on the daemon's event loop.
 """
 
+import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -18,6 +19,7 @@ from pathlib import Path
 
 from rich.filesize import decimal
 from safetensors import SafetensorError
+from transformers import PreTrainedModel
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.thinking import thinking_off
@@ -36,12 +38,14 @@ from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.replica import Replica, replica_of
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.signed.lineage import Record, unpack_record
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
 from p2pdiloco.tasks import open_task
-from p2pdiloco.tasks.base import Task
+from p2pdiloco.tasks.base import Score, Task
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import base_anchors
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     Scale,
     ScoredModel,
@@ -79,6 +83,8 @@ SCORED_PARAMETERS_MAX = 500_000_000
 needs about six for 1.7 B parameters."""
 
 _NOT_EVALUATED = "not measured"
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -510,16 +516,30 @@ def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device
     return held_out
 
 
+def compare_with_base(directory: Path, device: str) -> tuple[float, float] | None:
+    """Returns the held-out losses of the base and of the bootstrap peer's current model.
+
+    They are those of the standard sample, as in a trial. Returns None if they cannot be measured.
+    """
+    spec = _spec_in(directory)
+    try:
+        task = open_task(spec, RunFiles.in_directory(directory))
+        if _why_not_evaluated(task):
+            return None
+        model = _model_to_evaluate(task, device)
+        base = _evaluate(task, model, base_anchors(directory, spec), STANDARD_SAMPLE)
+        current = _evaluate(task, model, current_model(spec, directory)[1], STANDARD_SAMPLE)
+    except (P2PDilocoError, MemoryError, OSError, RuntimeError) as error:
+        logger.warning("warning: the evaluation has failed: %s", one_line(error))
+        return None
+    return (base.nats_per_token, current.nats_per_token) if base and current else None
+
+
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:
     """Evaluates the model on the smallest sample for a result, and returns that in words."""
     try:
-        with showing_load():
-            model = load_to_evaluate(task, place_for_evaluation(task.spec, device))
-        set_weights(model, task.spec, anchors)
-        with progress_bar("evaluating the model", EXAMPLE) as progress:
-            task.evaluation_cache.on_progress = lambda done, total, _: progress(done, total)
-            share = task.held_out_size().least_result_share
-            evaluation = task.score_once(model, share, digest_of(anchors))
+        model = _model_to_evaluate(task, device)
+        evaluation = _evaluate(task, model, anchors, task.held_out_size().least_result_share)
     except (NoRoom, MemoryError, RuntimeError) as error:
         if not (isinstance(error, NoRoom) or is_out_of_memory(error)):
             raise
@@ -531,6 +551,20 @@ def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto
     return _describe_evaluation(
         Scale.of_run(task.spec), evaluation.nats_per_token, accuracy, sample
     )
+
+
+def _model_to_evaluate(task: Task, device: str) -> PreTrainedModel:
+    with showing_load():
+        return load_to_evaluate(task, place_for_evaluation(task.spec, device))
+
+
+def _evaluate(
+    task: Task, model: PreTrainedModel, anchors: Sequence[Vector], sample_share: float
+) -> Score | None:
+    set_weights(model, task.spec, anchors)
+    with progress_bar("evaluating the model", EXAMPLE) as progress:
+        task.evaluation_cache.on_progress = lambda done, total, _: progress(done, total)
+        return task.score_once(model, sample_share, digest_of(anchors))
 
 
 def _describe_evaluation(scale: Scale, loss: float, accuracy: float | None, sample: str) -> str:

@@ -10,8 +10,10 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress, has_node_finished, read_progress
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
@@ -24,11 +26,26 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
 
     The run's end also takes into account the orders that the run's other peers here hold.
     """
-    directory = peer.directory
-    signed = open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
+    signed = signed_spec_of(peer)
     if signed is None:
         return SavedProgress(peer=peer)
     return read_progress(peer, signed.spec, _orders(signed, run), _has_finished(peer))
+
+
+def signed_spec_of(peer: LocalPeer) -> SignedSpec | None:
+    """Returns the spec of the peer's run, or None if it has not received that yet."""
+    directory = peer.directory
+    return open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
+
+
+def is_beaten(source: LocalPeer, run: LocalRun) -> bool:
+    """Returns whether the run has ended with a model that is clearly worse than the peer's best."""
+    beaten = read_scores(source.directory).beaten
+    if not (beaten and best_path(source.directory).exists()):
+        return False
+    last = saved_progress(source, run)
+    # `beaten` identifies the worse model, by the last rollback that it follows and its merges.
+    return last.is_at_end and beaten == (last.epoch, last.num_merges)
 
 
 def newest_peer(run: LocalRun) -> LocalPeer:

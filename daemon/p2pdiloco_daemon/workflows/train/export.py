@@ -53,11 +53,12 @@ from p2pdiloco_daemon.system.progress import (
     clear_live_line,
     read_count,
 )
-from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say
+from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say, warn
 from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress
+from p2pdiloco_daemon.workflows.export.freshness import is_beaten, newest_peer, saved_progress
 from p2pdiloco_daemon.workflows.export.launch import PUSH
 from p2pdiloco_daemon.workflows.export.ollama import import_command, in_shell
+from p2pdiloco_daemon.workflows.export.unchecked_work import SoloWork, solo_work_in
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.spec import numbered
@@ -152,16 +153,22 @@ class FinalExport:
         if is_brief():
             options.append(TERSE_FLAG)
         failed = "the model is not exported, but kept"
-        if await _export(model.folder, options, self.get_forkserver()):
+        is_exported = await _export(model.folder, options, self.get_forkserver())
+        if is_exported:
             failed = await self._pass_on(model, options)
         lacks_import = self.ollama is not None and not self.ollama.is_done
         self.exit_code = 1 if failed or lacks_import else 0
         if not self.exit_code:
             await asyncio.to_thread(self._note_done)
-        if failed:
+        solo = await asyncio.to_thread(_solo_work_in, model.source)
+        if solo and solo.failure and not is_exported:
+            closing = f"{failed}: {solo.failure}"
+        elif failed:
             closing = f"{failed}; type the same command again to retry"
         absent = await asyncio.to_thread(self._absent)
         say("\n".join([closing, *absent]))
+        if solo and solo.caveat and is_exported:
+            warn(solo.caveat)
 
     async def write_and_stay(
         self, may_evaluate: bool = True, work: CountFollower | None = None
@@ -292,6 +299,13 @@ class FinalExport:
     @property
     def _note_path(self) -> Path:
         return self.directory / EXPORTED_FILE
+
+
+def _solo_work_in(directory: Path) -> SoloWork | None:
+    """Returns the unchecked work in the model that `export` takes from the peer's directory."""
+    run = run_of(directory)
+    source = run.peers[0]
+    return solo_work_in(source, run, is_best=is_beaten(source, run))
 
 
 async def _follow(path: Path, work: CountFollower) -> None:

@@ -7,7 +7,8 @@ The usual job adds a point to the curve of the merged model's held-out loss. Oth
 base model, prepare the final result (`preparation.py`) or compute it (`final_evaluation.py`).
 
 The most urgent job is a check. Work that a member did alone is "unwitnessed", since no other member
-has seen it merged. The node keeps such work only after it has checked the model's loss.
+has seen it merged. The node keeps such work only after it has checked the model's loss. A check
+needs only the standard sample, and is done even if all other evaluations are skipped.
 
 Evaluations run in the owner's learner, or else in a child process. Either has a budget, which is a
 small part of the run's time; see `executor_costs.py`.
@@ -78,7 +79,7 @@ class EvaluationLoop:
         self.changes = Changes()
         """Notified whenever a decision has been carried out."""
         self.skipping = asyncio.Event()
-        """While it is set, nothing is evaluated, and whatever waits for a result is released."""
+        """While it is set, only unwitnessed work is evaluated, and the result is cut short."""
         self._node = node
         self._evaluator = evaluator
         self._executors = executors
@@ -139,8 +140,7 @@ class EvaluationLoop:
             self._evaluator.tend_best_model()
             self._count_time(_now() - polled_at)
             polled_at = _now()
-            if not self.skipping.is_set():
-                await first_of(self._follow_schedule(), self.skipping.wait())
+            await first_of(self._follow_schedule(), self._until_skipped_in_pause())
             if self.skipping.is_set():
                 self._skip()
             self.changes.notify()
@@ -151,20 +151,39 @@ class EvaluationLoop:
             self._preparation.reset()
         decision = next_evaluation(self._facts(costs), _now())
         self.reason = decision.reason
+        is_skipping = self.skipping.is_set()
+        checks_result = is_skipping and decision.job is Job.FINAL and self._has_unchecked_work
+        if decision.job is Job.CHECK or checks_result:
+            await self._try(decision)
+        elif not is_skipping:
+            await first_of(self._try(decision), self.skipping.wait())
+
+    async def _try(self, decision: Decision) -> None:
         try:
             await self._carry_out(decision)
         except GaveWay as reason:
             logger.info("the evaluation is put off: %s", reason)
 
+    async def _until_skipped_in_pause(self) -> None:
+        """Returns once evaluations are skipped on a paused machine, where a check would wait."""
+        await self.skipping.wait()
+        while not self._executors.is_paused:  # noqa: ASYNC110 (the pause is polled for too)
+            await asyncio.sleep(POLL_S)
+
     def _skip(self) -> None:
-        """Cuts the result short, and gives the checks no loss, so that the node keeps the work."""
+        """Cuts the result short, unless unwitnessed work still needs it and can get it."""
         self.reason = "the evaluation is skipped"
-        while self._checks:
-            answer = self._checks.popleft().answer
-            if not answer.done():
-                logger.warning("work that a member did alone is kept without a check")
-                answer.set_result(None)
-        self._evaluator.cut_short()
+        if self._executors.is_paused:
+            while self._checks:
+                answer = self._checks.popleft().answer
+                if not answer.done():
+                    answer.set_result(None)
+        if self._executors.is_paused or not self._has_unchecked_work:
+            self._evaluator.cut_short()
+
+    @property
+    def _has_unchecked_work(self) -> bool:
+        return self._node.read.progress().has_unchecked_work
 
     async def _until_next_poll(self) -> None:
         """Waits for the next poll or a wake-up."""
@@ -217,6 +236,9 @@ class EvaluationLoop:
             case Job.CHECK:
                 await self._answer_check(self._checks[0])
                 self._checks.popleft()
+            case Job.FINAL if self.skipping.is_set():
+                await self._evaluator.evaluate_briefly(self._executors.evaluate)
+                self._evaluator.cut_short()
             case Job.FINAL:
                 await self._final.run()
             case Job.PREPARATION:

@@ -338,6 +338,17 @@ class Evaluator:
             self._scores = self._scores.model_copy(update=self._timing)
             self._storage.disk.save("scores", write_json, self._path, self._scores)
 
+    async def evaluate_briefly(self, evaluate: EvaluationFunction) -> None:
+        """Compares the final model with the base and the best one, on the curve's sample.
+
+        Without a curve, it uses the standard sample.
+        """
+        states = self._held_states()
+        if not self._is_evaluated(states):
+            await self.evaluate_model(evaluate, self._scores.sample_share)
+        if self._scores.newest and self._is_evaluated(states):
+            self._compare_with_best(states, self.best, self._scores.newest)
+
     def cut_short(self) -> None:
         """Leaves the final model with the results that it has, until the peer's next start."""
         if not self._is_finished or self.is_up_to_date:

@@ -29,6 +29,10 @@ class Executors(Protocol):
     def uses_child(self) -> bool:
         """Whether evaluations currently run in a child process."""
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the owner has paused this machine, so that nothing may be evaluated."""
+
     async def learner_costs(self) -> Costs | None:
         """Returns the learner's costs, or None if it is not ready."""
 

@@ -136,6 +136,10 @@ class OwnLearner:
     def uses_child(self) -> bool:
         return self.presence in _WITHOUT_LEARNER
 
+    @property
+    def is_paused(self) -> bool:
+        return self.presence is Presence.PAUSED
+
     async def learner_costs(self) -> Costs | None:
         """Asks the node for its learner's costs. Returns None if the learner is not ready."""
         if self.presence is not Presence.READY:
@@ -272,7 +276,7 @@ class OwnLearner:
                     self.child_sample_s = found.standard_sample_s or self.child_sample_s
                     return found
             self._rests_until = now() + REST_S
-            logger.warning("for %.0f s nothing is evaluated, not even unwitnessed work", REST_S)
+            logger.warning("for %.0f s nothing is evaluated", REST_S)
         raise EvaluationHangs("the evaluation process has hung twice")
 
     async def _in_learner(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:

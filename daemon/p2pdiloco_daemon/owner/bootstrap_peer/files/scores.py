@@ -84,6 +84,14 @@ class Scores(BaseModel, frozen=True):
         known = (self.result.final, self.result.best) if self.result else ()
         return next((each for each in known if each and each.has_weights_of(scored)), scored)
 
+    def base_for(self, scored: ScoredModel) -> HeldOutScore | None:
+        """Returns the base's result that has this model's sample and precision, if there is one."""
+        by_sample = {self.sample_share: self.base}
+        if self.result:
+            by_sample[self.result.final.sample_share] = self.result.base
+        base = by_sample.get(scored.sample_share)
+        return base if base and base.precision == scored.precision else None
+
     def general_of(self, scored: ScoredModel) -> GeneralResult | None:
         """Returns this model's own result on the general chats, if there is one."""
         if self.earlier and self.earlier.model.has_weights_of(scored):

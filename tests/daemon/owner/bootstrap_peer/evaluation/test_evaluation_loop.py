@@ -645,3 +645,39 @@ def test_a_preparation_that_has_not_succeeded_saves_the_result_no_time(
     run.work = replace(WorkForecast.of_loading(0.0).alone, standard_sample_s=STANDARD_SAMPLE_S)
     run.time_left_s = lambda: 3600.0
     run.play(scene)
+
+
+@pytest.mark.parametrize("skip_after_s", [0.0, URGENT_S / 2])
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_skip_spares_a_check_unless_the_machine_is_paused(
+    children: Children, skip_after_s: float, is_paused: bool
+) -> None:
+    async def scene(_: Evaluator, loop: EvaluationLoop) -> None:
+        clock = asyncio.get_running_loop()
+        clock.call_later(skip_after_s, loop.skipping.set)
+        async with asyncio.timeout(URGENT_S + 1):
+            assert await loop.check(MODEL) == (None if is_paused else HeldOutScore(1.0))
+
+    children.is_paused = is_paused
+    children.play(scene)
+
+
+@pytest.mark.parametrize("has_unchecked_work", [False, True])
+def test_a_skipped_result_still_compares_unchecked_work_with_the_base_on_a_few_examples(
+    run: TrainingRun, has_unchecked_work: bool
+) -> None:
+    async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
+        loop.skipping.set()
+        await asyncio.sleep(3 * STANDARD_SAMPLE_S)
+        assert evaluator.is_up_to_date
+
+    run.held_out = HeldOutSize(num_standard=8, num_examples=800)
+    run.merge(20.0)
+    run.progress.has_unchecked_work = has_unchecked_work
+    run.node.condition = Condition.FINISHED
+    status = run.play(scene).status()
+    if has_unchecked_work:
+        assert [(each.sample_share, each.answers) for each in run.asked] == [(1, False)]
+        assert (status.base_loss, status.loss) == (BASE_LOSS, 20)
+    else:
+        assert not run.asked

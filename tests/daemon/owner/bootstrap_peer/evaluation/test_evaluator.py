@@ -64,6 +64,7 @@ class Run:
             end_tokens=None,
             awaits_start=False,
             is_changing_lineage=False,
+            has_unchecked_work=False,
             is_drained=False,
             epoch=0,
         )
@@ -91,6 +92,7 @@ class Run:
         self.members: list[tuple[None, SimpleNamespace]] = []
         self.num_base_scores = 0
         self.uses_child = True
+        self.is_paused = False
         self.held_out = UNKNOWN_SIZE
         self.child_sample_s = 0.0
         self.forecast: EvaluationForecast | None = None
@@ -553,28 +555,27 @@ def test_the_result_names_the_accuracy_and_counts_its_examples(run: Run) -> None
 
 
 @pytest.mark.parametrize("is_paused", [False, True], ids=["under way", "waiting"])
-def test_a_skip_ends_the_result_and_the_checks_at_once_and_says_so(
-    run: Run, is_paused: bool
-) -> None:
+def test_a_skip_ends_the_result_after_any_check_and_says_so(run: Run, is_paused: bool) -> None:
     async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
         await asyncio.sleep(2)
         check = asyncio.create_task(loop.check([run.state.anchor]))
         await asyncio.sleep(1)
         assert not evaluator.is_up_to_date and loop.has_check
         loop.skipping.set()
-        async with asyncio.timeout(2):
-            assert await check is None
+        async with asyncio.timeout(2 if is_paused else SCORE_S + 2):
+            assert (await check is None) == is_paused
+        await asyncio.sleep(1)
         assert evaluator.is_up_to_date
 
     run.follow([4])
     run.merge(3)
     run.node.condition = Condition.FINISHED
     run.uses_child = False
-    run.is_learner_starting = is_paused
+    run.is_learner_starting = run.is_paused = is_paused
     status = run.play(scene).status()
     assert status.problem.startswith("the evaluation was cut short; the model at 50% of the run")
     assert status.comparison is None
-    run.is_learner_starting = False
+    run.is_learner_starting = run.is_paused = False
     assert run.follow([None]).status().loss == 3, "the next start makes up for it"
 
 
