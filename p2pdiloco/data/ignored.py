@@ -122,7 +122,8 @@ def _waiver_for(
         return blanket if all(file.parent in with_tables for file in left) else no_waiver
     if uncovered:
         return blanket
-    return _hides_data if left_by(_hides_data) else _hides_anything
+    is_empty = all(file.suffix in _PROJECT_ENDINGS for file in walk_with(_hides_data))
+    return _hides_anything if is_empty else _hides_data
 
 
 def _is_blanket(root: PurePath, rule: Rule, path: PurePath, is_folder: bool) -> bool:
