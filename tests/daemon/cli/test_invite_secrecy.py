@@ -78,7 +78,7 @@ main.main()
 @pytest.mark.parametrize(
     "line",
     [
-        "join {invite} --name=anna",
+        "join {invite} --name=anna --dir=caf\udce9",
         "join “{start} {rest}”. --name=anna",
         "doctor {start} {rest}damaged --name=anna",
         "train --relay=p2pdiloco-relay:{rest} --name=anna",

@@ -8,7 +8,7 @@ _SECRET = re.compile(r"p2pdiloco\W*(?:relay\W*)?(?::|%3A).*", re.IGNORECASE | re
 
 
 def hide_secrets(command: Sequence[str]) -> None:
-    """Lists this process as `command` without its secrets, if it is listed with any.
+    """Lists this process as `command` without its secrets, if it has any.
 
     An invite that the shell has split must have been joined into one argument.
     """
@@ -18,6 +18,6 @@ def hide_secrets(command: Sequence[str]) -> None:
     import setproctitle  # imported late: most commands have no secret
 
     name = setproctitle.getthreadtitle()  # `top` and `killall` know the process by this name.
-    if _SECRET.search(setproctitle.getproctitle()):
-        setproctitle.setproctitle(" ".join(shown))
+    # A path may have bytes that are not UTF-8, which a title cannot hold.
+    setproctitle.setproctitle(" ".join(shown).encode(errors="backslashreplace").decode())
     setproctitle.setthreadtitle(name)
