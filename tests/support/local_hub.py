@@ -104,8 +104,10 @@ class LocalHub(ThreadingHTTPServer):
             return 200, {}
         if authorization not in (f"Bearer {TOKEN}", f"Bearer {READ_TOKEN}"):
             return 401, {"error": "Invalid credentials in Authorization header"}
-        if path.removeprefix("/api/models/") in self.repositories:
-            return 200, {"id": path.removeprefix("/api/models/")}
+        if found := re.fullmatch(r"/api/models/([^/]+/[^/]+)", path):
+            if found[1] not in self.repositories:
+                return 404, {"error": "Repository not found"}
+            return 200, {"id": found[1], "private": self.visibility.get(found[1]) != "public"}
         if path in ("/api/whoami-v2", "/api/validate-yaml"):
             return 200, {"name": USER}
         if authorization == f"Bearer {READ_TOKEN}":

@@ -55,6 +55,7 @@ from p2pdiloco_daemon.workflows.export.freshness import (
     saved_progress,
     why_not_final,
 )
+from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
 from p2pdiloco_daemon.workflows.export.ollama import in_shell
 from p2pdiloco_daemon.workflows.export.unchecked_work import solo_work_in
 
@@ -157,7 +158,16 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="also upload the export to this repository on the Hugging Face hub, such as "
         "ada/my-model; a new one is private",
     )
+    add_allow_public(parser)
     parser.set_defaults(run=run)
+
+
+def add_allow_public(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--allow-public",
+        action="store_true",
+        help="let --push upload to a repository that is public, which is otherwise refused",
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -175,7 +185,8 @@ def run(arguments: argparse.Namespace) -> int:
         print("an earlier model was clearly better, so it is written; --newest writes the last")
         arguments.best = True
     _require_model(node, arguments.best)
-    _require_usable_flags(arguments)
+    repository = repository_of(arguments.push, arguments.allow_public)
+    _require_usable_flags(arguments, repository)
     if sys.stderr.isatty():
         print("writing the model; a large one takes minutes ...", file=sys.stderr)
     # Imported late, because torch takes seconds and mistakes should be reported at once.
@@ -215,14 +226,14 @@ def run(arguments: argparse.Namespace) -> int:
     _tell_how_to_use(arguments, exported.is_state_dict)
     if arguments.ollama is not None:
         give_to_ollama(arguments.ollama, arguments.directory / ollama.MODELFILE)
-    if arguments.push is not None:
-        _push(arguments.directory, arguments.push, num_merges)
+    if repository:
+        _push(arguments.directory, repository, num_merges)
     if solo_warning and not is_brief():  # `train` says it in its own last lines.
         print(f"warning: {solo_warning}", file=sys.stderr)
     return 0
 
 
-def _require_usable_flags(arguments: argparse.Namespace) -> None:
+def _require_usable_flags(arguments: argparse.Namespace, repository: Repository | None) -> None:
     """Raises UserError for flags that conflict or cannot work, and lets `--ollama` imply GGUF."""
     if arguments.ollama is not None:
         if arguments.adapter:
@@ -232,10 +243,10 @@ def _require_usable_flags(arguments: argparse.Namespace) -> None:
         arguments.gguf = arguments.gguf or DEFAULT_GGUF_TYPE
     if arguments.gguf and arguments.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
-    if arguments.push is not None:
+    if repository:
         from p2pdiloco_daemon.workflows.export.push import require_account
 
-        require_account(arguments.push)
+        require_account(repository)
 
 
 def gguf_type(word: str) -> str:
@@ -357,13 +368,16 @@ def _tell_how_to_import(weights: Path, kind: str) -> None:
     print(f"for 4-bit: {in_shell(quantize, ollama.import_command(small.stem, modelfile))}")
 
 
-def _push(directory: Path, repository: str, num_merges: int) -> None:
-    from p2pdiloco_daemon.workflows.export.push import NOT_UPLOADED, push
+def _push(directory: Path, repository: Repository, num_merges: int) -> None:
+    from p2pdiloco.export.attached import CHECKPOINT_FOLDER
+    from p2pdiloco.models.earlier import BASE_FOLDER
+    from p2pdiloco_daemon.workflows.export.push import push
 
-    if any(directory.glob(NOT_UPLOADED)):
+    if (directory / BASE_FOLDER).exists():
         print("warning: the adapter's base is not uploaded; its users need it", file=sys.stderr)
-    print(f"uploading to {repository}", flush=True)
-    print(push(directory, repository, num_merges))
+    subfolders = [CHECKPOINT_FOLDER] if (directory / CHECKPOINT_FOLDER).exists() else []
+    print(f"uploading to {repository.name}", flush=True)
+    print(push(directory, repository, num_merges, subfolders))
 
 
 def _which_model(averages: Sequence[Average]) -> str:

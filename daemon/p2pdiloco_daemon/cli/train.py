@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
 from p2pdiloco_daemon.cli import bootstrap, join
-from p2pdiloco_daemon.cli.export import gguf_type
+from p2pdiloco_daemon.cli.export import add_allow_public, gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
@@ -84,6 +84,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="also upload what is exported to this repository on the Hugging Face hub; a new one "
         "is private, and is made before the training",
     )
+    add_allow_public(parser)
     parser.add_argument(
         "--stay",
         action="store_true",

@@ -14,6 +14,8 @@ from p2pdiloco.errors import UserError, hf_command
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.workflows.export.launch import Repository
+from p2pdiloco_daemon.workflows.export.push import push as upload
 from p2pdiloco_daemon.workflows.export.push import require_account, require_repository
 
 pytestmark = [
@@ -72,7 +74,44 @@ def test_a_model_replaces_an_adapter_and_a_gguf_file_replaces_nothing(
     for flags, to in ((("--adapter",), "adapter"), ((), "out"), (("--gguf",), "gguf")):
         assert push("ada/tuned", *flags, to=to)[0] == 0
     expected = {"notes.txt": b"mine"} | files_in(tmp_path / "out") | files_in(tmp_path / "gguf")
+    expected["tuned-f16.gguf"] = expected.pop("a-f16.gguf")
+    for name in ("Modelfile", "Modelfile.q4_k_m"):
+        expected[name] = expected[name].replace(b"FROM ./a-", b"FROM ./tuned-")
     assert hub.repositories["ada/tuned"] == expected
+
+
+@pytest.mark.parametrize("name", ["tuned", "ada/tuned"])
+def test_a_public_repository_needs_the_flag(
+    push: Push, hub: LocalHub, tmp_path: Path, name: str
+) -> None:
+    hub.repositories["ada/tuned"] = {}
+    hub.visibility["ada/tuned"] = "public"
+    status, said = push(name)
+    assert status == 2 and "add --allow-public" in said and not (tmp_path / "out").exists()
+    # It may have become public since the first check, during the preflight or the training.
+    with pytest.raises(UserError, match="add --allow-public"):
+        require_repository(Repository(name))
+    with pytest.raises(UserError, match="add --allow-public"):
+        upload(tmp_path, Repository(name), 0)
+    assert hub.repositories["ada/tuned"] == {}
+    status, said = push(name, "--allow-public")
+    assert status == 0 and "which is public" in said and "private" not in said
+
+
+@pytest.mark.parametrize("flags", [(), ("--adapter",), ("--gguf",)])
+def test_only_what_the_export_wrote_is_uploaded_and_no_local_name(
+    push: Push, hub: LocalHub, tmp_path: Path, flags: tuple[str, ...]
+) -> None:
+    assert push("first", *flags)[0] == 0
+    strays = ("credentials.json", "old.safetensors", "a-q4_k_m.gguf", "checkpoint/config.json")
+    for name in strays if "--gguf" in flags else (*strays, "Modelfile"):
+        (tmp_path / "out" / name).parent.mkdir(exist_ok=True)
+        (tmp_path / "out" / name).write_text("FROM ./a-q4_k_m.gguf")
+    upload(tmp_path / "out", Repository("tuned"), 0)
+    uploaded = hub.repositories["ada/tuned"]
+    assert len(uploaded) == len(hub.repositories["ada/first"])
+    for word in (str(tmp_path.parent), "chats.jsonl"):
+        assert word.encode() not in b"".join(uploaded.values())
 
 
 @pytest.mark.parametrize(
@@ -100,8 +139,8 @@ def test_name_and_token_are_checked_before_the_export(
 def test_train_accepts_a_token_that_may_write_to_a_new_or_an_existing_repository(
     hub: LocalHub, name: str
 ) -> None:
-    require_repository(name)
-    require_repository(name)
+    require_repository(Repository(name))
+    assert require_repository(Repository(name)) == "the private repository ada/tuned"
     assert hub.visibility == {"ada/tuned": "private"}
 
 
@@ -110,9 +149,9 @@ def test_train_refuses_a_read_only_token_although_the_repository_exists(
 ) -> None:
     hub.repositories["ada/tuned"] = {}
     monkeypatch.setenv("HF_TOKEN", READ_TOKEN)
-    require_account("ada/tuned")
+    require_account(Repository("ada/tuned"))
     with pytest.raises(UserError, match=r"403.*one that may write.*the training has not begun"):
-        require_repository("ada/tuned")
+        require_repository(Repository("ada/tuned"))
 
 
 REFUSALS: list[tuple[str, Answer, str]] = [
@@ -134,7 +173,7 @@ def test_a_refusal_is_told_and_the_export_is_kept(
 ) -> None:
     hub.refusals[path] = answer
     status, said = push("tuned")
-    assert status == 2 and words in said and f"`{hf_command()} upload --private tuned " in said
+    assert status == 2 and words in said and "is whole, but not uploaded" in said
     assert (tmp_path / "out" / "model.safetensors").exists() and not any(hub.repositories.values())
 
 

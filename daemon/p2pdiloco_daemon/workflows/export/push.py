@@ -1,9 +1,10 @@
 """Uploads an export to the Hugging Face hub. All calls block."""
 
-import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from http import HTTPStatus
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from huggingface_hub import HfApi, get_token
 from huggingface_hub.errors import (  # type: ignore[attr-defined]
@@ -13,9 +14,10 @@ from huggingface_hub.errors import (  # type: ignore[attr-defined]
 )
 from huggingface_hub.utils import validate_repo_id  # type: ignore[attr-defined]
 
-from p2pdiloco.errors import UserError, advice_to_log_in, hf_command, one_line
+from p2pdiloco.errors import UserError, advice_to_log_in, one_line
 from p2pdiloco_daemon.system.processes.call import serve
-from p2pdiloco_daemon.workflows.export.launch import PUSH
+from p2pdiloco_daemon.workflows.export.launch import PUSH, Repository
+from p2pdiloco_daemon.workflows.export.upload_files import upload_files
 
 _LOG_IN = f"{advice_to_log_in()}, with a token that may write"
 _ADVICE = {
@@ -26,9 +28,6 @@ _ADVICE = {
     413: "a file is larger than the hub takes; --dtype bf16 and --gguf q8_0 make smaller ones",
     429: "too many requests were made; wait some minutes",
 }
-NOT_UPLOADED = "base/*"
-"""The base that is exported with an adapter. It is not uploaded, because its owner has not put it
-on the hub."""
 _SUPERSEDED = (
     "model*.safetensors",
     "model.safetensors.index.json",
@@ -41,50 +40,90 @@ _SUPERSEDED = (
 them for parts of the new export."""
 
 
-def require_account(repository: str) -> None:
-    """Checks the hub account before the export is made, or raises UserError."""
+def require_account(repository: Repository) -> None:
+    """Checks the account and the repository's visibility before any work, or raises UserError."""
     try:
-        validate_repo_id(repository)
+        validate_repo_id(repository.name)
     except HFValidationError as error:
         raise UserError(f"--push takes NAME or OWNER/NAME: {one_line(error)}") from error
     if get_token() is None:
         raise UserError(f"--push needs an account on the hub; {_LOG_IN}")
     with _as_user_errors("nothing was exported"):
-        HfApi().whoami()
+        user = HfApi().whoami()["name"]
+        name = repository.name if "/" in repository.name else f"{user}/{repository.name}"
+        try:
+            _allowed_visibility(name, repository.may_be_public)
+        except HfHubHTTPError as error:
+            if error.response.status_code != HTTPStatus.NOT_FOUND:
+                raise
 
 
-def require_repository(repository: str) -> None:
-    """Creates a private repository if there is none, and checks that the token may write to it.
+def require_repository(repository: Repository) -> str:
+    """Creates a private repository if there is none, and checks that we may upload to it.
 
-    Raises UserError otherwise.
+    Returns its name and visibility in words, or raises UserError.
     """
     with _as_user_errors("the training has not begun"):
         api = HfApi()
-        made = api.create_repo(repository, private=True, exist_ok=True)
+        made = api.create_repo(repository.name, private=True, exist_ok=True)
         # If the repository exists, `create_repo` hides that a read-only token was refused.
         api.auth_check(made.repo_id, write=True)
+        visibility = _allowed_visibility(made.repo_id, repository.may_be_public)
+    return f"the {visibility} repository {made.repo_id}"
 
 
-def push(folder: Path, repository: str, num_merges: int) -> str:
-    """Uploads `folder`, and returns a line for the user.
+def push(
+    folder: Path, repository: Repository, num_merges: int, subfolders: Sequence[str] = ()
+) -> str:
+    """Uploads the export in `folder` and its `subfolders`, and returns a line for the user.
 
     If the repository does not exist, it is created as a private one.
     """
-    retry = hf_command("upload", "--private", repository, str(folder), ".")
-    if any(folder.glob(NOT_UPLOADED)):
-        retry += f" --exclude {shlex.quote(NOT_UPLOADED)}"
-    has_weights = any(folder.glob("*.safetensors"))
-    with _as_user_errors(f"the export is whole, and `{retry}` sends it again"):
+    with _as_user_errors(f"the export in {folder} is whole, but not uploaded"):
         api = HfApi()
-        made = api.create_repo(repository, private=True, exist_ok=True)
-        api.upload_folder(
-            repo_id=made.repo_id,
-            folder_path=folder,
-            commit_message=f"Export of p2pdiloco after {num_merges} merges",
-            ignore_patterns=NOT_UPLOADED,
-            delete_patterns=list(_SUPERSEDED) if has_weights else None,
+        made = api.create_repo(repository.name, private=True, exist_ok=True)
+        visibility = _allowed_visibility(made.repo_id, repository.may_be_public)
+        files = {
+            str(Path(subfolder, name)): file
+            for subfolder in ("", *subfolders)
+            for name, file in upload_files(folder / subfolder, made.repo_name).items()
+        }
+        has_weights = any(name.endswith(".safetensors") for name in files)
+        with _staged(files) as staging:
+            api.upload_folder(
+                repo_id=made.repo_id,
+                folder_path=staging,
+                commit_message=f"Export of p2pdiloco after {num_merges} merges",
+                delete_patterns=list(_SUPERSEDED) if has_weights else None,
+            )
+    return f"uploaded: {made}, which is {visibility}"
+
+
+def _allowed_visibility(name: str, may_be_public: bool) -> str:
+    """Returns "private" or "public". Raises UserError for a public repository without consent."""
+    if HfApi().model_info(name).private:
+        return "private"
+    if not may_be_public:
+        raise UserError(
+            f"{name} is a public repository, so anybody could read the model and its system "
+            "message, and draw rows of your data out of it; add --allow-public if you want that, "
+            "or give --push a private or new repository"
         )
-    return f"uploaded: {made}; a new repository is private until you change its settings"
+    return "public"
+
+
+@contextmanager
+def _staged(files: Mapping[str, Path | bytes]) -> Iterator[Path]:
+    """Yields a temporary folder that has these contents, and links to these files."""
+    with TemporaryDirectory() as staging:
+        for name, file in files.items():
+            path = Path(staging, name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if isinstance(file, bytes):
+                path.write_bytes(file)
+            else:
+                path.symlink_to(file.resolve(strict=True))
+        yield Path(staging)
 
 
 @contextmanager

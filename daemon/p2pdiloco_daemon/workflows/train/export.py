@@ -56,7 +56,7 @@ from p2pdiloco_daemon.system.progress import (
 from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say, warn
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.workflows.export.freshness import is_beaten, newest_peer, saved_progress
-from p2pdiloco_daemon.workflows.export.launch import PUSH
+from p2pdiloco_daemon.workflows.export.launch import PUSH, Repository
 from p2pdiloco_daemon.workflows.export.ollama import import_command, in_shell
 from p2pdiloco_daemon.workflows.export.unchecked_work import SoloWork, solo_work_in
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote
@@ -89,7 +89,7 @@ class FinalExport:
     out: Path | None
     gguf: str | None = None
     ollama: OllamaDelivery | None = None
-    repository: str | None = None
+    repository: Repository | None = None
     device: str = "auto"
     """The device on which the export evaluates a model that has no stored held-out loss."""
     get_forkserver: GetForkserver = no_forkserver
@@ -198,7 +198,7 @@ class FinalExport:
         if self.repository:
             try:
                 for folder in folders:
-                    say(f"uploading {folder} to {self.repository}")
+                    say(f"uploading {folder} to {self.repository.name}")
                     answer = await call_in_child(PUSH, (folder, self.repository, model.num_merges))
                     say(answer)
             except P2PDilocoError as error:

@@ -154,9 +154,12 @@ def _serve(
         elif export.gguf:
             require_gguf(peer.directory, forkserver)
         if export.repository:
+            from p2pdiloco_daemon.workflows.export.disclosure import what_an_export_reveals
             from p2pdiloco_daemon.workflows.export.push import require_repository
 
-            require_repository(export.repository)
+            place = require_repository(export.repository)
+            revealed = what_an_export_reveals(peer.signed.spec, peer.directory)
+            say(f"--push will put into {place}: {revealed}")
         spec = with_unsigned_keys(peer.signed.spec, peer.directory)
         directory = _reserve_node(peer)
         prepare_limits(peer.directory, peer.signed.run_id, options.node.limits)

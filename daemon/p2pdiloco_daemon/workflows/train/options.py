@@ -13,6 +13,7 @@ from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
 
 NODE_FIELDS = (
     *("limits", "rollouts", "rollout_backend", "pacing_target", "device", "devices", "shard"),
@@ -31,7 +32,7 @@ class TrainOptions:
     out: Path | None
     gguf: str | None
     ollama: str | None
-    push: str | None
+    push: Repository | None
     stay: bool
     no_train: bool
     draft: DraftOptions
@@ -52,7 +53,7 @@ class TrainOptions:
             out=values["out"],
             gguf=values["gguf"],
             ollama=values["ollama"],
-            push=values["push"],
+            push=repository_of(values["push"], values["allow_public"]),
             stay=values["stay"],
             no_train=values["no_train"],
             draft=DraftOptions.parsed(values),
