@@ -90,11 +90,19 @@ class Report(NamedTuple):
     outage: Outage | None
 
 
+class Verdict(NamedTuple):
+    """The error with which a run is to be given up."""
+
+    reason: str
+    needs_confirmation: bool
+    """Whether it holds only if the reward fails on the owner's machine too."""
+
+
 class OutageWatch:
     """Decides, at the owner's peer, whether a run's reward has failed for good.
 
-    Reports are only claims, so those of a single invite end nothing unless the owner's own machine
-    has failed too.
+    Reports are only claims, so those of a single invite end nothing unless the reward fails on
+    the owner's machine too.
     """
 
     def __init__(self, owners_invite: str, tokens_merged: int, now: float) -> None:
@@ -109,12 +117,9 @@ class OutageWatch:
         """Each member's tries when the patience was spent, or when it came after that."""
 
     def verdict(
-        self, reports: Mapping[PeerId, Report], tokens_merged: int, fails_here: bool, now: float
-    ) -> str | None:
-        """Takes the reports of all present members. Returns the error if the run is to be given up.
-
-        `fails_here` says that the reward has failed in an evaluation on the owner's machine.
-        """
+        self, reports: Mapping[PeerId, Report], tokens_merged: int, now: float
+    ) -> Verdict | None:
+        """Takes the reports of all present members. Returns None while the run is to go on."""
         has_merged = tokens_merged != self._tokens_merged
         if has_merged:
             self._tokens_merged = tokens_merged
@@ -132,8 +137,12 @@ class OutageWatch:
             return None
         by_invite = {reports[peer].invite: outages[peer] for peer in sorted(outages)}
         if self._owners_invite in by_invite:
-            return by_invite[self._owners_invite].reason
-        return outages[min(outages)].reason if fails_here or len(by_invite) > 1 else None
+            return Verdict(by_invite[self._owners_invite].reason, needs_confirmation=False)
+        needs_confirmation = len(by_invite) == 1
+        if needs_confirmation:  # A liar must not keep the owner's machine busy with that.
+            self._sound_at = now + PATIENCE_MAX_S
+            self._num_tries = {}
+        return Verdict(outages[min(outages)].reason, needs_confirmation)
 
     @property
     def _patience_s(self) -> float:

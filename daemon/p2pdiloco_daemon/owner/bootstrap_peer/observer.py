@@ -15,7 +15,7 @@ import asyncio
 import logging
 import math
 import shutil
-from collections.abc import AsyncIterator, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
@@ -197,7 +197,7 @@ class Observer:
         # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
         threads = usable_cores() if options.flags.supervisor_fd is None else 1
         spec = options.signed.spec
-        self.workload = _choose_workload(peer, shell, curves, self._evaluator)
+        self.workload = _choose_workload(peer, shell, curves, self._evaluate_now)
         self._learner = OwnLearner(
             spec, options.directory, options.node_directory, threads, options.device
         )
@@ -298,9 +298,10 @@ class Observer:
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates a model for the core's trial of unwitnessed work, or returns None if it
         cannot."""
-        if self.why_not_evaluated or not self.workload.evaluates_loss:
-            return None
-        return await self._evaluations.check(anchors)
+        return await self._evaluate_now(anchors) if self.workload.evaluates_loss else None
+
+    async def _evaluate_now(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
+        return None if self.why_not_evaluated else await self._evaluations.check(anchors)
 
     def application(self, genesis: GenesisContent) -> web.Application:
         """Returns the peer API that this node serves."""
@@ -601,10 +602,13 @@ def _limit_writes(peer: BootstrapPeer, node: OpenNode) -> None:
 
 
 def _choose_workload(
-    peer: BootstrapPeer, shell: NodeShell, curves: CurveWriter, evaluator: Evaluator
+    peer: BootstrapPeer,
+    shell: NodeShell,
+    curves: CurveWriter,
+    evaluate: Callable[[Sequence[Vector]], Awaitable[object]],
 ) -> BootstrapWorkload:
     if peer.options.signed.spec.traits.rolls_out:
-        return RlBootstrapWorkload(peer, shell, curves, evaluator.status)
+        return RlBootstrapWorkload(peer, shell, curves, evaluate)
     return BootstrapWorkload()
 
 

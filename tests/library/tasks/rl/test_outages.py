@@ -43,8 +43,9 @@ def night(
                 node.rewarded()
                 tokens += 1
         reports = {peer: Report(invite or peer, node.outage) for peer, node in present.items()}
-        if error := watch.verdict(reports, tokens, fails_here, now):
-            return now, error
+        verdict = watch.verdict(reports, tokens, now)
+        if verdict and (fails_here or not verdict.needs_confirmation):
+            return now, verdict.reason
     return None
 
 
@@ -75,7 +76,7 @@ def test_the_claims_of_one_invite_end_nothing_without_a_second_witness() -> None
 def test_a_resumed_run_is_not_given_up_for_tries_that_failed_before() -> None:
     watch = OutageWatch(OWNER, 0, 0.0)
     reports = {peer: Report(peer, Outage(20, "down")) for peer in (ANNA, BERT)}
-    assert not any(watch.verdict(reports, 0, False, now) for now in range(3600))
+    assert not any(watch.verdict(reports, 0, now) for now in range(3600))
 
 
 def test_a_dead_reward_costs_a_night_few_tries() -> None:

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import random
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.optim.fragment_state import unpack_state
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.environments import NO_HELD_OUT_REWARD
@@ -27,7 +28,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload, Curves
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.facts import Facts
-from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -36,12 +36,15 @@ from p2pdiloco_daemon.training.learner.messages import ShareProcessed
 from p2pdiloco_daemon.training.learner.supervision.report import ShareReport
 from p2pdiloco_daemon.training.rl.results import Results, fetch_results, with_results
 from p2pdiloco_daemon.training.rl.user_code.contents import reward_names
+from p2pdiloco_daemon.training.shell.interface import Expected
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 POLL_S = 1.0
 """The interval between checks for a new merge, and for outages."""
 ASK_S = 10.0
 """The timeout of a request for a member's results."""
+CONFIRM_S = 3600.0
+"""The timeout of the evaluation that confirms an outage. A large model needs many minutes."""
 MEMBERS_MAX = 64
 """The most members that are asked for results. In a larger swarm, they are a random sample."""
 TEXT_PERIOD_S = 600.0
@@ -66,12 +69,12 @@ class RlBootstrapWorkload(BootstrapWorkload):
         peer: BootstrapPeer,
         shell: NodeShell,
         curves: Curves,
-        evaluation: Callable[[], Evaluation],
+        evaluate: Callable[[Sequence[Vector]], Awaitable[object]],
     ) -> None:
         files = RunFiles.in_directory(peer.options.directory)
         self._peer = peer
         self._shell = shell
-        self._evaluation = evaluation
+        self._evaluate = evaluate
         self._curves = curves
         self._shares = ShareReport(names=reward_names(files.task))
         self._episodes: Sequence[Episode] = ()
@@ -147,10 +150,9 @@ class RlBootstrapWorkload(BootstrapWorkload):
                 each.peer: Report(invite_name_of(each.peer), self._outages.get(each.peer))
                 for each in members
             }
-            tokens = read.progress().tokens_merged
-            error = watch.verdict(reports, tokens, self._has_evaluation_failed(), read.now())
-            if error is not None:
-                self._fatal_error = error
+            verdict = watch.verdict(reports, read.progress().tokens_merged, read.now())
+            if verdict and (not verdict.needs_confirmation or await self._fails_here()):
+                self._fatal_error = verdict.reason
                 self._is_given_up.set()
 
     async def _ask_for_outages(self, members: Sequence[MemberView]) -> None:
@@ -164,11 +166,18 @@ class RlBootstrapWorkload(BootstrapWorkload):
         outages = {peer: answer.result().outage for peer, answer in answers.items()}
         self._outages = {peer: outage for peer, outage in outages.items() if outage}
 
-    def _has_evaluation_failed(self) -> bool:
-        """Returns whether the reward has failed on the held-out tasks, on this machine."""
-        evaluation = self._evaluation()
-        problems = (evaluation.problem, evaluation.comparison_problem)
-        return any(NO_HELD_OUT_REWARD in problem for problem in problems if problem)
+    async def _fails_here(self) -> bool:
+        """Plays the held-out tasks on this machine, and returns whether the reward fails there."""
+        read = self._shell.node.read
+        tokens = read.progress().tokens_merged
+        anchors = self._shell.storage.replica.anchors()
+        try:
+            async with asyncio.timeout(CONFIRM_S):
+                if anchors:
+                    await self._evaluate(anchors)
+        except Expected as error:
+            return NO_HELD_OUT_REWARD in str(error) and read.progress().tokens_merged == tokens
+        return False
 
     async def _collect_results(self) -> None:
         read = self._shell.node.read
