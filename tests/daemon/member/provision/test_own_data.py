@@ -79,6 +79,17 @@ def test_a_members_options_outrank_the_runs_and_renew_the_shards(
     assert "not tokenized again" in shown(run, path, UNCLEAR, flags)
 
 
+def test_a_member_holds_out_its_test_rows_and_accepts_its_own_losses(
+    run: DataSpec, tmp_path: Path
+) -> None:
+    run = run.model_copy(update={"skip_bad_rows": True})
+    text = "question,answer,split\n" + BODY.replace("\n", ",train\n") + "Why?,,train\nHow?,So.,test"
+    with pytest.raises(UserError, match=r"(?s)line 14: column answer is empty.*--skip-bad-rows"):
+        shown(run, tmp_path / "mine.csv", text)
+    counts = shown(run, tmp_path / "mine.csv", text, "--skip-bad-rows").splitlines()[-1]
+    assert counts.startswith("12 examples") and counts.endswith("1 held out")
+
+
 def test_a_table_without_a_header_is_read_whole(run: DataSpec, tmp_path: Path) -> None:
     assert "12 examples" in shown(run, tmp_path / "mine.csv", BODY, "--no-header")
 
