@@ -26,6 +26,7 @@ from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.stages import MemberStage
 from p2pdiloco_daemon.status.view import Member, NodeState, Remaining, Status
 from p2pdiloco_daemon.system.log_file import write_to_log_file
+from p2pdiloco_daemon.system.private_text import printable_message, unmarked
 from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.progress import BYTE, LiveBar, live_line, stopwatch_time
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
@@ -96,6 +97,8 @@ class ProblemLog(logging.Handler):
 
     def _new_detail(self, finding: Finding) -> str:
         """Returns those sentences of the finding's detail that no recent warning contains."""
+        if finding.detail != unmarked(finding.detail):  # A part of it might lose its mark.
+            return finding.detail
         said = "\n".join(tuple(self._warnings))
         # This splits at each space that follows a full stop.
         sentences = re.split(r"(?<=\.) ", finding.detail)
@@ -111,7 +114,7 @@ class ProblemLog(logging.Handler):
             if needs_user and self._ages[each.cause] >= PROBLEM_POLLS:
                 if self._num_polls > self._known_until.get(each.cause, 0):
                     words = filter(None, (each.headline, self._new_detail(each), each.advice))
-                    logger.warning("%s", printable(" ".join(words)))
+                    logger.warning("%s", printable_message(" ".join(words)))
                 quiet_polls = math.inf if each.cause in _TOLD_ONCE else REPEAT_POLLS
                 self._known_until[each.cause] = self._num_polls + quiet_polls
 
@@ -197,7 +200,7 @@ def line_of(status: Status, own_loss: str = "") -> str:
     sentences = [f"{each}." for each in (*work, *_busy_members(status, not is_waiting))]
     if status.remaining and work:  # The name of the work says as much as the sentence.
         return " ".join(sentences)
-    return " ".join([printable(status.sentence), *sentences])
+    return " ".join([printable_message(status.sentence), *sentences])
 
 
 def drawing_of(status: Status, own_loss: str = "", still_s: float = 0.0) -> str | LiveBar:
@@ -206,7 +209,7 @@ def drawing_of(status: Status, own_loss: str = "", still_s: float = 0.0) -> str 
     if _has_figures(status):
         bar = bar_of(status, own_loss)
         return bar._replace(details=bar.details + clock)
-    line = line_of(status, own_loss)
+    line = unmarked(line_of(status, own_loss))
     has_bar = any(each.unit == BYTE for each in status.progress)
     return line + clock if line and not has_bar else line
 

@@ -14,6 +14,7 @@ from rich.console import Console
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.cli.status import brief
 from p2pdiloco_daemon.status import progress_line, view, whole_run
+from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.figures import render
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.own_training import NodeNews
@@ -27,9 +28,11 @@ from p2pdiloco_daemon.status.progress_line import (
     send_losses,
     show_progress,
 )
+from p2pdiloco_daemon.system.private_text import private, redacted, unmarked
 from p2pdiloco_daemon.system.progress import CountMeter
 from p2pdiloco_daemon.system.terminal import REPORTED_CAUSE
 from p2pdiloco_daemon.training.reporting.provision_report import progress_of
+from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_view import status
 from tests.daemon.training.reporting.test_run_status import bootstrap_peer
 
@@ -253,6 +256,22 @@ def test_a_problem_does_not_repeat_an_earlier_warning(caplog: pytest.LogCaptureF
         for _ in range(PROBLEM_POLLS):
             problems.update(Mock(findings=findings))
     assert caplog.messages == ["a twin", "cannot use it", "The disk is full. Make room."]
+
+
+def test_the_error_of_a_reward_reaches_the_terminal_and_no_log(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    facts = replace(facts_of("swarm"), reward_failure="line 3: no such key. ROW\x1b")
+    told = diagnose(facts)
+    problems = ProblemLog()
+    with problems.listening():
+        logging.getLogger(__name__).warning("the last error: %s", private("line 3: no such key"))
+        for _ in range(PROBLEM_POLLS):
+            problems.update(Mock(findings=told.findings))
+    for message in (caplog.messages[-1], line_of(waiting(told.sentence))):
+        assert "ROW" in unmarked(message) and "\x1b" not in message
+        assert "ROW" not in redacted(message)
+    assert drawing_of(waiting(told.sentence)).isprintable()
 
 
 def test_the_owners_terminal_says_that_this_machine_is_paused() -> None:

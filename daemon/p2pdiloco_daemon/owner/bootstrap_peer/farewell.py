@@ -2,12 +2,12 @@
 
 from collections.abc import Sequence
 
-from p2pdiloco.display import printable
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, on_sample
 from p2pdiloco_daemon.status.results import result_lines
 from p2pdiloco_daemon.status.samples import general_lines, sample_lines
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, ResultRow
+from p2pdiloco_daemon.system.private_text import printable_message
 
 
 def farewell(
@@ -28,11 +28,11 @@ def farewell(
     scale = Scale.of_run(options.signed.spec)
     lines += sample_lines(scores.samples, general, scale.scored_on, width)
     results = scores.comparison, scores.comparison_problem
-    lines += [printable(each) for each in results if each]
+    lines += [printable_message(each) for each in results if each]
     lines += general_lines(general)
     lines += result_lines(by_member)
     if scores.problem and not (scores.comparison or by_member):
-        lines.append(f"there is no final {scale.title}: {printable(scores.problem)}")
+        lines.append(f"there is no final {scale.title}: {printable_message(scores.problem)}")
     return "\n".join([*lines, *_models(options, scores)])
 
 

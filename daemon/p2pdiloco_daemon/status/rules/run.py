@@ -6,6 +6,7 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.wording import as_sentence
+from p2pdiloco_daemon.system.private_text import private
 
 UNLEARNT_STEPS = 5
 """The owner is told after this many consecutive RL steps without a gradient."""
@@ -20,7 +21,7 @@ def reward_fails(facts: Facts) -> Finding | None:
     return Finding.of(
         Cause.REWARD_FAILS,
         f"The reward keeps failing {where}.",
-        as_sentence(f"the last error: {facts.reward_failure}"),
+        as_sentence(f"the last error: {private(facts.reward_failure)}"),
         "Answers without a reward do not count. The node tries again after growing pauses, and at "
         "once if it is restarted.",
     )

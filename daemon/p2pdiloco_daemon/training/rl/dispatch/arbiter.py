@@ -13,6 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
 from p2pdiloco.tasks.rl.dispatch.disputes import Disputes, Finding
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
+from p2pdiloco_daemon.system.private_text import private
 
 QUEUED_S = 5.0
 """A second opinion that would wait longer is skipped, so that slow code delays no step."""
@@ -70,7 +71,8 @@ class Arbiter:
         if finding is Finding.PEER_DIFFERS:
             last = verdict.refusal or "the code has failed there, and not here"
             return Verdict(f"{_TOO_OFTEN}; the last: {last}")
-        self._step_aside(f"the run's code fails here and not at other members: {verdict.result}")
+        error = private(verdict.result)
+        self._step_aside(f"the run's code fails here and not at other members: {error}")
         return verdict
 
     def _compare(self, first: Verdict, second: Verdict | None) -> Finding | None:

@@ -37,6 +37,7 @@ from p2pdiloco.tasks.rl.assignment import index_of
 from p2pdiloco.tasks.rl.checks import Verdict, placeholder
 from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, pack, unpack
 from p2pdiloco_bootstrap.libp2p.transport.serving import sender
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
@@ -158,7 +159,7 @@ class ShareReceiver:
             if unusable:
                 self._swarm.note(
                     f"step {step}: {len(unusable)} of {len(new)} episodes are not learnt from;"
-                    f" the first: {next(iter(unusable.values())).refusal}"
+                    f" the first: {private(next(iter(unusable.values())).refusal)}"
                 )
             placeholders = {each: pack(placeholder(step, each)) for each in unusable}
             part = tuple((new | placeholders).values())

@@ -53,6 +53,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
 from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, OtherHistory
 from p2pdiloco.tasks.rl.episodes import Episode, unpack
 from p2pdiloco_daemon.network.client import Refused
+from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.rl.dispatch.takeover import FirstReport, Takeover
@@ -141,7 +142,7 @@ class StepRollout:
         if self._given_up:
             self._swarm.note(
                 f"step {self.step.number}: {len(self._given_up)} of {self.step.num_trajectories}"
-                f" trajectories given up; the last: {self._given_up[-1].reason}"
+                f" trajectories given up; the last: {private(self._given_up[-1].reason)}"
             )
 
     def reject_episode(self, data: bytes, verdict: Verdict) -> None:
