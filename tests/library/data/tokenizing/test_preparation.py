@@ -238,3 +238,15 @@ def test_a_lost_hub_is_waited_for_and_then_resumed_from(
     hub.sent.clear()
     assert prepare(on_hub()) == whole
     assert "0/1.jsonl" not in hub.sent
+
+
+@pytest.mark.loopback
+def test_a_datasets_validation_split_is_held_out(hub: LocalHub) -> None:
+    texts = {"train.jsonl": b'{"text": "learnt"}', "validation.jsonl": b'{"text": "spared"}'}
+    hub.published[f"datasets/{NAME}"] = texts
+    tokenizer = load_tokenizer("bytes")
+    made = Preparation(on_hub(), "text", tokenizer, Path(), DataReport())
+    task, examples = made.examples()
+    assert made.validation
+    both = [*examples, *made.validation.examples(task, tokenizer)]
+    assert [tokenizer.decode(each.tokens) for each in both] == ["learnt", "spared"]
