@@ -6,6 +6,8 @@
     DIR/run-files/tokenizer/   the tokenizer with its chat template, and any processor of pictures
     DIR/run-files/data/        the held-out shard and the training shards
     DIR/run-files/task/        the code and the prompts of an RL run with a task of its own
+    DIR/run-files/partial/     unfinished downloads
+    DIR/run-files/rows-deleted a mark that a member has deleted the owner's rows, as the run is over
 
 The manifest lists each file with its digest. A file gets its name only once it is complete and
 verified. With `data.source = "own"`, `data/` holds the member's own shards, which the manifest does
@@ -66,6 +68,23 @@ class RunFiles:
     def code(self) -> Path:
         return self.root / CODE_FILE
 
+    @property
+    def task_scratch(self) -> Path:
+        """The folder in which the run's code may write."""
+        return self.root.parent / "task-scratch"
+
+    @property
+    def deletion_mark(self) -> Path:
+        return self.root / "rows-deleted"
+
+    def are_rows_deleted(self) -> bool:
+        """Returns whether this peer has given up the `row_files`, because the run is over."""
+        return self.deletion_mark.exists()
+
+    def partial(self, file: RunFile) -> Path:
+        """Returns the path of the file's first bytes, while it is downloaded."""
+        return self.root / "partial" / file.sha256
+
     def localized(self, spec: RunSpec) -> RunSpec:
         """Returns the spec with `data.tokenizer` naming this peer's copy, if the run has one."""
         if not listed(spec, "tokenizer/"):
@@ -79,6 +98,14 @@ def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
     files = spec.manifest.files if spec.manifest else ()
     matching = [file for file in files if file.name.startswith(prefix)]
     return sorted(matching, key=lambda file: file.name)
+
+
+def row_files(spec: RunSpec) -> list[RunFile]:
+    """Returns the manifest's files that hold the owner's rows: shards, or the prompts of RL."""
+    if spec.data.source == "own":
+        return []
+    prompts = [file for file in listed(spec, "task/") if file.name.endswith((".jsonl", ".index"))]
+    return [*listed(spec, "data/"), *prompts]
 
 
 def sha256_of(path: Path, on_read: Callable[[int], None] = lambda _: None) -> str:

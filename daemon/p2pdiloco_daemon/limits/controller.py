@@ -178,6 +178,14 @@ class Controller:
         """Records that the run is finished, unless the node has already left it."""
         self._keep(replace(self.state.record, ended=self.state.record.ended or "finished"))
 
+    async def restart(self, why: str) -> None:
+        """Has the node stop and start again, to go on with a run that had finished."""
+        async with self._changed:
+            if not self.has_left:
+                self._keep(replace(self.state.record, ended=None))
+            self._stop(why)
+            await self._settle()
+
     def retries_after(self, error: Exception) -> bool:
         """Returns whether the node should return to its standby after this error, and not exit.
 

@@ -15,7 +15,7 @@ import logging
 import shutil
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -34,6 +34,7 @@ from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import OwnResult
+from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.provision.donors import Donors
 from p2pdiloco_daemon.member.provision.joining import find_members, prepare_while_serving
 from p2pdiloco_daemon.member.provision.provisioner import Provisioner
@@ -76,7 +77,7 @@ from p2pdiloco_daemon.training.memory.resources import (
     write_cache_to_join,
 )
 from p2pdiloco_daemon.training.preview import what_is_trained
-from p2pdiloco_daemon.training.shell.finish import leave_when_finished
+from p2pdiloco_daemon.training.shell.finish import leave_when_finished, mark_undelivered
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity, report_uplink_usage
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.periodic import discover, drain_when_asked
@@ -99,6 +100,8 @@ class RunContext:
     workload: Workload
     provisioner: Provisioner
     cache: WriteCache
+    rows: OwnersRows | None
+    """The rows that this node deletes when the run is over, if any."""
 
 
 async def run_node(options: NodeOptions, inherited: InheritedFds, control: Controller) -> bool:
@@ -229,9 +232,12 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
         ):
             provisioning = _provision(context, signed.spec, storage, workload)
             provisioner = await _until_stopped(provisioning, context.stop)
-        if provisioner is None:
-            return
         seal = await watch.seal()
+        rows = await asyncio.to_thread(OwnersRows.held_in, directory, signed.spec)
+        if provisioner is None:
+            if rows and seal and context.orders and seal.holds_under(context.orders):
+                await asyncio.to_thread(rows.delete)
+            return
         opening = open_node(context, signed, storage, context.options.flags.credit)
         node = await stack.enter_async_context(opening)
         shell = node.shell
@@ -239,7 +245,7 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
             shell.post(SealFound(seal))
         report = LearnerReport()
         await stack.enter_async_context(workload.opened(shell, report))
-        run = RunContext(signed, node, storage, shell, report, workload, provisioner, cache)
+        run = RunContext(signed, node, storage, shell, report, workload, provisioner, cache, rows)
         on_the_network = partial(_on_the_network, context, run)
         await stack.enter_async_context(context.network.working(on_the_network))
         node.reporter.learner = report
@@ -265,6 +271,8 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
             logger.info("leaving", extra=ESSENTIAL)
         await _leave(shell, learner, workload, core_task)
         shell.save()
+        if rows and is_over(shell):
+            await asyncio.to_thread(rows.delete)
 
 
 async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> None:
@@ -298,7 +306,9 @@ def _background_tasks(
     background["progress"] = tell_progress(context.status.build)
     if context.scripts is None:  # An attached script cannot be paused.
         background["cut off"] = pause_while_cut_off(context, run.shell, learner, run.report)
-    if run.provisioner.shards:
+    if run.rows:
+        background["holding rows"] = _hold_rows(context, run, run.rows)
+    elif run.provisioner.shards:
         background["fetching shards"] = run.provisioner.shards.run()
     if result:
         background["own result"] = result.run()
@@ -316,6 +326,19 @@ def _background_tasks(
             context.options.flags.pacing_target,
         )
     return background
+
+
+async def _hold_rows(context: NodeContext, run: RunContext, rows: OwnersRows) -> None:
+    """Fetches shards until the run is over, deletes the rows, and restarts if the run resumes."""
+    shards = run.provisioner.shards
+    async with in_background(shards.run(), "fetching shards") if shards else nullcontext():
+        await rows.until_unneeded(run.shell)
+    run.provisioner.give_up_rows()
+    await rows.delete_until_resumed(run.shell)
+    # A script reads its own data, and a restart would interrupt it.
+    if not context.options.flags.attach or run.signed.spec.traits.rolls_out:
+        await mark_undelivered(run.shell, False)
+        await context.control.restart("the run resumes, so this node restarts to fetch its data")
 
 
 def _own_result(context: NodeContext, run: RunContext, learner: Learner) -> OwnResult | None:

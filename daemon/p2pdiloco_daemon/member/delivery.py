@@ -14,6 +14,7 @@ from p2pdiloco_daemon.member.delivery_lease import deadline_words, lease_ended
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import stored_result
+from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.stage_reports import reporting_result
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
@@ -71,6 +72,9 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
         node.start()
         for name, background in node.background_tasks().items():
             node.shell.start(background, name)
+        rows = await asyncio.to_thread(OwnersRows.held_in, directory, signed.spec)
+        if rows:
+            node.shell.start(_hold_rows(rows, node), "holding rows")
         try:
             node.shell.tell(
                 SERVING.format(f"until {deadline_words(until)}" if until else "you press Ctrl-C"),
@@ -83,7 +87,14 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
         finally:
             await node.shell.leave(GOODBYE_S)
             node.shell.save()
+            if rows and is_over(node.shell):
+                await asyncio.to_thread(rows.delete)
     context.stop.set()
+
+
+async def _hold_rows(rows: OwnersRows, node: OpenNode) -> None:
+    await rows.until_unneeded(node.shell)
+    await rows.delete_until_resumed(node.shell)
 
 
 async def _on_the_network(

@@ -40,6 +40,7 @@ from p2pdiloco_daemon.member.option_checks import (
     require_peer_addresses,
 )
 from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.owners_rows import complete_deletion
 from p2pdiloco_daemon.member.standby import StandbyOutcome, build_standby
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
@@ -66,6 +67,7 @@ def run_join(options: JoinOptions) -> int:
         if claim is None:
             return 0
         with closing(claim.fds), _restoring_options_if_refused(claim):
+            complete_deletion(claim.options.directory)
             _run_stages(claim, machine)
     return 0
 

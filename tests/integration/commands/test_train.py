@@ -85,11 +85,48 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
 
     assert "Traceback" not in owner.words() and "not the final" not in owner.words()
     assert "--- after ---" in owner.words() and "before training, " in owner.words()
+    assert not shards_of(anna.directory) and shards_of(Path(status["directory"]))
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
     ours, hers = (tmp_path / name / "model.safetensors" for name in ("sums-model", "annas"))
     assert ours.read_bytes() == hers.read_bytes()
     base_loss = answer_loss(tmp_path / "base", unseen_chats())
     assert answer_loss(tmp_path / "sums-model", unseen_chats()) < base_loss - 0.1
+
+
+def shards_of(directory: Path) -> list[Path]:
+    return list(directory.glob("run-files/data/*.shard"))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(900)
+def test_a_friend_who_stays_holds_the_rows_only_while_the_run_goes_on(tmp_path: Path) -> None:
+    peer = tmp_path / "peer"
+    words = command(tmp_path, "--epochs", "1", "--no-train", "--stay", "--dir", str(peer))
+
+    def start_anna(invite: str | None) -> NodeProcess:
+        anna = NodeProcess(tmp_path / "anna", invite, options=("--stay", "--rollouts"))
+        stack.callback(anna.end)
+        return anna
+
+    with ExitStack() as stack:
+        owner = started(stack, tmp_path, "owner", words)
+        anna = start_anna(owner.line_starting(PREFIX))
+        owner.line_starting("the page stays up")
+        wait_until("the deletion", lambda: not shards_of(anna.directory))
+        answer_beyond(anna, 0)
+        anna.kill()
+        for shard in shards_of(peer):  # This is what a kill during the deletion leaves.
+            (anna.directory / shard.relative_to(peer)).hardlink_to(shard)
+
+        anna = start_anna(None)
+        version = answer_beyond(anna, 0)["policy_versions"][0]
+        assert not shards_of(anna.directory) and shards_of(peer)
+        assert main(["amend", "--dir", str(peer), "--no-end"]) == 0
+        answer_beyond(anna, version)
+        assert shards_of(anna.directory)
+        assert main(["finish", "--dir", str(peer)]) == 0
+        wait_until("the second deletion", lambda: not shards_of(anna.directory))
+        assert "Traceback" not in anna.words() and "learner process" not in anna.words()
 
 
 def invite_names(status: JsonObject) -> set[str | None]:

@@ -6,8 +6,15 @@ from functools import partial
 
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED, is_all_trained
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, first_shard, listed, training_shards
+from p2pdiloco.spec import RunFile, RunSpec
+from p2pdiloco.spec.files import (
+    HELD_OUT_SHARD,
+    RunFiles,
+    first_shard,
+    listed,
+    row_files,
+    training_shards,
+)
 from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.provision.base_model import BaseFetcher, bulk_files
@@ -58,6 +65,7 @@ class Provisioner:
         self.store = FileStore(self._files.root, report)
         self._peers = PeerFetcher(exchange, donors, self.store, report, bulk_files(spec))
         self._exchange = exchange
+        self._unwanted: set[RunFile] = set()
         self.shards: ShardKeeper | None = None
         reads_shards = self._reads_data and not self._is_own
         shards = training_shards(spec) if reads_shards else None
@@ -75,6 +83,9 @@ class Provisioner:
         options = self._options
         stage = self._report.in_stage
         self._require_tokenizer()
+        if await asyncio.to_thread(self._files.are_rows_deleted):
+            self._unwanted = set(row_files(spec))
+            self.shards = None
         paths = await self._choose_data()
         wanted = list(listed(spec))
         if paths:  # `data/` then holds the member's own shards
@@ -104,6 +115,14 @@ class Provisioner:
             await self._fetch(f"data/{HELD_OUT_SHARD}")
             with stage(Cause.FETCHING_FILES, FETCHING_FILES):
                 await self._retry(self.shards.fetch_first)
+
+    def give_up_rows(self) -> None:
+        """Stops serving the owner's rows, and says on the page that they are gone."""
+        self.store.withdraw(row_files(self._spec))
+        self._report.set_data_source("deleted from this machine, since the run is over")
+        if self.shards:
+            self._report.set_shards(0, len(training_shards(self._spec)))
+            self._report.set_problem(None)
 
     async def build_first_states(self, storage: NodeStorage) -> None:
         """Builds the first weights of a run without an adapter from the hub, where that pays.
@@ -145,7 +164,8 @@ class Provisioner:
         with self._report.in_stage(Cause.FETCHING_FILES, FETCHING_FILES):
             for prefix in prefixes:
                 for file in listed(self._spec, prefix):
-                    await self._retry(partial(self._peers.fetch, file))
+                    if file not in self._unwanted:
+                        await self._retry(partial(self._peers.fetch, file))
 
     async def _retry(self, step: Callable[[], Awaitable[None]]) -> None:
         """Repeats `step` until it succeeds, and reports each failure as the current problem."""

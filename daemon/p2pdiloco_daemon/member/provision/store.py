@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco.spec import RunFile
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
@@ -65,10 +66,14 @@ class FileStore:
                 return await self._link_or_copy(file, source)
         return False
 
-    async def remove(self, file: RunFile) -> None:
-        self._held.discard(file)
+    def withdraw(self, files: Iterable[RunFile]) -> None:
+        """Stops serving the files, which are about to be deleted."""
+        self._held.difference_update(files)
         self.served.clear()
         self.served.update({held.sha256: self.root / held.name for held in self._held})
+
+    async def remove(self, file: RunFile) -> None:
+        self.withdraw([file])
         await _on_disk(self.root / file.name, _unlink)
 
     async def discard(self, file: RunFile) -> None:
@@ -77,7 +82,7 @@ class FileStore:
         await _on_disk(self.partial(file), _unlink)
 
     def partial(self, file: RunFile) -> Path:
-        return self.root / "partial" / file.sha256
+        return RunFiles(self.root).partial(file)
 
     async def resume_offset(self, file: RunFile) -> int:
         """Returns the number of the file's bytes that have arrived."""

@@ -10,6 +10,7 @@ import logging
 import shlex
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
@@ -53,7 +54,7 @@ async def leave_when_finished(
         if shell.finished.is_set():
             break
     shell.save()  # An export reads the confirmation from the disk.
-    await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, is_undelivered)
+    await mark_undelivered(shell, is_undelivered)
     with suppress(OSError):  # The terminal may be gone. The page reports the end too.
         say("\n".join(_last_words(shell, unit, is_undelivered, stays=leave is None)))
     if leave:
@@ -111,7 +112,7 @@ async def deliver(shell: NodeShell) -> None:
                 "has the final model now" if _bootstrap_peer_has_model(shell) else "keeps no model"
             )
             shell.tell(f"the owner's bootstrap peer {has}", is_essential=True)
-    await shell.storage.disk.run(_mark_undelivered, shell.storage.store.directory, False)
+    await mark_undelivered(shell, False)
 
 
 async def final_model_saved(shell: NodeShell) -> None:
@@ -193,11 +194,9 @@ def _owner_lacks_it(directory: Path, is_final: bool) -> str:
     )
 
 
-def _mark_undelivered(directory: Path, is_undelivered: bool) -> None:
+async def mark_undelivered(shell: NodeShell, is_undelivered: bool) -> None:
     """Creates or removes the file that tells a later `join` to serve the model to the owner."""
-    path = directory / UNDELIVERED_FILE
+    path = shell.storage.store.directory / UNDELIVERED_FILE
+    change = path.touch if is_undelivered else partial(path.unlink, missing_ok=True)
     with logging_store_errors(), disk_access(path):
-        if is_undelivered:
-            path.touch()
-        else:
-            path.unlink(missing_ok=True)
+        await shell.storage.disk.run(change)

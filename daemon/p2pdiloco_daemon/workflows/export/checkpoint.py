@@ -42,7 +42,7 @@ from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.signed.lineage import Record, unpack_record
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, sha256_of
+from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, row_files, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import base_anchors
@@ -330,7 +330,9 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
 
     The base may be linked to a folder that has changed since the node checked it.
     """
-    wanted = [file for file in listed(spec) if (files.root / file.name).parent != files.data]
+    rows = set(row_files(spec))
+    others = (file for file in listed(spec) if file not in rows)
+    wanted = [file for file in others if (files.root / file.name).parent != files.data]
     total_bytes = sum(file.num_bytes for file in wanted)
     done_bytes = 0
 
@@ -498,6 +500,8 @@ def _why_not_evaluated(task: Task) -> str | None:
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
     if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:
         return "not measured: too slow at this size; `export --best` has the bootstrap peer's"
+    if task.files.are_rows_deleted():
+        return "not measured, since this node deleted the owner's data at the end of the run"
     if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
         return "not measured, since this peer lacks the held-out data"
     return None

@@ -42,7 +42,6 @@ from p2pdiloco_daemon.training.rl.user_code.task import (
     OwnTask,
     code_of,
     limited,
-    scratch_of,
 )
 
 CODE_BYTES_MAX = 1 << 20
@@ -111,7 +110,7 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
     except EnvironmentFailed as error:
         raise UserError(f"rl.code fails in a preflight check: {error}") from error
     with suppress(OSError):
-        scratch_of(files).rmdir()
+        files.task_scratch.rmdir()
     for case, one, other in zip(cases, first, second, strict=True):
         _require_same(case, one, other)
     rewards = [played[-1].reward for played in first if isinstance(played[-1], Ended)]

@@ -24,3 +24,14 @@ class Feed:
     def take_results(self) -> Sequence[messages.ShareProcessed]:
         """Returns the results that have not yet been sent to the daemon."""
         return ()
+
+
+class EmptyFeed(Feed):
+    """The feed of a node that has deleted the owner's rows, and restarts if the run resumes."""
+
+    @property
+    def has_batch(self) -> bool:
+        return False
+
+    def receive(self, command: messages.Learn) -> None:
+        """Drops the episodes, as the restart would."""

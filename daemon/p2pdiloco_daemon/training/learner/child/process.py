@@ -59,6 +59,7 @@ from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.child.change_reporter import ChangeReporter
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.child.episode_feed import feed_of
+from p2pdiloco_daemon.training.learner.child.feed import EmptyFeed
 from p2pdiloco_daemon.training.learner.child.group import Group, build_trainer, join_group
 from p2pdiloco_daemon.training.learner.child.heartbeat import (
     beat_after_layers,
@@ -172,7 +173,7 @@ def _as_memory_error() -> Iterator[None]:
 def _run_alone(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
     with heartbeats(control.beat):
         spec, task = _open(start)
-        choice = choose_fit(spec, start, task.prefix_tokens(), task.tree_tokens())
+        choice = choose_fit(spec, start, *_shared_tokens(task))
         fit = choice.fit
         with _counting_load(control):
             model = task.fitted_model(fit, start.device)
@@ -202,6 +203,11 @@ def _counting_load(control: LearnerSocket) -> Iterator[None]:
     control.count(0, 0)
 
 
+def _shared_tokens(task: Task) -> tuple[int, int]:
+    """Returns the usual tokens of a common prefix and of a tree, if there are rows to tell them."""
+    return (0, 0) if task.files.are_rows_deleted() else (task.prefix_tokens(), task.tree_tokens())
+
+
 def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
     """Tunes the kernels, and returns the fixed cost of an update if the run divides its batch.
 
@@ -216,7 +222,8 @@ def _warm_up(control: LearnerSocket, task: Task, trainer: LocalModel) -> float:
     # CPU time is used, so that the load from other programs does not sway the choice.
     trainer.tune_kernels(time.process_time)
     if is_divided:
-        overhead_s = trainer.measure_overhead_s(time.perf_counter, task.prefix_tokens())
+        prefix_tokens, _ = _shared_tokens(task)
+        overhead_s = trainer.measure_overhead_s(time.perf_counter, prefix_tokens)
     control.announce(Activity.LOADING)
     return overhead_s
 
@@ -231,7 +238,7 @@ def _run_group(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
         own = replace(start, device=devices[rank])
         spec, task = _open(own)
         join_group(rank, len(devices), own.device, store_fd)
-        choice = choose_fit(spec, own, task.prefix_tokens(), task.tree_tokens())
+        choice = choose_fit(spec, own, *_shared_tokens(task))
         fit = choice.fit
         with nullcontext() if rank else _counting_load(control):
             trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
@@ -324,8 +331,10 @@ def _lead(
     devices = _describe_devices(start)
     shares_cores = start.device == "cpu" and start.threads >= usable_cores()
     control.post(messages.Ready(size, devices, trainer.num_steps, local.overhead_s, shares_cores))
-    held_out = astuple(local.task.held_out_size())
-    control.post(messages.SampleCounted(local.task.score_tokens(), held_out))
+    has_rows = not local.task.files.are_rows_deleted()
+    if has_rows:
+        held_out = astuple(local.task.held_out_size())
+        control.post(messages.SampleCounted(local.task.score_tokens(), held_out))
     changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
     changes.report()
     _announce_compilations(control)
@@ -337,7 +346,7 @@ def _lead(
         evaluator,
         Path(start.directory) / CHECKPOINT_NAME,
         queued=queued_clock(),
-        feed=feed_of(trainer),
+        feed=feed_of(trainer) if has_rows else EmptyFeed(),
         after_step=changes.report,
         write_limit=start.write_limit,
         configure=on_settings,

@@ -18,7 +18,10 @@ T = TypeVar("T")
 
 @dataclass
 class TaskEvaluator:
-    """Evaluates the model with the run's task. An evaluation that lacks memory is skipped."""
+    """Evaluates the model with the run's task. An evaluation that lacks memory is skipped.
+
+    Nothing is evaluated once the node has deleted the held-out rows.
+    """
 
     _control: LearnerSocket
     _task: Task
@@ -39,6 +42,8 @@ class TaskEvaluator:
 
     def _if_it_fits(self, name: str, evaluate: Callable[[torch.nn.Module], T]) -> T | None:
         """Runs `evaluate` on the model. If memory runs out, it warns and returns None."""
+        if self._task.files.are_rows_deleted():
+            return None
         try:
             return evaluate(self._model)
         except (MemoryError, RuntimeError) as error:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from copy import copy
 from functools import cached_property
-from pathlib import Path, PurePath
+from pathlib import PurePath
 
 from pydantic import JsonValue
 
@@ -84,12 +84,8 @@ def limited(rl: RlSpec, files: RunFiles, digest: str) -> Code:
         name=PurePath(rl.code or "").name[:100],
         timeout_s=rl.code_timeout_s,
         memory_mb=rl.code_memory_mb,
-        scratch=scratch_of(files),
+        scratch=files.task_scratch,
     )
-
-
-def scratch_of(files: RunFiles) -> Path:
-    return files.root.parent / "task-scratch"
 
 
 def require_loadable(code: Code) -> None:
