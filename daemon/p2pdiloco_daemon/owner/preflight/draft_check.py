@@ -65,6 +65,7 @@ from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.durations import forecast_run, is_evaluated
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import keep_forecast
 from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
+from p2pdiloco_daemon.owner.preflight.input_record import begin_record
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.launch import (
     DRAFT_CHECK,
@@ -149,7 +150,7 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
     inputs = Inputs(request.draft, request.base, segments, machine)
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
-        record = inputs.begin_record() if request.is_kept else None
+        record = begin_record(request.draft, request.base) if request.is_kept else None
         built = build_run(inputs, request.directory, is_kept=request.is_kept)
         if record:
             inputs.keep_record(record, built.spec, request.directory)

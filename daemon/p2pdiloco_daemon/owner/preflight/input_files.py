@@ -5,9 +5,9 @@ not exist has no files. `base` is the folder of the spec file. Nothing here impo
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
 from p2pdiloco.data.limits import NotDataError
@@ -17,28 +17,27 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sources import Source, evaluation_sources, file_sources, list_sources
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.exclusions import is_hidden, metadata_names
-from p2pdiloco.files.model_files import is_tokenizer_file
+from p2pdiloco.files.model_files import is_model_file, is_tokenizer_file
 from p2pdiloco.files.splits import TRAIN
 from p2pdiloco.spec import DataSpec, RunSpec
 
 HUB_TIMEOUT_S = 5.0
 """The longest wait for the hub's list of a repository, since a run must also resume offline."""
 
-_IMAGE_TABLES = ("*.parquet", "*.arrow")
+_WEIGHTS = re.compile(r"((adapter_)?model|[^/]*-\d+)\.safetensors")
+_OF_EARLIER_TRAINING = ("adapter_config.json", "system_message.txt")
+_IMAGE_TABLES = (".parquet", ".arrow")
 """The files that hold images together with their labels."""
 _LABEL_TABLES = ("metadata.csv", "metadata.jsonl")
 
 
-def model_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> Iterator[Path]:
-    """Yields the local files of the base, the starting adapter, the tokenizer and the template.
-
-    From a folder it takes the tokenizer's files, and those that match `patterns`.
-    """
+def model_files(draft: RunSpec, base: Path) -> Iterator[Path]:
+    """Yields the local files of the base, the starting adapter, the tokenizer and the template."""
     for name in (*_model_names(draft), draft.data.chat_template):
         path = locate(name, base) if name else None
         if path and path.is_dir():
             files = sorted([*path.glob("*"), *path.glob("*/*.jinja")])
-            yield from (each for each in files if _is_input(each.relative_to(path), patterns))
+            yield from (each for each in files if _is_input(each.relative_to(path).as_posix()))
         elif path:
             yield path
 
@@ -74,11 +73,10 @@ def validation_files(draft: RunSpec, base: Path, is_known: Callable[[Path], bool
     return []
 
 
-def hub_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> dict[str, dict[str, str]]:
+def hub_files(draft: RunSpec, base: Path) -> dict[str, dict[str, str]]:
     """Returns the id of each file's content, for each of the draft's repositories on the hub.
 
-    Of a model, only the tokenizer's files and those that match `patterns` count. A repository that
-    the hub does not list in time is left out.
+    A repository that the hub does not list in time is left out.
     """
     repositories = dict.fromkeys(_model_names(draft), "model")
     if draft.data.dataset:
@@ -90,7 +88,7 @@ def hub_files(draft: RunSpec, base: Path, patterns: Sequence[str]) -> dict[str, 
             continue
         paths = list(map(PurePosixPath, ids))
         if kind == "model":
-            inputs = [path for path in paths if _is_input(path, patterns)]
+            inputs = [path for path in paths if _is_input(str(path))]
         else:
             metadata = metadata_names(path.name for path in paths)
             inputs = [path for path in paths if not (is_hidden(path.name) or path.name in metadata)]
@@ -105,15 +103,11 @@ def _model_names(draft: RunSpec) -> list[str]:
     return [name for name in (draft.model.checkpoint, start, tokenizer) if name]
 
 
-def _is_input(path: Path | PurePosixPath, patterns: Sequence[str]) -> bool:
-    return is_tokenizer_file(path.as_posix()) or _matches(path, patterns)
-
-
-def _matches(path: Path | PurePosixPath, patterns: Sequence[str]) -> bool:
-    """Returns whether the path matches a pattern, in which `*` stays within one folder."""
-    name = path.as_posix().lower()
-    alike = (pattern for pattern in patterns if pattern.count("/") == name.count("/"))
-    return any(fnmatchcase(name, pattern.lower()) for pattern in alike)
+def _is_input(name: str) -> bool:
+    """Returns whether a model's file decides what is trained, unlike its licence and its card."""
+    is_setting = is_model_file(name) and name.endswith(".json")
+    is_weights = bool(_WEIGHTS.fullmatch(name))
+    return is_weights or is_setting or is_tokenizer_file(name) or name in _OF_EARLIER_TRAINING
 
 
 def _with_data(
@@ -147,7 +141,7 @@ def _image_files(data: DataSpec, base: Path) -> list[Path]:
     from p2pdiloco.data.classification.reader import open_images
 
     files = find_files([data.dataset] if data.dataset else data.paths, base, DataReport())
-    tables = [file for file in files if _matches(Path(file.name), _IMAGE_TABLES)]
+    tables = [file for file in files if file.suffix.lower() in _IMAGE_TABLES]
     if tables:
         return tables
     contents = (record.content for record in open_images(data, base, DataReport()).records)

@@ -7,7 +7,7 @@ file system. Only a file whose stamp differs is read again, so a comparison usua
 import json
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from math import inf
 from pathlib import Path
@@ -56,21 +56,18 @@ class InputFile(BaseModel, frozen=True):
 class InputRecord(BaseModel, frozen=True):
     """The inputs of a run. A path within the spec file's folder is relative to that folder."""
 
-    model_patterns: tuple[str, ...]
-    """The names that count in a model's folder or repository."""
     files: dict[str, InputFile]
     pictures: dict[str, InputFile] = {}
     """The files that rows name, which no listing of the data need include."""
     hub: dict[str, dict[str, str]]
 
 
-def begin_record(draft: RunSpec, base: Path, model_patterns: Sequence[str]) -> InputRecord:
+def begin_record(draft: RunSpec, base: Path) -> InputRecord:
     """Stamps the inputs before the run is built, so that an edit during the build is a change."""
-    paths = _listed(draft, base, model_patterns, known={})
+    paths = _listed(draft, base, known={})
     return InputRecord(
-        model_patterns=tuple(model_patterns),
         files={name: InputFile(stamp=_stamp(base / name)) for name in paths},
-        hub=hub_files(draft, base, model_patterns),
+        hub=hub_files(draft, base),
     )
 
 
@@ -91,7 +88,7 @@ def keep_record(
     if checkpoint:
         for file in copies:
             digests[_name(checkpoint / file.name.removeprefix("base/"), base)] = file.sha256
-    models = {_name(path, base) for path in model_files(draft, base, begun.model_patterns)}
+    models = {_name(path, base) for path in model_files(draft, base)}
     max_tokens = draft.data.max_tokens
     budget_bytes = max(QUICK_BYTES, BYTES_PER_TOKEN_MAX * max_tokens) if max_tokens else inf
 
@@ -120,7 +117,7 @@ def changed_input(draft: RunSpec, base: Path, directory: Path, *, asks_hub: bool
         record = InputRecord.model_validate(json.loads((directory / RECORD_FILE).read_bytes()))
     except (OSError, ValueError):
         return _modified_since_signing(draft, base, directory)
-    names = _listed(draft, base, record.model_patterns, known=record.files)
+    names = _listed(draft, base, known=record.files)
     recorded = record.files | record.pictures
     stamps = {name: _stamp(base / name) for name in (*names, *record.pictures)}
     change = _changed_name(recorded, stamps, base) or _changed_content(recorded, stamps, base)
@@ -144,10 +141,12 @@ def _changed_name(
     """Describes the first file that is new, or that the run would not read any more."""
     for name, stamp in stamps.items():
         if stamp and not (name in recorded and recorded[name].stamp):
-            return f"{_shown(name, base)} is new"
+            return f"{_shown(name, base)} has been added"
     for name, file in recorded.items():
         if file.stamp and not stamps.get(name):
-            return f"{_shown(name, base)} is {'left out' if _stamp(base / name) else 'gone'}"
+            return (
+                f"{_shown(name, base)} has been {'excluded' if _stamp(base / name) else 'removed'}"
+            )
     return None
 
 
@@ -173,7 +172,7 @@ def _changed_content(
 
 
 def _changed_on_hub(draft: RunSpec, base: Path, record: InputRecord) -> str | None:
-    for repository, ids in hub_files(draft, base, record.model_patterns).items():
+    for repository, ids in hub_files(draft, base).items():
         differences = ids.items() ^ record.hub.get(repository, ids).items()
         if differences:
             name, _ = min(differences)
@@ -184,16 +183,14 @@ def _changed_on_hub(draft: RunSpec, base: Path, record: InputRecord) -> str | No
 def _modified_since_signing(draft: RunSpec, base: Path, directory: Path) -> str | None:
     """Compares by time alone, for a run without a record, such as one of 0.8.0."""
     signed = _stamp(directory / SPEC_FILE)
-    for name in _listed(draft, base, ("*.safetensors",), known={}):
+    for name in _listed(draft, base, known={}):
         stamp = _stamp(base / name)
         if signed and stamp and stamp.mtime_ns > signed.mtime_ns:
             return f"{_shown(name, base)} has changed"
     return None
 
 
-def _listed(
-    draft: RunSpec, base: Path, model_patterns: Sequence[str], known: Mapping[str, InputFile]
-) -> list[str]:
+def _listed(draft: RunSpec, base: Path, known: Mapping[str, InputFile]) -> list[str]:
     """Returns the names of the draft's inputs. `known` files were found to hold data before."""
 
     def is_known(path: Path) -> bool:
@@ -202,7 +199,7 @@ def _listed(
     paths = [
         *validation_files(draft, base, is_known),
         *training_files(draft, base, is_known),
-        *model_files(draft, base, model_patterns),
+        *model_files(draft, base),
     ]
     return list(dict.fromkeys(_name(path, base) for path in paths))
 

@@ -1,7 +1,5 @@
 """Loads the model, tokenizer and data that a draft names, on the owner's machine."""
 
-import glob
-from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -17,20 +15,15 @@ from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.conventions import SYSTEM_FILE, recorded_system_message
-from p2pdiloco.models.checkpoint import load_config, refuse_other_formats, weight_files
-from p2pdiloco.models.earlier import ADAPTER_WEIGHTS, adapter_folder
+from p2pdiloco.export.conventions import recorded_system_message
+from p2pdiloco.models.checkpoint import load_config, refuse_other_formats
+from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import listed
-from p2pdiloco_daemon.owner.preflight.input_record import InputRecord, begin_record, keep_record
+from p2pdiloco_daemon.owner.preflight.input_record import InputRecord, keep_record
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
-
-_MODEL_INPUTS = (
-    *("*config.json", "model*.safetensors", "model*.index.json", ADAPTER_WEIGHTS, SYSTEM_FILE),
-)
-"""The files of a model that decide what is trained, besides those of its tokenizer."""
 
 
 class Inputs:
@@ -151,17 +144,8 @@ class Inputs:
         """Samples of the data, for advice on what else the draft could learn of it."""
         return DataSurvey(self.draft.data, self.base)
 
-    def begin_record(self) -> InputRecord:
-        """Lists the files that the run will be built from. Call it before any of them is read."""
-        weights: list[str] = []
-        if self.model.checkpoint:
-            with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
-                # The loader reports a damaged index, and a name on the hub has none here.
-                weights = [glob.escape(name) for name in weight_files(Path(self.model.checkpoint))]
-        return begin_record(self.draft, self.base, (*_MODEL_INPUTS, *weights))
-
     def keep_record(self, begun: InputRecord, built: RunSpec, directory: Path) -> None:
-        """Completes and saves the record, once the run is built."""
+        """Completes and saves the record of `begin_record`, once the run is built."""
         pictures = self.report.picture_paths
         if self.draft.traits.takes_pictures and self.draft.data.eval_paths and self.data.validation:
             pictures = pictures | self.data.validation.report.picture_paths

@@ -105,7 +105,7 @@ def sign(file: Path, num_merges: int = 0, wait_for: int = 0, **known: Any) -> tu
     claim_directory(directory)
     (directory / "genesis").mkdir()
     inputs = Inputs(draft, file.absolute().parent)
-    record = inputs.begin_record()
+    record = input_record.begin_record(inputs.draft, inputs.base)
     if draft.traits.takes_pictures:
         list(read_picture_chats(draft.data, inputs.base, inputs.report, side_max=32))
     inputs.keep_record(record, draft, directory)
@@ -130,14 +130,18 @@ def sign(file: Path, num_merges: int = 0, wait_for: int = 0, **known: Any) -> tu
         (f"{JOB} --own-data", lambda: edit("chats.jsonl"), "chats.jsonl has changed"),
         (f"{JOB} --max-tokens 9", lambda: edit("chats.jsonl"), "chats.jsonl has changed"),
         (f"{JOB} --eval-data eval.jsonl", lambda: edit("eval.jsonl"), "eval.jsonl has changed"),
-        (FOLDER_JOB, lambda: write("rows/c.jsonl"), "rows/c.jsonl is new"),
-        (FOLDER_JOB, lambda: os.remove("rows/a.jsonl"), "rows/a.jsonl is gone"),
-        (FOLDER_JOB, lambda: os.rename("rows/a.jsonl", "rows/z.jsonl"), "rows/z.jsonl is new"),
-        (FOLDER_JOB, lambda: write("rows/.gitignore", "a.jsonl"), "rows/a.jsonl is left out"),
+        (FOLDER_JOB, lambda: write("rows/c.jsonl"), "rows/c.jsonl has been added"),
+        (FOLDER_JOB, lambda: os.remove("rows/a.jsonl"), "rows/a.jsonl has been removed"),
+        (
+            FOLDER_JOB,
+            lambda: os.rename("rows/a.jsonl", "rows/z.jsonl"),
+            "rows/z.jsonl has been added",
+        ),
+        (FOLDER_JOB, lambda: write("rows/.gitignore", "a.jsonl"), "rows/a.jsonl has been excluded"),
         ("--model base --data 'rows/*.jsonl'", lambda: edit("rows/b.jsonl"), "rows/b.jsonl"),
         (JOB, lambda: edit("base/model.safetensors"), "base/model.safetensors has changed"),
         (JOB, lambda: edit("base/tokenizer.json"), "base/tokenizer.json has changed"),
-        (JOB, lambda: write("base/chat_template.jinja"), "base/chat_template.jinja is new"),
+        (JOB, lambda: write("base/chat_template.jinja"), "base/chat_template.jinja has been added"),
         (f"{JOB} --set data.chat_template=chat.jinja", lambda: edit("chat.jinja"), "chat.jinja"),
         (
             f"{JOB} --set adapter.start=adapter",
@@ -152,7 +156,7 @@ def sign(file: Path, num_merges: int = 0, wait_for: int = 0, **known: Any) -> tu
         ),
         ("--data photos", lambda: edit("photos/cats/1.png"), "photos/cats/1.png has changed"),
         ("--model base --task pictures --data pictures.jsonl", lambda: edit("a.png"), "a.png has"),
-        ("--model base --task pictures --data pictures.jsonl", lambda: write("b.png"), "b.png is"),
+        ("--model base --task pictures --data pictures.jsonl", lambda: write("b.png"), "b.png has"),
     ],
 )
 def test_any_change_of_content_leads_to_a_new_run_that_is_found_again(
@@ -182,6 +186,8 @@ def test_files_that_are_touched_copied_or_not_read_are_no_change(
     write(f"{file.stem}-model/model.safetensors")
     for name in ("rows/draft.jsonl", "rows/.a.jsonl.swp", "rows/train.log", "base/README.md"):
         write(name)
+    for name in ("base/model_backup.safetensors", "base/deploy_config.json"):
+        write(name)
     Path("rows/scan.pdf").write_bytes(b"%PDF-1.4\n\0\1\2")
     shutil.copytree(".", "../copy/project", copy_function=shutil.copyfile)
     monkeypatch.chdir("../copy/project")
@@ -194,7 +200,7 @@ def test_an_edit_during_the_check_is_a_change() -> None:
     file = file_of(JOB)
     _, directory = sign(file)
     inputs = Inputs(read_spec_file(file), Path.cwd())
-    record = inputs.begin_record()
+    record = input_record.begin_record(inputs.draft, inputs.base)
     write("chats.jsonl", ROW * 2)
     inputs.keep_record(record, inputs.draft, directory)
     assert file_of(JOB) != file
