@@ -311,4 +311,5 @@ def test_work_that_is_left_changes_the_words_but_neither_state_nor_cause(
     [finding] = busy.findings
     assert (busy.state, finding.cause) == (usual.state, usual.findings[0].cause)
     assert finding.tone == "busy" and "finished" not in f"{finding.label} {busy.sentence}".lower()
-    assert ("--skip-evaluation" in busy.sentence) == (remaining is not Remaining.EXPORT)
+    can_skip = remaining not in (Remaining.CHECK, Remaining.EXPORT)
+    assert ("--skip-evaluation" in busy.sentence) == can_skip

@@ -37,6 +37,9 @@ def finished(facts: Facts) -> Finding | None:
     return replace(finding, tone="warn") if facts.disk_error else finding
 
 
+_NEVER_SKIPPED = (Remaining.CHECK, Remaining.EXPORT)
+
+
 def with_remaining(finding: Finding, facts: Facts) -> Finding:
     """Rewords the finding that decides the state, if work is left after the training.
 
@@ -45,7 +48,7 @@ def with_remaining(finding: Finding, facts: Facts) -> Finding:
     if facts.remaining is None or finding.cause in (Cause.PAUSED, Cause.LEAVING):
         return finding
     label, words = _REMAINING[facts.remaining]
-    can_skip = facts.is_bootstrap_peer and facts.remaining is not Remaining.EXPORT
+    can_skip = facts.is_bootstrap_peer and facts.remaining not in _NEVER_SKIPPED
     return replace(
         finding,
         label=label,

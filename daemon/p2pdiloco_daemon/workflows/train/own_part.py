@@ -223,7 +223,9 @@ async def _skip_at_enter(options: BootstrapPeerOptions, observer: Observer) -> N
         return bool(is_over) and not (progress.awaits_partners or observer.is_skipping)
 
     purpose = "skip the evaluation, and export now"
-    if observer.remaining() is Remaining.RESULTS:
+    if observer.remaining() is Remaining.CHECK:
+        purpose = "skip the evaluation, and export after this check"
+    elif observer.remaining() is Remaining.RESULTS:
         purpose = "export without those results"
     if await _is_entered(options, purpose, waits):
         observer.skip_evaluation()
