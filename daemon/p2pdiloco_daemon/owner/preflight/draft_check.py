@@ -91,6 +91,7 @@ from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import keep_unsigned_keys
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
+from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
@@ -336,10 +337,11 @@ def _segments_folder(request: CheckRequest) -> Path | None:
     """
     if request.is_kept:
         return request.directory / "genesis" / "tokenized"
-    with suppress(RuntimeError):  # the user has no home
-        cache = user_cache_path("p2pdiloco")
+    with suppress(RuntimeError, OSError):  # the user has no home, or cannot write there
+        cache = user_cache_path("p2pdiloco") / "tokenized"
         if cache.is_absolute():
-            return cache / "tokenized" / request.draft.name
+            make_private(cache)
+            return cache / request.draft.name
     return None
 
 
