@@ -133,7 +133,7 @@ def _draft(workload: Workload, model: str, seed: int, work: Path) -> RunSpec:
         epochs=workload.epochs,
         settings={"seed": seed},
     )
-    draft, _notes = draft_run(options, work / "job.toml", must_settle_columns=True)
+    draft, _notes = draft_run(options, work / "job.toml", must_settle=True)
     return draft
 
 

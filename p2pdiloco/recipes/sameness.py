@@ -34,6 +34,10 @@ def run_changes(
     changes = [text for key, text in by_key.items() if key in given_earlier or not is_open(key)]
     if not earlier.genesis and bool(earlier.adapter) != bool(wanted.adapter):
         changes.append("it has an adapter" if earlier.adapter else "it has no adapter")
+    # Naming the default text column changes no value, but says that the other columns are unused.
+    newly_named = wanted.data.model_fields_set - earlier.data.model_fields_set
+    if not (earlier.genesis or changes) and "text_column" in newly_named:
+        changes.append("it names no text column")
     return changes
 
 

@@ -3,18 +3,14 @@
 Data is dropped with skipped rows, truncated text, unused columns and skipped files.
 """
 
-import json
 import re
 import shlex
 from collections.abc import Callable, Iterator
 from itertools import accumulate, chain
 
-from p2pdiloco.data.column_names import CLASS_NAME
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Example, Tally
 from p2pdiloco.data.row_shapes.rows import EMPTY_TEXT
-from p2pdiloco.data.tables.columns import as_flags, choose_columns, names_in
-from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 
 NOTABLE_SHARE = 0.1
@@ -115,32 +111,6 @@ def with_length_advice(
         advice = length_advice(report, positions, trainable)
         raise UserError("\n  ".join([str(error), *advice])) from error
     return chain([first], examples)
-
-
-def unlearnt_labels(survey: DataSurvey) -> Iterator[str]:
-    """Yields warnings if a spec names no columns, although `new` would choose some or ask."""
-    data = survey.data
-    is_named = data.prompt_column or data.messages_column or data.chosen_column
-    if is_named or "text_column" in data.model_fields_set or not data.paths:
-        return
-    choice = choose_columns(survey, {}, wants_pairs=False, may_lack_header=True)
-    has_text_column = "text" in choice.examples
-    for name, example in choice.examples.items():
-        if has_text_column and not example and CLASS_NAME.fullmatch(name):
-            yield shown(
-                f"column {name} has no values, and is not learnt; if it holds formulas, open and "
-                "save the workbook, which stores their results"
-            )
-    keys = choice.keys or choice.other_reading
-    if "completion_column" in keys:  # The reader itself warns of pairs without their prompt.
-        *inputs, answer = names_in(keys)
-        settings = [
-            f"data.{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in keys.items()
-        ]
-        yield shown(
-            f"the model does not learn to answer column {' and '.join(inputs)} with {answer}; for "
-            f"that, set {' and '.join(settings)} ({as_flags(keys)})"
-        )
 
 
 def _skipped_rows(report: DataReport, num_examples: int) -> dict[str, int]:

@@ -39,8 +39,6 @@ _AFTER_PUNCTUATION = re.compile(r" |\d{3}\b|$")
 """Matches what follows a comma in prose: a space, the rest of a number, or the end of the line."""
 _NAME = re.compile(r"[^\W\d]{1,30}([ _-][^\W\d]{1,30}){0,2}")
 """Matches a typical name of a column: one to three words without digits."""
-_SIMPLE_HEADER = re.compile(r'"?\w+"?([,;\t])("?\w+"?\1)*"?\w+"?')
-"""Matches a line of one-word names."""
 
 _QUOTED_CELL = re.compile(r'"(?:[^"]|"")*+"')
 """Matches a cell that is quoted as in CSV: it is enclosed in quotes, and doubles those within."""
@@ -88,8 +86,6 @@ def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout 
         delimiters = sep_line[1]
         lines[0] = ""
     detected_delimiter = None if is_declared_table else table_delimiter(head)
-    if shapes.needs_simple_header and not _SIMPLE_HEADER.fullmatch(lines[0]):
-        detected_delimiter = None
     likely_delimiters = detected_delimiter or delimiters
 
     if not shapes.has_header:  # The user has said that the first row is data.

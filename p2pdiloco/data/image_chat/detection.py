@@ -38,6 +38,8 @@ class PictureChoice:
     """The question to ask about each picture, if the data is a table without questions."""
     is_clear: bool = True
     """False if `keys` are only the likeliest reading, which the owner should confirm."""
+    is_link: bool = False
+    """Whether the rows merely link to a picture, as a table of products may, and so may be text."""
     examples: dict[str, str] = field(default_factory=dict)
     """A value of each column."""
 
@@ -86,9 +88,9 @@ def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> Pictu
     if "image_column" in named:
         return choice
     has_alternative = any(name not in sample.url_columns for name in columns[1:])
-    # A table of text may merely link to a picture, such as that of a product.
     is_link = column in sample.url_columns and column not in PICTURE_COLUMNS
-    return replace(choice, is_clear=choice.is_clear and not has_alternative and not is_link)
+    is_clear = choice.is_clear and not has_alternative and not is_link
+    return replace(choice, is_clear=is_clear, is_link=is_link)
 
 
 def _has_chats(table: Table, picture_column: str, named: Keys) -> bool:

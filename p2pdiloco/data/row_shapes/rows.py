@@ -107,9 +107,6 @@ class Shapes:
     takes_any = False
     """Whether tables of unknown columns are parsed too."""
 
-    needs_simple_header = False
-    """Whether a text file of unknown columns is a table only below a line of one-word names."""
-
     takes_pictures = False
     """Whether the pictures that are embedded in a table are read."""
 

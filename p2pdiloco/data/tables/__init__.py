@@ -1,5 +1,4 @@
 """Chooses which columns of a table a new run learns.
 
 `survey.py` samples the data, `table.py` describes each column, and `columns.py` chooses.
-`fallback_columns.py` decides where that leaves a doubt and nobody can be asked.
 """

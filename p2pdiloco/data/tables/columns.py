@@ -20,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from p2pdiloco.data.cells import abridged, column_name
 from p2pdiloco.data.column_names import (
     CHOSEN,
+    CLASS_NAME,
     CONTEXTS,
     NUMBERED_OPTION_NAME,
     OPTION_NAME,
@@ -35,7 +36,7 @@ from p2pdiloco.data.tables.file_sample import FileSample, RowKind
 from p2pdiloco.data.tables.survey import DataSurvey, TableSample, as_table
 from p2pdiloco.data.tables.table import COMPARED_ROWS_MAX, Column, Table
 from p2pdiloco.display import escaped
-from p2pdiloco.spec.data import OTHER_TABLES_MAX
+from p2pdiloco.spec.data import OTHER_TABLES_MAX, DataSpec
 
 Keys = dict[str, str | list[str] | bool]
 """Keys of the spec's [data] table with their values: the keys that name columns, and `header`."""
@@ -65,8 +66,6 @@ class ColumnChoice:
     none."""
     is_clear: bool = True
     """False if `keys` are only the likeliest interpretation, which the owner must confirm."""
-    other_reading: Keys = field(default_factory=dict)
-    """Another interpretation, which is too unlikely to ask the owner about, but worth a warning."""
     examples: dict[str, str] = field(default_factory=dict)
     """An example value for each column."""
     is_found: bool = True
@@ -103,6 +102,17 @@ def choose_columns(
     table = Table(sample.rows)
     choice = _choose_by_rule(table, sample, named, wants_pairs)
     return replace(choice, examples=table.examples)
+
+
+def unsettled_columns(survey: DataSurvey, *, wants_pairs: bool) -> ColumnChoice | None:
+    """Returns the choice for data that needs named columns, if its spec names none."""
+    data = survey.data
+    given = data.model_fields_set
+    if data.prompt_column or data.messages_column or data.chosen_column or "text_column" in given:
+        return None
+    may_lack_header = "header" not in given
+    choice = choose_columns(survey, {}, wants_pairs=wants_pairs, may_lack_header=may_lack_header)
+    return choice if choice.keys or choice.refusal else None
 
 
 def choose_other_tables(survey: DataSurvey, named: Keys) -> list[tuple[str, ...]]:
@@ -161,6 +171,14 @@ def as_flags(keys: Keys) -> str:
         flag = "--no-header" if key == "header" else f"--{key.replace('_', '-')}"
         words += [flag, *names_under(key, keys)]
     return escaped(shlex.join(words))
+
+
+def with_keys(data: DataSpec, keys: Keys) -> DataSpec:
+    """Returns the table [data] as a new run with these columns would have it."""
+    changes = {key: tuple(each) if isinstance(each, list) else each for key, each in keys.items()}
+    if "completion_column" in keys and "labelled" not in data.model_fields_set:
+        changes["labelled"] = True
+    return data.model_copy(update=changes)
 
 
 def completion_keys(inputs: Sequence[str], answer: str) -> Keys:
@@ -356,16 +374,15 @@ def _choose_unnamed(table: Table) -> ColumnChoice:
     keys = completion_keys([prompt.name], answer.name)
     objects = [each for each in table.columns if each.holds_objects and not each.may_be_learnt]
     rivals = [each for each in objects if not (each.is_bookkeeping or each.is_named_like_metadata)]
-    if rivals and not answer.is_answer:  # Nothing speaks for the answer but that it is text.
-        return ColumnChoice(keys, is_clear, completion_keys([prompt.name], rivals[-1].name))
-    return ColumnChoice(keys, is_clear)
+    # A column of objects may hold the answer, if nothing speaks for this one but that it is text.
+    return ColumnChoice(keys, is_clear and (answer.is_answer or not rivals))
 
 
 def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:
     """Chooses to learn the column `text` alone, unless another column could be its answer.
 
     `has_documents` says that the texts are as long as those of a corpus. A corpus with much
-    bookkeeping is learnt as text even beside a possible answer, which is then the other reading.
+    bookkeeping is learnt as text even beside numbers, which score its texts.
     """
     others = [each for each in table.columns if each is not text and not each.is_bookkeeping]
     answers = [each for each in others if each.may_be_learnt and not each.is_named_like_metadata]
@@ -374,12 +391,25 @@ def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> Co
         is_class = only.is_answer and (len(table.columns) == 2 or not only.tells_origin)
         is_value = not (only.may_be_learnt or has_documents)
         answers = [only] if is_class or is_value else []
+    num_bookkeeping = sum(each.is_bookkeeping for each in table.columns)
+    if has_documents and num_bookkeeping >= CRAWL_COLUMNS_MIN:
+        answers = [each for each in answers if not each.is_numeric]
     if not answers:
-        return ColumnChoice()
+        return ColumnChoice(refusal=_empty_labels_refusal(table))
     keys = completion_keys([text.name], _likeliest_answer(answers).name)
-    if has_documents and sum(each.is_bookkeeping for each in table.columns) >= CRAWL_COLUMNS_MIN:
-        return ColumnChoice(other_reading=keys)
     return ColumnChoice(keys, is_clear=False)
+
+
+def _empty_labels_refusal(table: Table) -> str:
+    """Returns a refusal if a column is named like labels, and has no values."""
+    for name, example in table.examples.items():
+        if not example and CLASS_NAME.fullmatch(name):
+            return (
+                f"column {escaped(abridged(name))} has no values. If it holds formulas, open and "
+                "save the workbook, which stores their results; --text-column text learns the "
+                "texts alone"
+            )
+    return ""
 
 
 def _likeliest_prompt(columns: Sequence[Column]) -> Column:

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from pathlib import Path
 
 from pydantic import JsonValue
@@ -18,18 +18,17 @@ from p2pdiloco.data.chat.conversations import Cells
 from p2pdiloco.data.classification.folders import is_named_like_image
 from p2pdiloco.data.formats.arrow_values import BINARY
 from p2pdiloco.data.formats.decoding import check_encoding
+from p2pdiloco.data.formats.reservoir import until_full
+from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.data.sources import Source, as_sample, list_sources
-from p2pdiloco.data.tables.file_sample import FileSample, FileSampler, RowKind
+from p2pdiloco.data.tables.file_sample import CHARACTERS_MAX, FileSample, FileSampler, RowKind
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 NAMED_FILES_MAX = 64
 """The most files with the named columns that are sampled. Each still gives over a hundred rows."""
-
-LARGEST_FILES = 16
-"""The number of files whose starts are sampled for the frozen rules of `fallback_columns.py`."""
 
 MAIN_FILES_MIN = 4
 MAIN_SHARE_MIN = 0.01
@@ -105,18 +104,6 @@ class DataSurvey:
                 if file.kind is RowKind.OTHER:
                     tables[file.columns].append(file)
         return list(tables.values())
-
-    def first_rows(self) -> TableSample:
-        """Is like `table`, but reads only the starts of the largest files, as 0.5.0 did."""
-        shapes = _FallbackShapes(self._parsing)
-
-        def starts(group: list[Source]) -> list[FileSample]:
-            return [
-                FileSampler(self.data, shapes, 1 / len(group), only_start=True).sample(source)
-                for source in group
-            ]
-
-        return _main_table(starts(sources[:LARGEST_FILES]) for sources in self._by_ending)
 
     def with_columns(self, names: Sequence[str]) -> TableSample:
         """Returns the rows that have all the columns `names`.
@@ -196,18 +183,21 @@ def as_table(files: Sequence[FileSample], *kinds: RowKind | None) -> TableSample
     )
 
 
+def read_error(data: DataSpec, base: Path) -> UserError | None:
+    """Returns the error from reading the start of the data as a run would, if there is one."""
+    records = islice(read_records(data, base, DataReport()), BAD_ROWS_MAX)
+    try:
+        list(until_full(records, lambda record: len(str(record)), CHARACTERS_MAX))
+    except UserError as error:
+        return error
+    return None
+
+
 class _AnyShapes(Shapes):
     """Reads tables of any columns, with their pictures."""
 
     takes_any = True
     takes_pictures = True
-
-
-class _FallbackShapes(Shapes):
-    """Reads the tables that 0.5.0 found."""
-
-    takes_any = True
-    needs_simple_header = True
 
 
 class _NamedShapes(Shapes):

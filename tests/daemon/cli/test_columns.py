@@ -6,7 +6,6 @@ import io
 import json
 import shlex
 from collections.abc import Callable
-from contextlib import redirect_stdout
 from datetime import date
 from pathlib import Path
 from typing import Any
@@ -16,14 +15,12 @@ import pytest
 from command_lines import train_options
 from openpyxl import Workbook
 from pyarrow import parquet
+from tiny_checkpoint import write_checkpoint
 
-from p2pdiloco.data.checks.dropped_data import unlearnt_labels
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
-from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.training.column_choice import column_questions
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
@@ -87,12 +84,11 @@ def suggested(stop: pytest.ExceptionInfo[UserError]) -> str:
 
 
 def doubted(table: Table | None, options: str = "", name: str = "t.csv") -> str:
-    """Returns the flags that `train` suggests when it goes on with a warning."""
-    with redirect_stdout(io.StringIO()) as said:
+    """Returns the flags that `train` suggests when it stops with a doubt, before it writes."""
+    with pytest.raises(UserError, match="it is not clear") as stop:
         taught(table, f"{options} -- doubted.toml", name)
-    Path("doubted.toml").unlink()
-    assert "warning: it is not clear" in said.getvalue()
-    return said.getvalue().split("example: ")[1].splitlines()[0]
+    assert not Path("doubted.toml").exists()
+    return suggested(stop)
 
 
 def type_in(monkeypatch: pytest.MonkeyPatch, *lines: str) -> None:
@@ -185,34 +181,25 @@ def test_a_corpus_with_metadata_stays_plain_text(table: Table) -> None:
     ],
     ids=",".join,
 )
-def test_without_a_fallback_train_stops_with_flags_that_work_and_new_warns(
-    table: Table, capsys: pytest.CaptureFixture[str]
-) -> None:
-    with pytest.raises(UserError, match=r"--completion-column.*--text-column") as stop:
-        taught(table)
-    assert not list(Path().glob("*.toml"))
-    assert [chat[0] for chat in taught(table, suggested(stop))] == TEXTS
-    assert main(["new", "run.toml", "--data", "t.csv"]) == 0
-    assert "warning: it is not clear" in capsys.readouterr().out
+def test_train_stops_at_a_doubt_with_flags_that_work(table: Table) -> None:
+    assert [chat[0] for chat in taught(None, doubted(table))] == TEXTS
 
 
-def test_a_column_of_objects_that_may_hold_the_answer_is_warned_of(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+def test_a_column_of_objects_that_may_hold_the_answer_is_a_doubt() -> None:
     table: Table = {"question": TEXTS, "article": OTHERS, "sql": [{"select": i} for i in IDS]}
     Path("t.json").write_text(json.dumps(objects(table)))
-    assert taught(None, name="t.json")[0] == [TEXTS[0], OTHERS[0]]
-    assert "--completion-column sql" in capsys.readouterr().out
+    assert taught(None, doubted(None, name="t.json"), "t.json")[0] == [TEXTS[0], OTHERS[0]]
+    flags = "--prompt-column question --completion-column sql"
+    assert taught(None, flags, "t.json")[0] == [TEXTS[0], '{"select": 0}']
 
 
 @pytest.mark.parametrize("notes", [{"id": IDS, "author": CLASSES}, {"price": AMOUNTS}])
-def test_a_fallback_is_used_only_if_nobody_can_be_asked(
+def test_flags_or_answers_settle_whether_texts_have_labels(
     notes: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flags = doubted({"text": TEXTS} | notes)
-    assert taught(None) == TEXTS
-    chats = taught(None, flags)
+    chats = taught(None, doubted({"text": TEXTS} | notes))
     assert [chat[0] for chat in chats] == TEXTS
+    assert taught(None, "--text-column text") == taught(None, "--task text") == TEXTS
     type_in(monkeypatch, "", "")
     assert taught(None, "-- asked.toml") == chats
 
@@ -271,10 +258,8 @@ def test_long_texts_do_not_lose_their_labels(name: str) -> None:
     assert taught(None, flags)[0] == [DOCUMENTS[0], "lost"]
 
 
-def test_a_corpus_that_could_have_labels_gets_a_warning() -> None:
-    taught(FINEWEB)
-    [warning] = unlearnt_labels(DataSurvey(read_spec_file(Path("t.toml")).data, Path()))
-    assert "--completion-column int_score" in warning
+def test_classes_beside_a_corpus_are_a_doubt() -> None:
+    assert doubted(FINEWEB | {"team": CLASSES}).startswith("--prompt-column text")
 
 
 @pytest.mark.parametrize(
@@ -459,12 +444,7 @@ HEADERLESS: dict[str, Callable[[Path], object]] = {
 @pytest.mark.parametrize("name", HEADERLESS)
 def test_a_table_without_a_header_is_read_by_position(name: str) -> None:
     HEADERLESS[name](Path(name))
-    if name in ("t.txt", "messages"):  # These can be learnt as plain text.
-        guess = doubted(None, name=name)
-    else:
-        with pytest.raises(UserError, match="no header") as stop:
-            taught(None, name=name)
-        guess = suggested(stop)
+    guess = doubted(None, name=name)
     assert guess == "--no-header --prompt-column 2 --completion-column 1"
     for flags in ("--prompt-column 2 --completion-column 1", "--no-header", guess):
         for _ in range(2):
@@ -496,7 +476,7 @@ def test_a_first_line_that_looks_like_a_row_is_not_lost(table: Table) -> None:
         {"0": BITS, "ok": TEXTS},
     ],
 )
-def test_a_first_line_that_may_be_a_row_gets_a_warning(table: Table) -> None:
+def test_a_first_line_that_may_be_a_row_is_a_doubt(table: Table) -> None:
     assert len(taught(None, doubted(table))) == 1 + len(TEXTS)
 
 
@@ -525,7 +505,7 @@ BAD = ["No idea at all."] * 40
 def preferred(table: Table, options: str = "") -> list[str]:
     """Returns the prompt and the two answers of the first pair that `train` would learn."""
     Path("t.csv").write_text(as_csv(table))
-    Path("base").mkdir(exist_ok=True)
+    write_checkpoint(Path("base"))
     words = ["train", "--model=base", "--task=dpo", "--data=t.csv", *shlex.split(options)]
     draft = read_spec_file(spec_file_for(train_options(words)))
     first = next(read_records(draft.data, Path(), DataReport()))
@@ -575,7 +555,7 @@ SUMS: Table = {"chosen": [f"{i}+1={i + 1}" for i in IDS], "rejected": [f"{i}+1=0
 
 @pytest.mark.parametrize("name", ["reason", "annotator", "rejected_reason", "remark"])
 def test_a_note_does_not_become_the_prompt_of_pairs_that_have_one(name: str) -> None:
-    Path("base").mkdir()
+    write_checkpoint(Path("base"))
     options = "--model=base --task=dpo"
     if name == "remark":
         assert "--prompt-column remark" in doubted(SUMS | {name: OTHERS}, options)
@@ -654,8 +634,8 @@ def test_a_wrong_option_for_a_table_is_named(options: str, cause: str) -> None:
         taught({"text": TEXTS, "label": CLASSES}, options)
 
 
-def test_labels_in_formulas_without_results_get_a_warning() -> None:
+def test_labels_in_formulas_without_results_are_refused() -> None:
     write_book(Path("t.xlsx"), a=grid({"text": TEXTS, "label": ["=A1"] * 40}))
-    assert taught(None, name="t.xlsx") == TEXTS
-    [warning] = unlearnt_labels(DataSurvey(read_spec_file(Path("t.toml")).data, Path()))
-    assert "column label" in warning and "formulas" in warning
+    with pytest.raises(UserError, match=r"column label has no values.*formulas.*--text-column"):
+        taught(None, name="t.xlsx")
+    assert taught(None, "--text-column text", "t.xlsx") == TEXTS

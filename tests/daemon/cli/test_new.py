@@ -259,6 +259,7 @@ def test_it_writes_settings_that_suit_a_pretrained_model(tmp_path: Path, prefix:
         ({"n_embd": 1600}, 7.2e-4, 3.6e-5),
         ({"hidden_size": 4096}, 2.8e-4, 1.4e-5),
         ({"hidden_size": 1024, "text_config": {"hidden_size": 4096}}, 2.8e-4, 1.4e-5),
+        ({"model_type": "llava", "text_config": {"model_type": "llama"}}, 2.8e-4, 1.4e-5),
     ],
 )
 def test_the_rates_fall_with_the_width_of_a_model_on_the_hub_or_in_a_folder(
@@ -377,4 +378,5 @@ def test_abbreviations_from_before_the_tuning_options_keep_their_meaning(line: s
     short, *value = line.split()
     flags = ("--task", "--code", "--data", "--max-tokens", "--prompts", "--all")
     whole, parse = next(f for f in flags if f.startswith(short)), build_parser(["new"]).parse_args
-    assert parse(["new", "a", short, *value]) == parse(["new", "a", whole, *value])
+    parsed = [vars(parse(["new", "a", flag, *value])) | {"words": ()} for flag in (short, whole)]
+    assert parsed[0] == parsed[1]

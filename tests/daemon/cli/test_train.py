@@ -1,11 +1,12 @@
 """`train` finds its run again, and two runs never share a file, a directory or a port."""
 
-import json
+import shutil
 from operator import attrgetter
 from pathlib import Path
 
 import pytest
 from command_lines import train_options
+from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
@@ -21,17 +22,21 @@ from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 JOB = "--model base --data chats.jsonl"
 
 
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return write_checkpoint(tmp_path_factory.mktemp("checkpoint"))
+
+
 @pytest.fixture(autouse=True)
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, checkpoint: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
     for model in ("base", "other"):
-        Path(model).mkdir()
-        Path(model, "config.json").write_text(json.dumps({"hidden_size": 64}))
+        shutil.copytree(checkpoint, model)
     Path("more").mkdir()
     for data in ("chats.jsonl", "more/chats.jsonl", "Meine Gespräche.v2.jsonl", "会话.jsonl"):
-        Path(data).write_text('{"question": "Why?", "answer": "Because."}\n')
+        Path(data).write_text('{"question": "Why?", "answer": "Because."}\n' * 100)
 
 
 def spec_file(line: str, *more: str) -> str:

@@ -181,6 +181,18 @@ def test_new_works_with_data_that_cannot_be_read(capsys: pytest.CaptureFixture[s
     assert "not fitted to the data: chats.jsonl: the file is empty" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("file", ["chats.jsonl", "base/config.json", "base/tokenizer.json"])
+def test_train_keeps_no_settings_from_a_try_that_could_not_read_its_inputs(file: str) -> None:
+    write([SHORT | {"answer": LONG}] * 20)
+    arguments = train_options(["train", *NEW[1:]])
+    content = Path(file).read_bytes()
+    Path(file).write_text("")
+    with pytest.raises(UserError):
+        spec_file_for(arguments)
+    Path(file).write_bytes(content)
+    assert read_spec_file(spec_file_for(arguments)).data.sequence_length == 2048
+
+
 @pytest.mark.parametrize(("count", "epochs"), [(1, 20), (20, 15), (100, 3)])
 def test_few_chats_get_more_epochs_and_train_finds_that_run_again(count: int, epochs: int) -> None:
     write([SHORT] * count)

@@ -27,6 +27,7 @@ from p2pdiloco.recipes.drafts import (
 from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, DataSpec, Preset, RunSpec
 from p2pdiloco_daemon.system.import_failures import import_failure
+from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 LISTING_TIMEOUT_S = 5.0
 """How long a draft waits for the hub's list of a model's files, without which it can be made."""
@@ -52,12 +53,14 @@ def _config_to_train(model: str, checkpoint: str) -> Mapping[str, object]:
 
     The learning rate depends on the model's width, so this warns if the width cannot be found.
     """
+    _refuse_gguf(model, checkpoint)
     folder = Path(os.path.expanduser(model))
-    if has_only_gguf(_files_in(folder) if folder.is_dir() else _files_on_hub(checkpoint)):
-        raise UserError(f"--model {model} {IS_GGUF}")
     hint = None
     try:
-        config = _read_config(folder / "config.json" if folder.is_dir() else _fetch(checkpoint))
+        path = folder / "config.json" if folder.is_dir() else _fetch(checkpoint)
+        config = _read_config(path)
+        if "text_config" in config and width_in(config) is None:  # It omits its defaults.
+            config = _whole_config(str(path.parent))
         problem = "names no width"
     except Exception as error:  # whichever HTTP library the hub client uses
         if import_failure(error):
@@ -74,6 +77,28 @@ def _config_to_train(model: str, checkpoint: str) -> Mapping[str, object]:
     if hint:
         print(hint, file=sys.stderr)
     return config
+
+
+def require_config(model: str) -> None:
+    """Raises the error that the check would give if the model's config cannot be read."""
+    if not config_of(model):
+        checkpoint = checkpoint_of(model, None)
+        _refuse_gguf(model, checkpoint)
+        _whole_config(os.path.expanduser(checkpoint))
+
+
+def _whole_config(source: str) -> Mapping[str, object]:
+    """Returns the config as transformers completes it. Raises UserError."""
+    quiet_libraries()
+    from p2pdiloco.models.checkpoint import read_config  # imported late: torch takes seconds
+
+    return dict(read_config(source).to_dict())
+
+
+def _refuse_gguf(model: str, checkpoint: str) -> None:
+    folder = Path(os.path.expanduser(model))
+    if has_only_gguf(_files_in(folder) if folder.is_dir() else _files_on_hub(checkpoint)):
+        raise UserError(f"--model {model} {IS_GGUF}")
 
 
 def checkpoint_of(model: str, base: Path | None) -> str:

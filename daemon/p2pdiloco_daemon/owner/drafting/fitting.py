@@ -30,8 +30,7 @@ def fitted(
     """Returns the draft fitted to its data, and notes for the owner on what was changed.
 
     The keys in `fixed` keep their values. Only a pretrained model that learns from sequences is
-    fitted. If the model or the data cannot be read, the draft stays as it is, and `check` reports
-    the problem later.
+    fitted. Raises UserError if the model or the data cannot be read.
     """
     checkpoint = draft.model.checkpoint
     data = draft.data
@@ -41,10 +40,10 @@ def fitted(
     try:
         base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to this folder.
         found = _survey(SurveyRequest(draft=draft, base=base, fixed=list(fixed)), get_forkserver)
-    except (UserError, ChildFailed, OSError) as error:
+    except (ChildFailed, OSError) as error:
         if import_failure(error):
             raise
-        return draft, [f"the settings are not fitted to the data: {one_line(error)}"]
+        raise UserError(f"no sample of the data could be read: {one_line(error)}") from error
     data = data.model_copy(update={"sequence_length": found.sequence_length})
     if found.class_names:
         data = data.model_copy(update={"class_names": True})

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from p2pdiloco.data.tables.columns import Keys
 from p2pdiloco.data.tables.survey import SampleCache
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, for_task, new_model
 from p2pdiloco.spec import VISION_PRESETS, AdapterSpec, EndSpec, RunSpec
@@ -29,6 +29,7 @@ from p2pdiloco_daemon.owner.drafting.drafts import (
     data_of,
     eval_paths_of,
     pretrained_draft,
+    require_config,
     rl_draft,
     suggests_vision,
     vision_draft,
@@ -37,13 +38,14 @@ from p2pdiloco_daemon.owner.drafting.earlier import find_start
 from p2pdiloco_daemon.owner.drafting.fitting import fitted, has_config
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.pictures import (
+    TEXT_ALONE,
     picture_columns,
-    refuse_text_model,
     with_picture_task,
 )
 from p2pdiloco_daemon.owner.drafting.row_check import with_rows_checked
 from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, with_settings
 from p2pdiloco_daemon.storage.run_names import name_from
+from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail
 from p2pdiloco_daemon.training.column_choice.columns import settled_columns, with_other_tables
@@ -62,28 +64,36 @@ def draft_run(
     options: DraftOptions,
     file: Path,
     *,
-    must_settle_columns: bool = False,
+    must_settle: bool = False,
     get_forkserver: GetForkserver = no_forkserver,
 ) -> tuple[RunSpec, list[str]]:
     """Returns the draft for `file`, and notes that tell the owner what was chosen for them.
 
     If the file exists, the caller only compares the draft with it, so the draft is not fitted to
-    the data. With `must_settle_columns`, the owner is asked about unclear columns instead of just
-    being warned. Raises UserError.
+    the data. `must_settle` is for a draft that will be trained unread: the owner is asked about
+    unclear columns, and a model or data that cannot be read is an error. Otherwise those give
+    notes, and the owner completes the file. Raises UserError.
     """
     options = _with_implied(options)
     cache = SampleCache()
-    draft, notes = _described(options, file, cache)
+    draft, notes = _described(options, file, cache, must_settle)
     has_end = bool(draft.end.tokens or draft.end.epochs)
     # Fitting may set the epochs. Those are used only below, for a default end.
     end = draft.end
     if not os.path.lexists(file):
-        columns, column_notes = _columns(draft, file.parent, options, cache, must_settle_columns)
+        columns, column_notes = _columns(draft, file.parent, options, cache, must_settle)
         draft = with_rows_checked(with_settings(draft, columns), file.parent)
         implied = _implied_by_node(draft, options)
         draft = with_settings(draft, implied)
         fixed = [*options.settings, *implied]
-        draft, fit_notes = fitted(draft, file.parent, fixed, get_forkserver)
+        try:
+            draft, fit_notes = fitted(draft, file.parent, fixed, get_forkserver)
+        except UserError as error:
+            if must_settle and draft.traits.takes_pictures and not options.task:
+                raise UserError(f"{error}\n{TEXT_ALONE}") from error
+            if must_settle or import_failure(error):
+                raise
+            fit_notes = [f"the settings are not fitted to the data: {one_line(error)}"]
         notes += column_notes + fit_notes
     if "inner.learning_rate" in options.settings and with_defaults(draft).inner.optimizer == "muon":
         notes.append("this run trains its hidden matrices at inner.muon_learning_rate, not at --lr")
@@ -127,21 +137,21 @@ def _implied_by_node(draft: RunSpec, options: DraftOptions) -> dict[str, bool]:
     return {key: options.loads_in_4bit}
 
 
-def _described(options: DraftOptions, file: Path, cache: SampleCache) -> tuple[RunSpec, list[str]]:
+def _described(
+    options: DraftOptions, file: Path, cache: SampleCache, must_settle: bool
+) -> tuple[RunSpec, list[str]]:
     """Returns the draft and its notes, before columns are chosen and the data is sampled.
 
     If `--model` is the output of an earlier training, this may write a merged model beside `file`.
     """
     start = find_start(options, file.parent, cache)
     notes = list(start.notes)
+    if must_settle and start.options.model:
+        require_config(start.options.model)
     if options.is_rl:
         draft = _rl_draft(start.options, file)
     else:
-        if not os.path.lexists(file):
-            refuse_text_model(start.options, cache)
-        with_task, task_notes = with_picture_task(start.options, file, cache)
-        notes += task_notes
-        draft = _data_draft(with_task, file)
+        draft = _data_draft(with_picture_task(start.options, file, cache), file)
     draft = start.applied_to(draft)
     if options.max_tokens:
         draft = _with_max_tokens(draft, options.max_tokens)

@@ -20,8 +20,6 @@ import torch
 from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import cached_file
 
-from p2pdiloco.data.classification.folders import look_like_images
-from p2pdiloco.data.image_chat.detection import find_pictures
 from p2pdiloco.data.tokenizing.tokenizer import save_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.settings import SENTENCEPIECE_FILE
@@ -40,6 +38,7 @@ from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel, VisionLanguageModel
 from p2pdiloco_daemon.owner.preflight.model_placement import showing_load
+from p2pdiloco_daemon.owner.preflight.open_doubts import require_settled_reading
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.run_writing import (
     Built,
@@ -50,14 +49,6 @@ from p2pdiloco_daemon.owner.preflight.run_writing import (
 )
 from p2pdiloco_daemon.owner.preflight.vision_build import build_vision_run
 from p2pdiloco_daemon.training.compute_options import require_base_precision
-
-_MOSTLY_IMAGES = (
-    'the data is mostly images; to classify them, set task = "vision" (`new --task vision`)'
-)
-_HAS_PICTURES = (
-    'the data has pictures; to learn about them, set task = "pictures" (--task pictures) and '
-    "choose a vision-language model, such as HuggingFaceTB/SmolVLM-256M-Instruct"
-)
 
 
 def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
@@ -71,26 +62,8 @@ def build_run(inputs: Inputs, directory: Path, *, is_kept: bool) -> Built:
         "vision-language model": partial(_build_language_run, VisionLanguageModel()),
         "image classifier": build_vision_run,
     }
-    build = builders[inputs.draft.task_definition.builder]
-    advice = _advice_on_pictures(inputs)
-    if advice is None:
-        return build(inputs, directory, is_kept)
-    inputs.warnings.append(advice)
-    try:
-        return build(inputs, directory, is_kept)
-    except UserError as error:
-        raise UserError(f"{error}\n{advice}") from error
-
-
-def _advice_on_pictures(inputs: Inputs) -> str | None:
-    """Returns advice for a draft that names no task, if its files have pictures."""
-    draft = inputs.draft
-    if draft.task or not draft.data.paths:
-        return None
-    choice = find_pictures(inputs.survey)
-    if choice and choice.is_clear:
-        return _HAS_PICTURES
-    return _MOSTLY_IMAGES if look_like_images(draft.data.paths, inputs.base) else None
+    require_settled_reading(inputs)
+    return builders[inputs.draft.task_definition.builder](inputs, directory, is_kept)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,8 +144,6 @@ def _write_manifest_files(
     """Writes the files that members fetch. Returns their manifest, and the facts about the data."""
     model = prepared.model
     probe = FootprintProbe(inputs, prepared.kind, model, prepared.is_checkpoint_4bit, genesis)
-    if has_shards(inputs):
-        inputs.warnings += prepared.kind.column_warnings(inputs)
 
     # These steps write the files. A further file belongs here.
     written_data = write_data(inputs, files, model, longest_trainable=probe.longest_trainable)

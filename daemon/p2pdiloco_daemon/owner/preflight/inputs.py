@@ -141,7 +141,7 @@ class Inputs:
 
     @cached_property
     def survey(self) -> DataSurvey:
-        """Samples of the data, for advice on what else the draft could learn of it."""
+        """Samples of the data, which show what else the draft could learn of it."""
         return DataSurvey(self.draft.data, self.base)
 
     def keep_record(self, begun: InputRecord, built: RunSpec, directory: Path) -> None:

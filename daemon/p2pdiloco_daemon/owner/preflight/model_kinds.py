@@ -1,10 +1,7 @@
 """The steps of `build.py` in which a vision-language model differs from a model of text."""
 
-from collections.abc import Iterable
-
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.checks.dropped_data import unlearnt_labels
 from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.checkpoint import load_checkpoint
@@ -45,9 +42,6 @@ class LanguageModel:
         drop_towers(model)
         return model
 
-    def column_warnings(self, inputs: Inputs) -> Iterable[str]:
-        return unlearnt_labels(inputs.survey)
-
     def whole_footprint(self, of_text_model: Footprint, model: PreTrainedModel) -> Footprint:
         return of_text_model
 
@@ -70,9 +64,6 @@ class VisionLanguageModel(LanguageModel):
         model = config_skeleton(str(inputs.model.checkpoint))
         split_off_tower(model, inputs.processor)
         return model
-
-    def column_warnings(self, inputs: Inputs) -> Iterable[str]:
-        return ()
 
     def whole_footprint(self, of_text_model: Footprint, model: PreTrainedModel) -> Footprint:
         return tower_of(model).added_to(of_text_model, model)

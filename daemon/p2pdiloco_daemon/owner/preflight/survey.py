@@ -46,6 +46,7 @@ from p2pdiloco_daemon.owner.preflight.machines import (
     gpus_that_join,
     smallest_card_length,
 )
+from p2pdiloco_daemon.owner.preflight.open_doubts import require_task_for_pictures
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.training.preview import Preview
@@ -74,6 +75,8 @@ def survey(request: SurveyRequest) -> Survey:
         return _survey_rl(request)
     inputs = Inputs(draft, request.base)
     tokenizer = inputs.tokenizer
+    if draft.data.dataset:  # Drafting has looked for pictures only in files.
+        require_task_for_pictures(inputs)
     config = load_config(str(inputs.model.checkpoint))
     positions = getattr(config.get_text_config(), "max_position_embeddings", None)
     length = draft.data.sequence_length

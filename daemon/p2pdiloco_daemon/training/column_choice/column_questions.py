@@ -3,6 +3,7 @@
 Where nobody can be asked, `doubt` gives a message with the flags that answer the questions.
 """
 
+import json
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -53,7 +54,7 @@ def doubt(choice: ColumnChoice) -> str:
         advice = (
             "name the input with --prompt-column and the answer with --completion-column, or plain "
             "text with --text-column; --system adds an instruction, and a file that is no table "
-            "can be read only if the run was made with --task text"
+            "needs a run with --task text"
         )
     subject = "these columns"
     if "header" in choice.keys:
@@ -61,6 +62,25 @@ def doubt(choice: ColumnChoice) -> str:
     return (
         f"it is not clear what to learn from {subject}:\n{listing(choice)}\n"
         f"{advice}. For example: {as_flags(choice.keys)}"
+    )
+
+
+def doubt_about_file(choice: ColumnChoice) -> str:
+    """Returns the message for a spec file that lacks the columns of `choice`."""
+    if choice.refusal:
+        return choice.refusal
+    lines = [
+        f"  {key} = {json.dumps(each, ensure_ascii=False)}" for key, each in choice.keys.items()
+    ]
+    if "completion_column" in choice.keys:
+        lines.append("  labelled = true")
+    keys = "\n".join(map(escaped, lines))
+    return (
+        "the run cannot start until its file says what to learn from these columns:\n"
+        f"{listing(choice)}\n"
+        f"name them in its table [data], most likely as follows:\n{keys}\n"
+        'For plain text, set text_column instead, or task = "text" if the data is no table. '
+        f"`train FILE` also takes flags. For example: {as_flags(choice.keys)}"
     )
 
 
@@ -74,6 +94,7 @@ def has_keyboard() -> bool:
 def has_header(choice: ColumnChoice) -> bool:
     """Asks whether the first row is a header, for a table that seems to have none."""
     print(f"The table begins with this line:\n{listing(choice)}")
+    print("If the file is no table, press Ctrl-C. It needs a run with --task text.")
     question = "Is that a header, with the names of the columns?"
 
     def objection(text: str) -> str | None:

@@ -18,9 +18,9 @@ from p2pdiloco.data.tables.columns import (
     completion_keys,
     names_in,
     names_under,
+    with_keys,
 )
-from p2pdiloco.data.tables.fallback_columns import fallback_columns, read_error, with_keys
-from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
+from p2pdiloco.data.tables.survey import DataSurvey, SampleCache, read_error
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import DataSpec
@@ -52,16 +52,8 @@ class _Request(BaseModel):
     may_lack_header: bool
 
 
-class _Found(BaseModel):
-    choice: ColumnChoice
-    fallback: Keys | None = None
-    """The keys to use, with a warning, if the choice is in doubt and nobody can be asked."""
-    is_readable: bool = False
-    """Whether, in that case, the data can also be read without any keys."""
-
-
 _CHOICE = ChildFunction(
-    "p2pdiloco_daemon.training.column_choice.columns", _Request, NoneType, _Found
+    "p2pdiloco_daemon.training.column_choice.columns", _Request, NoneType, ColumnChoice
 )
 
 
@@ -77,11 +69,10 @@ def settled_columns(
     """Returns the keys of [data] that select the columns, and notes for the owner.
 
     `named` holds the keys that the owner has given, and the rest are inferred from the data. An
-    uncertain guess must be confirmed at the terminal. Without a terminal, the fallback is used with
-    a warning, and UserError is raised only if there is none.
+    uncertain guess must be confirmed at the terminal. Without a terminal, it raises UserError.
 
     If no column is named and `must_settle` is false, nobody is asked. An uncertain guess then gives
-    a warning, and the fallback only if the data cannot be read without keys.
+    a warning and no keys, without which the run cannot be signed.
     """
     names = _distinct_names(named)
     request = _Request(
@@ -91,14 +82,7 @@ def settled_columns(
         wants_pairs=wants_pairs,
         may_lack_header="header" not in data.model_fields_set,
     )
-    found = _inspect(request, cache)
-    choice = found.choice
-    may_ask = must_settle or bool(named)
-    can_be_confirmed = choice.is_found and not choice.refusal
-    will_ask = may_ask and can_be_confirmed and column_questions.has_keyboard()
-    if found.fallback is not None and not will_ask:
-        keys = {} if found.is_readable and not may_ask else found.fallback
-        return keys, [_fallback_warning(choice, names, keys)]
+    choice = _inspect(request, cache)
     if choice.refusal:
         raise UserError(choice.refusal)
     if not choice.is_found:
@@ -110,14 +94,16 @@ def settled_columns(
         if must_settle:
             raise error
         return {}, [f"warning: no columns are chosen, because {one_line(error)}"]
-    if not (choice.is_clear or may_ask):
-        return {}, [f"warning: {column_questions.doubt(choice)}"]
+    if not (choice.is_clear or must_settle or named):
+        return {}, [f"warning: {column_questions.doubt_about_file(choice)}"]
     keys = choice.keys if choice.is_clear else _confirmed(choice, request)
     _require_whole(keys)
     for key in named.keys() & keys.keys():  # Keep typed names, by which `train` finds its file.
         if names_under(key, named) == names_under(key, keys):
             keys[key] = named[key]
-    return keys, _notes_on(keys, choice)
+    if not names_in(keys):
+        return keys, []
+    return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")]
 
 
 def with_other_tables(
@@ -143,7 +129,7 @@ def _distinct_names(named: Keys) -> list[str]:
     return names
 
 
-def _inspect(request: _Request, cache: SampleCache | None = None) -> _Found:
+def _inspect(request: _Request, cache: SampleCache | None = None) -> ColumnChoice:
     """Inspects the data, and returns the columns that it suggests.
 
     A dataset on the hub is read in a child process, unless `datasets` is imported already. The
@@ -153,61 +139,23 @@ def _inspect(request: _Request, cache: SampleCache | None = None) -> _Found:
         return _choose(request, cache)
     with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
         return asyncio.run(call_in_child(_CHOICE, request, Timeouts(total_s=SURVEY_S)))
-    return _Found(choice=ColumnChoice(request.named))
+    return ColumnChoice(request.named)
 
 
-def _choose(request: _Request, cache: SampleCache | None = None) -> _Found:
+def _choose(request: _Request, cache: SampleCache | None = None) -> ColumnChoice:
     data = request.data
     base = request.base
-    survey = DataSurvey(data, base, cache)
     choice = choose_columns(
-        survey,
+        DataSurvey(data, base, cache),
         request.named,
         wants_pairs=request.wants_pairs,
         may_lack_header=request.may_lack_header,
     )
-    if _is_certain(choice, request):
-        return _Found(choice=choice)
-    fallback = fallback_columns(survey, request.named, wants_pairs=request.wants_pairs)
-    if fallback is None:
-        return _Found(choice=choice)
-    is_readable = not fallback or read_error(data, base) is None
-    choice = replace(choice, keys=choice.keys or fallback, is_clear=False)
-    return _Found(choice=choice, fallback=fallback, is_readable=is_readable)
-
-
-def _is_certain(choice: ColumnChoice, request: _Request) -> bool:
-    """Returns whether a choice is clear and works. Labels that only few rows have do not work."""
-    if not (choice.is_clear and choice.is_found) or choice.refusal:
-        return False
-    if choice.keys.keys() in ({"prompt_column"}, {"completion_column"}):
-        return False
-    if request.data.dataset and choice.keys == request.named:
-        return True  # Nothing is guessed, so a second download is not worth its time.
-    return read_error(with_keys(request.data, choice.keys), request.base) is None
-
-
-def _notes_on(keys: Keys, choice: ColumnChoice) -> list[str]:
-    """Says what the model learns from these columns. That is a warning if another may be meant."""
-    if not names_in(keys):
-        return []
-    reading = f"{_meaning(keys)} ({as_flags(keys)})"
-    if choice.is_clear and choice.other_reading:
-        other = as_flags(choice.other_reading)
-        return [f"warning: {reading}; if the answer is in a column of objects, try {other}"]
-    return [Detail(reading)]
-
-
-def _fallback_warning(choice: ColumnChoice, names: list[str], keys: Keys) -> str:
-    """Returns a warning with the doubt, the flags that settle it, and what is learnt instead."""
-    doubt = column_questions.doubt(choice) if choice.is_found else _not_found(names, choice)
-    if keys and choice.is_found:
-        reading = f"{_meaning(keys)} ({as_flags(keys)})"
-    elif keys:
-        reading = f"the model learns what can be read in spite of {as_flags(keys)}"
-    else:
-        reading = "no columns are chosen: the model learns plain text, or columns of usual names"
-    return f"warning: {choice.refusal or doubt}\nFor now, {reading}."
+    is_guessed = choice.is_clear and choice.keys and not request.named
+    # Data that can be read only without the guessed columns has labels in few of its rows.
+    if is_guessed and read_error(with_keys(data, choice.keys), base) and not read_error(data, base):
+        return replace(choice, is_clear=False)
+    return choice
 
 
 def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
@@ -215,8 +163,10 @@ def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
     if not column_questions.has_keyboard():
         raise UserError(column_questions.doubt(choice))
     if "header" in choice.keys and column_questions.has_header(choice):
-        choice = _inspect(request.model_copy(update={"may_lack_header": False})).choice
-    return column_questions.asked_columns(choice) if choice.keys else {}
+        choice = _inspect(request.model_copy(update={"may_lack_header": False}))
+        if not choice.keys:
+            return {"header": True}  # The spec records the answer, which the check would ask for.
+    return column_questions.asked_columns(choice)
 
 
 def _not_found(names: list[str], choice: ColumnChoice) -> str:

@@ -112,7 +112,7 @@ def _described_file(command: TrainOptions, get_forkserver: GetForkserver) -> Pat
             return path
     if outdated:
         _leave_behind(outdated, path, command)
-    draft, notes = draft_run(options, path, must_settle_columns=True, get_forkserver=get_forkserver)
+    draft, notes = draft_run(options, path, must_settle=True, get_forkserver=get_forkserver)
     # The run's name reaches the members, so it must not come from the name of private data.
     is_named_after_data = re.fullmatch(rf"{_stem(options)}(-\d+)*", path.stem)
     if options.own_data and is_named_after_data and "name" not in options.settings:

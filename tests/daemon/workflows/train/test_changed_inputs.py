@@ -277,7 +277,13 @@ def test_a_new_revision_on_the_hub_is_a_change_only_if_an_input_differs(
             raise ConnectionError
         return SimpleNamespace(siblings=[SimpleNamespace(rfilename=n, blob_id=ids[n]) for n in ids])
 
+    def download(_: str, file: str) -> str:
+        if not (ids and file == "config.json"):
+            raise ConnectionError
+        return "base/config.json"
+
     monkeypatch.setattr("huggingface_hub.model_info", model_info)
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", download)
     job = "--model ada/base --data chats.jsonl"
     file = file_of(job)
     sign(file)

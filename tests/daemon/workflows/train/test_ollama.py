@@ -1,11 +1,11 @@
 """`train --ollama` on a machine without Ollama. `tests/clients/` has it with a real one."""
 
 import asyncio
-import json
 import shlex
 from pathlib import Path
 
 import pytest
+from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.ollama_fit import OllamaNeeds
@@ -44,8 +44,7 @@ def noted(tmp_path: Path) -> Path:
 def test_the_name_and_ollama_are_checked_before_the_run_is_built(
     name: str, words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    Path("base").mkdir()
-    Path("base/config.json").write_text(json.dumps({"hidden_size": 64}))
+    write_checkpoint(Path("base"))
     Path("chats.jsonl").write_text('{"question": "Why?", "answer": "Because."}\n')
     assert main(["train", "--model=base", "--data=chats.jsonl", f"--ollama={name}"]) == 2
     assert words in capsys.readouterr().err

@@ -9,8 +9,7 @@ import pyarrow.parquet
 import pytest
 
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.tables.columns import choose_columns, completion_keys, names_in
-from p2pdiloco.data.tables.fallback_columns import with_keys
+from p2pdiloco.data.tables.columns import choose_columns, completion_keys, names_in, with_keys
 from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing import preparation
 from p2pdiloco.data.tokenizing.preparation import Preparation

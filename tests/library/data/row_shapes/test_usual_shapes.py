@@ -12,8 +12,7 @@ from p2pdiloco.data.image_chat.detection import find_picture_folder, find_pictur
 from p2pdiloco.data.image_chat.reader import read_picture_chats
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.tables.columns import Keys, choose_columns, choose_other_tables
-from p2pdiloco.data.tables.fallback_columns import with_keys
+from p2pdiloco.data.tables.columns import Keys, choose_columns, choose_other_tables, with_keys
 from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing.validation import Validation
 from p2pdiloco.errors import UserError
