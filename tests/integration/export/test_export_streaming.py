@@ -17,7 +17,9 @@ from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from torch.profiler import profile
 
 from benchmarks.harness.families import FAMILIES
+from p2pdiloco.export.card import title_of
 from p2pdiloco.export.gguf_file import write_gguf
+from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.streaming import BLOCK_ROWS
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.run_model import rebuild_model, set_weights
@@ -67,7 +69,8 @@ def test_blocks_add_up_to_what_peft_merges(tmp_path: Path, kind: str) -> None:
     torch.testing.assert_close(load_checkpoint(str(out)).state_dict(), expected)
     (streamed := tmp_path / "streamed").mkdir()
     checkpoint.export_gguf(member.task, member.anchors, streamed, "q8_0")
-    write_gguf(out, out, "a", "q8_0")
+    title = title_of(Origin(member.spec, member.task.files))
+    write_gguf(out, out, title, "q8_0", file_stem="a")
     assert (streamed / "a-q8_0.gguf").read_bytes() == (out / "a-q8_0.gguf").read_bytes()
 
 
