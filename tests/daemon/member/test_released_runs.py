@@ -28,7 +28,8 @@ FIXTURES = Path(__file__).parents[2] / "fixtures"
 
 @pytest.fixture(params=COMMITS)
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    return shutil.copytree(FIXTURES / request.param, tmp_path / "stored")
+    without_samples = shutil.ignore_patterns("samples")
+    return shutil.copytree(FIXTURES / request.param, tmp_path / "stored", ignore=without_samples)
 
 
 @pytest.mark.parametrize("peer", ["member", "boot"])
