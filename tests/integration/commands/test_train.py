@@ -317,8 +317,11 @@ def test_gguf_and_push_follow_the_export_and_a_failed_upload_is_tried_again(tmp_
                 text=True,
             )
             assert done.returncode == code and outcome in done.stdout, done.stdout + done.stderr
+            assert re.search('private repository ada/sums: .* system message "Add."', done.stdout)
             hub.refusals.clear()
+            (tmp_path / "sums-model" / "notes.txt").write_text("Private.")
     model, gguf = sorted(tmp_path.glob("sums-model*"))
     files = {path.name: path.read_bytes() for each in (gguf, model) for path in each.iterdir()}
+    del files["notes.txt"]
     assert hub.repositories["ada/sums"] == files and "sums-f16.gguf" in files
     assert b"adapter.rank = 4" in files["README.md"] and b"Add." in files["Modelfile"]
