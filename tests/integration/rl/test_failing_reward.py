@@ -41,8 +41,10 @@ def test_a_dead_reward_stops_the_run_which_then_resumes(tmp_path: Path) -> None:
         owner = started(stack, tmp_path, "owner", words)
         owner.line_starting("p2pdiloco:")  # The checks are over.
         (tmp_path / "outage").touch()
+        error = "line 5: ConnectionError: the judge is down (in judge)"
+        owner.until("the error on the page", lambda status: error in status["sentence"])
         assert owner.process.wait(PATIENCE_S) == 2, owner.words()
-        assert "ConnectionError: the judge is down (in judge)\nIf something" in owner.words()
+        assert "the reward keeps failing on every member" in owner.words()
         assert not (tmp_path / "run-model").exists()
         logs = [path.read_text() for path in tmp_path.rglob(LOG_FILE)]
         assert logs and not any("the judge is down" in log for log in logs)
