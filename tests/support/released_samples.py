@@ -122,6 +122,7 @@ class Person:
                 process.wait(LEAVE_S)
             finally:
                 process.kill()
+                process.wait()
 
     def run(self, command: str, exit_status: int = 0) -> str:
         """Waits for the command to end with this status, and returns what was printed meanwhile."""
