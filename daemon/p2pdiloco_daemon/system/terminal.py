@@ -11,6 +11,7 @@ from typing import TextIO
 
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.private_text import redacted, unmarked
+from p2pdiloco_daemon.system.processes.command import sends_events
 
 _ESSENTIAL_KEY = "is_essential"
 ESSENTIAL = {_ESSENTIAL_KEY: True}
@@ -24,7 +25,6 @@ TERSE_FLAG = "--terse"
 """A hidden flag with which `train` tells its `export` child to keep the output brief."""
 
 _is_brief = False
-_is_supervised = False
 
 
 class Detail(str):
@@ -46,9 +46,8 @@ def choose_output(*, is_verbose: bool, is_supervised: bool = False) -> None:
 
     A supervised command prints everything, because its supervisor keeps or reads the output.
     """
-    global _is_brief, _is_supervised
+    global _is_brief
     _is_brief = not is_verbose and not is_supervised
-    _is_supervised = is_supervised
 
 
 def is_brief() -> bool:
@@ -72,8 +71,8 @@ def say(text: str, *, brief: str | None = None, file: TextIO | None = None) -> N
 
 
 def as_printed(message: str) -> str:
-    """Returns a message as stdout and stderr get it. Under a supervisor, those end up in a log."""
-    return redacted(message) if _is_supervised else unmarked(message)
+    """Returns a message as stdout and stderr get it. A supervisor that reads them logs them."""
+    return redacted(message) if sends_events() else unmarked(message)
 
 
 def warn(text: str) -> None:

@@ -35,8 +35,9 @@ QUOTES = """
 import logging, pathlib, sys
 from p2pdiloco_daemon.system import log, log_file, terminal
 from p2pdiloco_daemon.system.private_text import private
+from p2pdiloco_daemon.system.processes.command import enable_events
 
-terminal.choose_output(is_verbose=False, is_supervised=sys.argv[2] == "supervised")
+enable_events(sys.argv[2] == "supervised")
 log.configure_logging()
 log_file.open_log_file(pathlib.Path(sys.argv[1]))
 log_file.DRAIN_S = 60.0

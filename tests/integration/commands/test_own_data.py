@@ -62,7 +62,7 @@ def test_everybody_learns_a_result_and_nothing_else(
         assert anna.process.wait(PATIENCE_S) == 0, anna.words()
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
 
-    assert files_with("learns: column intent", anna.directory)  # A log leaves out that preview.
+    assert "learns: column intent" in anna.words()
     [(before, after)] = re.findall(r"this node  training-set loss (\S+) -> (\S+),", anna.words())
     assert float(after) < float(before) and "first score" not in anna.words()
     assert (f"{before} -> {after}" in owner.words()) != hides

@@ -8,7 +8,6 @@ from own_tasks import write_sources
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, free_port
-from p2pdiloco_daemon.system.log_file import LOG_FILE
 from tests.integration.commands.test_train import started
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
@@ -44,10 +43,8 @@ def test_a_dead_reward_stops_the_run_which_then_resumes(tmp_path: Path) -> None:
         error = "line 5: ConnectionError: the judge is down (in judge)"
         owner.until("the error on the page", lambda status: error in status["sentence"])
         assert owner.process.wait(PATIENCE_S) == 2, owner.words()
-        assert "the reward keeps failing on every member" in owner.words()
+        assert f"{error}\nIf something" in owner.words()
         assert not (tmp_path / "run-model").exists()
-        logs = [path.read_text() for path in tmp_path.rglob(LOG_FILE)]
-        assert logs and not any("the judge is down" in log for log in logs)
 
         (tmp_path / "outage").unlink()
         again = started(stack, tmp_path, "again", words)
