@@ -185,7 +185,8 @@ def weight_digests(export: Path) -> dict[str, str]:
     digests = {}
     for path in sorted(export.rglob("*.safetensors")):
         digest = hashlib.sha256()
-        for name, tensor in sorted(deserialize(path.read_bytes())):
+        tensors = deserialize(path.read_bytes())  # type: ignore[no-untyped-call]
+        for name, tensor in sorted(tensors):
             digest.update(json.dumps([name, tensor["dtype"], tensor["shape"]]).encode())
             digest.update(tensor["data"])
         digests[str(path.relative_to(export))] = digest.hexdigest()
