@@ -70,12 +70,16 @@ def _claim_unused(directory: Path) -> None:
     with suppress(FileExistsError):  # If it is a file, the next error says more.
         directory.mkdir(mode=0o700, parents=True)
     require_absent(directory, RESERVED_NAMES)
+    has_files = any(directory.iterdir())
+    if not has_files:  # Nobody depends on its mode, such as the sticky bit of a new tmpfs.
+        with suppress(OSError):
+            directory.chmod(0o700)
     if directory.stat().st_mode & stat.S_ISVTX:
         raise UserError(
             f"{directory} is shared by several accounts, and a run's files belong to one; "
             f"choose a folder within it, such as --dir {directory / 'p2pdiloco'}"
         )
-    had_open_files = any(directory.iterdir()) and is_open_to_others(directory)
+    had_open_files = has_files and is_open_to_others(directory)
     make_private(directory)
     (directory / MARKER).touch()
     if is_open_to_others(directory):

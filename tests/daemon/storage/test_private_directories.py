@@ -63,6 +63,13 @@ def test_a_folder_with_the_users_files_is_closed_and_she_is_told_once(
     assert caplog.text.count("your own files there") == 1
 
 
+@pytest.mark.parametrize("mode", [0o755, 0o777, 0o1777])
+def test_an_empty_folder_is_taken_and_closed_whatever_its_mode(tmp_path: Path, mode: int) -> None:
+    tmp_path.chmod(mode)
+    lock_directory(tmp_path).close()
+    assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o700
+
+
 @pytest.mark.parametrize(("mode", "name"), [(0o1777, "notes.txt"), (0o755, "run.spec")])
 def test_a_folder_that_is_refused_keeps_its_mode(mode: int, name: str, tmp_path: Path) -> None:
     (tmp_path / name).touch()
