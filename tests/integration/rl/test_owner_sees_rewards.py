@@ -72,4 +72,4 @@ def test_the_owner_sees_rewards_and_gets_the_best_model(
     tags = EventAccumulator(str(curves_path(first.directory))).Reload().Tags()
     assert {"reward/held_out", "reward/training", "rewards/length"} <= set(tags["scalars"])
     assert {"completions/cut", "groups/without_variance"} <= set(tags["scalars"])
-    assert tags["tensors"] == ["completions/text_summary"]
+    assert not tags["tensors"], "the curves hold no prompts"

@@ -1,13 +1,15 @@
-"""Writes the run's curves as TensorBoard event files, with the merged tokens as the step."""
+"""Writes the run's curves as TensorBoard event files, with the merged tokens as the step.
+
+They hold only numbers, since people upload them to other services.
+"""
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from statistics import fmean
 
-from tensorboardX import summary
 from tensorboardX.event_file_writer import EventsWriter
 from tensorboardX.proto.event_pb2 import Event
 from tensorboardX.proto.summary_pb2 import Summary
@@ -34,14 +36,6 @@ class CurveWriter:
     def add(self, tokens: int, scalars: Mapping[str, float]) -> None:
         """Writes scalars at a token count. Raises StoreError if the disk fails."""
         values = [Summary.Value(tag=tag, simple_value=value) for tag, value in scalars.items()]
-        self._write(tokens, values)
-
-    def add_text(self, tokens: int, tag: str, text: str) -> None:
-        """Writes a text, indented so that TensorBoard does not render it as Markdown."""
-        block = "\n".join(f"    {line}" for line in text.splitlines())
-        self._write(tokens, summary.text(tag, block).value)
-
-    def _write(self, tokens: int, values: Sequence[Summary.Value]) -> None:
         event = Event(wall_time=time.time(), step=tokens, summary=Summary(value=values))
         with disk_access(self._folder):
             if self._writer is None:

@@ -11,7 +11,6 @@ class Curves(Protocol):
     """Writes the run's curves for TensorBoard. Its methods block."""
 
     def add(self, tokens: int, scalars: Mapping[str, float]) -> None: ...
-    def add_text(self, tokens: int, tag: str, text: str) -> None: ...
 
 
 class BootstrapWorkload(WorkloadReport):

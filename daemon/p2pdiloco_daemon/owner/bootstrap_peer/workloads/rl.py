@@ -47,9 +47,6 @@ CONFIRM_S = 3600.0
 """The timeout of the evaluation that confirms an outage. A large model needs many minutes."""
 MEMBERS_MAX = 64
 """The most members that are asked for results. In a larger swarm, they are a random sample."""
-TEXT_PERIOD_S = 600.0
-"""The shortest time between transcripts for TensorBoard, which then take at most 5 MB a day in
-Latin script."""
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +75,6 @@ class RlBootstrapWorkload(BootstrapWorkload):
         self._curves = curves
         self._shares = ShareReport(names=reward_names(files.task))
         self._episodes: Sequence[Episode] = ()
-        self._text_due_at = 0.0
         self._outages: dict[PeerId, Outage] = {}
         self._fatal_error = ""
         self._is_given_up = asyncio.Event()
@@ -227,13 +223,3 @@ class RlBootstrapWorkload(BootstrapWorkload):
             )
         if answers and answers[0].episodes:
             self._episodes = answers[0].episodes
-            if read.now() >= self._text_due_at:
-                self._text_due_at = read.now() + TEXT_PERIOD_S
-                text = "\n\n".join(map(_transcript, self._episodes))
-                disk.save("curves", self._curves.add_text, tokens, "completions", text)
-
-
-def _transcript(episode: Episode) -> str:
-    turns = "".join(f"\n{turn.prompt}{turn.answer}" for turn in episode.turns)
-    cut = ", cut" if episode.is_cut else ""
-    return f"--- step {episode.step}, reward {episode.reward}{cut}{turns}"
