@@ -31,7 +31,7 @@ def _named(words: str) -> re.Pattern[str]:
 _FOLDER = _named("secrets")
 """A class of pictures may well be called `keys`, `password` or `secret`."""
 _FILE = _named("secrets?|password|credential")
-_SETTINGS_FILE = _named("secrets?|password|credential|token|keys?")
+_SETTINGS_FILE = _named("secrets?|password|pwd?s?|credential|token|keys?|cookies")
 _SETTINGS_ENDINGS = ("", "txt", "json", "yaml", "yml", "toml", "ini", "cfg", "conf")
 _SECRET_ENDINGS = ("env", "kdbx", "jks", "keystore", "ovpn", "tfvars", "tfstate", "netrc", "pgpass")
 

@@ -192,11 +192,13 @@ SECRETS = [
         "Passwörter.txt",
     ),
     *("service-account.json", "passwords_backup_2024.xlsx", "credentials.jsonl"),
+    *("pw.txt", "cookies.txt"),
 ]
 ORDINARY = [
     *("tokens.jsonl", "tokens.txt", "secret_garden.txt", "The.Secret.Garden.txt", "key.jpg"),
     *("reset-password.md", "password_policy.txt", "chamber_of_secrets.txt", "answer_keys.json"),
     *("keys.csv", "monkeys.txt", "environment.txt", "secretary.txt", "keywords.json", "env.md"),
+    *("cookies.md", "oatmeal_cookies.txt"),
 ]
 
 
