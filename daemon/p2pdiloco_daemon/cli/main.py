@@ -216,8 +216,9 @@ class _CommandParser(argparse.ArgumentParser):
         )
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Also keeps the command's words in `words`, so that a message can repeat them."""
-        self.set_defaults(words=tuple(args or ()))
+        """Also gives a command that declares `words` its words, so that it can repeat them."""
+        if self.get_default("words") is not None:
+            self.set_defaults(words=tuple(args or ()))
         return super().parse_known_args(args, namespace)
 
 

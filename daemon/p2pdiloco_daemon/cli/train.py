@@ -102,7 +102,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     bootstrap.add_peer_options(parser, also_remembered=["ollama", "until"])
     _add_node_options(parser)
     add_supervisor_option(parser)
-    parser.set_defaults(run=run)
+    parser.set_defaults(run=run, words=())
 
 
 def _add_node_options(parser: argparse.ArgumentParser) -> None:

@@ -378,5 +378,5 @@ def test_abbreviations_from_before_the_tuning_options_keep_their_meaning(line: s
     short, *value = line.split()
     flags = ("--task", "--code", "--data", "--max-tokens", "--prompts", "--all")
     whole, parse = next(f for f in flags if f.startswith(short)), build_parser(["new"]).parse_args
-    parsed = [vars(parse(["new", "a", flag, *value])) | {"words": ()} for flag in (short, whole)]
+    parsed = [vars(parse(["new", "a", flag, *value])) for flag in (short, whole)]
     assert parsed[0] == parsed[1]

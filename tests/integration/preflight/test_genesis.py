@@ -18,6 +18,7 @@ from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE, prepare_run
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.system.private_text import unmarked
 
 pytestmark = pytest.mark.loopback
 
@@ -75,8 +76,10 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
 
 def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
     draft = RunSpec(name="a", model=ModelSpec(config={"model_type": "no-such-model"}))
-    with pytest.raises(UserError, match=r"\Amodel\.config does not describe a .no-such-model"):
+    with pytest.raises(UserError) as refusal:
         prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
+    message = unmarked(str(refusal.value))
+    assert message.startswith("model.config does not describe a 'no-such-model'")
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
 
 
