@@ -23,6 +23,8 @@ pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 class Worker:
     """Begins every answer and ends none."""
 
+    decoding = None
+
     def __init__(self) -> None:
         self.left = asyncio.Event()
 
