@@ -16,6 +16,7 @@ from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blan
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.turns import read_turns
 from p2pdiloco.data.checks.refusals import require_few_bad_rows
+from p2pdiloco.data.checks.split_doubts import require_clear_splits
 from p2pdiloco.data.formats.csv_layout import UNNAMED
 from p2pdiloco.data.formats.decoding import check_encoding, split_lines
 from p2pdiloco.data.limits import RowError
@@ -24,7 +25,7 @@ from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport, PromptRow
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.data.row_shapes.values import value_warnings
-from p2pdiloco.data.sources import file_sources, of_split
+from p2pdiloco.data.sources import file_sources, of_split, training_sources
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import TRAIN, preferred_first
 from p2pdiloco.spec import DataSpec
@@ -45,13 +46,14 @@ def read_prompts(
     """
     if data.encoding is not None:
         check_encoding(data.encoding)
-    sources = of_split(file_sources([name], base, report, data.split), data.split, report)
+    sources = training_sources(file_sources([name], base, report, data.split), data, base, report)
     rows = _PromptReader(data, report, needs_prompt).read(sources)
     first = next(rows, None)
     if first is None:
         raise UserError(f"{shown(name)}: there are no prompts{skipped_lines(report)}")
     yield first
     yield from rows
+    require_clear_splits(data, report)
     require_few_bad_rows(data, report)
 
 

@@ -24,6 +24,7 @@ from typing import IO, Generic, TypeVar
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice
+from p2pdiloco.data.checks.split_doubts import FILE
 from p2pdiloco.data.formats import unpacking
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
 from p2pdiloco.data.formats.csv_layout import (
@@ -183,7 +184,7 @@ class FileReader(ABC, Generic[R]):
 
         def is_selected(row: Row) -> bool:
             nonlocal has_others
-            own = split_of_row(row, learnt_columns)
+            own = split_of_row(row, learnt_columns, self._report)
             self._report.names_splits |= bool(own)
             split = within(self._split, own)
             if split is None or split in self._selected:
@@ -298,6 +299,7 @@ class FileReader(ABC, Generic[R]):
                     self._report.files.lose(content, num_bytes)
                 continue
             self._count_file(num_bytes)
+            self._report.note_part(FILE, member, split)
             with content:
                 unpacked = metered(content, member, size.add_content)
                 records = self._content(unpacked, member, size, layers)

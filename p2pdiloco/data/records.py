@@ -371,6 +371,8 @@ class DataReport:
     """Files and rows that belong to another split than the one that is read, by that split."""
     names_splits: bool = False
     """Whether any file has splits inside: in a column, keys, sheets or the files of an archive."""
+    part_names: dict[str, dict[str, list[str]]] = field(default_factory=dict)
+    """The first names of each kind that may name splits, such as "sheet", by their split or ""."""
     num_rows: int = 0
     """The rows that were meant to be learnt, including the `bad_rows`."""
     bad_rows: Note = field(default_factory=Note)
@@ -414,6 +416,11 @@ class DataReport:
 
     def note_split(self, split: str, place: str) -> None:
         _add_note(self.other_splits, split, place)
+
+    def note_part(self, kind: str, name: str, split: str | None) -> None:
+        names = self.part_names.setdefault(kind, {}).setdefault(split or "", [])
+        if len(names) < NOTES_MAX and name not in names:
+            names.append(name)
 
     def warn(self, what: str, place: str) -> None:
         _add_note(self.warnings, what, place)

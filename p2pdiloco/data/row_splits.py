@@ -8,6 +8,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import ClassNumber, Row, column_name
 from p2pdiloco.data.column_names import SPLIT_COLUMNS
 from p2pdiloco.data.marks import truth
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, split_in, split_named
 
 
@@ -22,15 +23,23 @@ class InSplit(str):
         return text
 
 
-def split_of_row(row: Row, learnt_columns: Container[str] = ()) -> str | None:
-    """Returns the split that a row's place or cells name. A column that is learnt names none."""
+def split_of_row(
+    row: Row, learnt_columns: Container[str] = (), report: DataReport | None = None
+) -> str | None:
+    """Returns the split that a row's place or cells name. A column that is learnt names none.
+
+    `report` gets the values of the columns that may as well hold topics.
+    """
     origin, value = row
     split = origin.split_name if isinstance(origin, InSplit) else None
     if isinstance(value, dict):
         for key, cell in value.items():
             name = column_name(key)
             if name in SPLIT_COLUMNS and name not in learnt_columns:
-                split = within(split, _split_of_cell(name, cell))
+                own = _split_of_cell(name, cell)
+                split = within(split, own)
+                if report and name != "is_test" and "split" not in name:
+                    report.note_part(f"{name} value", _text(cell), own)
     return split
 
 
@@ -38,11 +47,14 @@ def _split_of_cell(column: str, cell: JsonValue) -> str | None:
     """Returns the split that a cell of one of `SPLIT_COLUMNS` names."""
     if column == "is_test":
         return "test" if truth(cell) else TRAIN
-    name = cell.name if isinstance(cell, ClassNumber) else cell
-    if not isinstance(name, str):
-        return None
     # A column such as `subset` may as well hold topics, such as "unit test generation".
-    return split_in(name[:100]) if "split" in column else split_named(name[:100])
+    return split_in(_text(cell)) if "split" in column else split_named(_text(cell))
+
+
+def _text(cell: JsonValue) -> str:
+    """Returns the start of a cell's text or of its class's name, or "" for any other value."""
+    name = cell.name if isinstance(cell, ClassNumber) else cell
+    return name[:100] if isinstance(name, str) else ""
 
 
 def within(outer: str | None, inner: str | None) -> str | None:

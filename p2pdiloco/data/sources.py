@@ -4,10 +4,12 @@ No content is read here, so a dataset of any size takes only as long as listing 
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
+from p2pdiloco.data.checks.split_doubts import require_clear_files
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import evenly_spaced
 from p2pdiloco.data.hub import (
@@ -20,7 +22,7 @@ from p2pdiloco.data.hub import (
 from p2pdiloco.data.paths import find_files, locate, shown, without_private
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
-from p2pdiloco.files.splits import EVALUATION_SPLITS, selected_splits, splits_of_files
+from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, selected_splits, splits_of_files
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.data import TOKENS_MAX
 
@@ -65,7 +67,21 @@ def list_sources(data: DataSpec, base: Path, report: DataReport) -> list[Source]
 
     Relative paths begin at `base`.
     """
-    return of_split(_all_sources(data, base, report), data.split, report)
+    return training_sources(_all_sources(data, base, report), data, base, report)
+
+
+def training_sources(
+    sources: Sequence[Source], data: DataSpec, base: Path, report: DataReport
+) -> list[Source]:
+    """Returns the sources of `data.split`. Raises UserError if a file's name leaves a doubt."""
+    splits = {source.name: source.split for source in sources}
+    if data.eval_paths and any(splits.values()):
+        with suppress(UserError):  # `Validation` reports the faults of these files.
+            named = file_sources(data.eval_paths, base, DataReport(), TRAIN)
+            held_out = {Path(source.name).resolve() for source in named}
+            splits = {name: splits[name] for name in splits if Path(name).resolve() not in held_out}
+    require_clear_files(data, splits)
+    return of_split(sources, data.split, report)
 
 
 def of_split(sources: Sequence[Source], selection: str, report: DataReport) -> list[Source]:

@@ -5,7 +5,7 @@ A split is known by its word in `SPLITS`. Data that names no split has the split
 
 import os
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from pathlib import PurePath
 
@@ -34,7 +34,10 @@ _PATTERNS = {
 }
 _WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 """Matches one word of a name, also in CamelCase."""
+_FILLERS = {"all", "data", "dataset", "main", "of", "part", "rows", "sheet"}
+"""The words that say nothing about the subject of a file or sheet."""
 _TABLE_ENDINGS = {*TABLE_ENDINGS, ".xlsx", ".xlsm"}
+_ENDINGS = re.compile(r"(\.[A-Za-z]\w*){1,2}$")
 _NO_ROWS = {*IMAGE_ENDINGS, ".toml", ".pdf"}
 
 
@@ -53,15 +56,42 @@ def split_in(name: str) -> str | None:
 
 
 def selected_splits(selection: str) -> frozenset[str]:
-    """Returns the splits that a value of `data.split`, such as "train+test", stands for."""
-    if selection == "all":
-        return frozenset(SPLITS)
+    """Returns the splits that a value of `data.split`, such as "train+test" or "all-dev", names."""
+    first, *excepted = selection.split("-")
+    if first == "all":
+        return frozenset(SPLITS).difference(map(split_in, excepted))
     return frozenset(split_in(name) or TRAIN for name in selection.split("+") if name)
 
 
 def preferred_first(splits: Collection[str | None]) -> list[str]:
     """Returns the evaluation splits among these, beginning with the one to hold out."""
     return [split for split in EVALUATION_SPLITS if split in splits]
+
+
+def ambiguous_names(splits: Mapping[str, str | None]) -> list[str]:
+    """Returns the names that have the word of an evaluation split, but may as well be topics.
+
+    `splits` has the names that stand side by side. A name is evidently a split if another is called
+    train, or if only the split's word sets it apart: `gsm8k_test` from `gsm8k`, `test` from `data`.
+    """
+    if TRAIN in splits.values():
+        return []
+    subjects = {_subject(name) for name, split in splits.items() if not split}
+    if len(subjects) > 1:  # Beside `sales` and `data`, `dev` may be a third subject.
+        subjects.discard("")
+    subjects = subjects or {""}
+    return [name for name, split in splits.items() if split and _subject(name) not in subjects]
+
+
+def ambiguous_files(splits: Mapping[str, str | None]) -> list[str]:
+    """Returns the `ambiguous_names` among paths. Without a file called train, only tables count."""
+    if TRAIN in splits.values() or not any(splits.values()):
+        return []
+    tables = {file: os.path.abspath(file) for file in splits if _is_table(PurePath(file))}
+    shared = os.path.commonpath([*map(os.path.dirname, tables.values())] or ["/"])
+    names = {file: _ENDINGS.sub("", os.path.relpath(path, shared)) for file, path in tables.items()}
+    ambiguous = set(ambiguous_names({name: splits[file] for file, name in names.items()}))
+    return [file for file, name in names.items() if name in ambiguous]
 
 
 def splits_of_files(files: Sequence[PurePath]) -> dict[PurePath, str]:
@@ -100,6 +130,14 @@ def _split_of_path(path: PurePath) -> str | None:
     else:
         splits = [split_in(name) for name in path.parts if not name.endswith(".py")]
     return next(filter(None, reversed(splits)), None)
+
+
+def _subject(name: str) -> str:
+    """Returns the words of a name without those of splits."""
+    words = _spellings(name)[1 if name.isascii() else 0]
+    for pattern in _PATTERNS.values():
+        words = pattern.sub("", words)
+    return " ".join(word for word in words.split() if word not in _FILLERS)
 
 
 def _spellings(name: str) -> tuple[str, str]:

@@ -78,7 +78,7 @@ class DataSpec(Section):
     dataset_config: str | None = None
     """The configuration of the dataset, where it has several."""
     split: str = "train"
-    """The split of the dataset to train on."""
+    """The split to train on. For files, `all` takes every split, and `all-dev` all but `dev`."""
     max_tokens: int | None = added(None, ge=1, le=TOKENS_MAX)
     """Take only the start of the data, up to this many tokens. The rest is neither downloaded nor
     read."""

@@ -2,6 +2,7 @@
 
 from typing import get_args
 
+from p2pdiloco.data.checks.split_doubts import require_clear_splits
 from p2pdiloco.data.limits import ACCEPT_BAD_ROWS
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, LabelUse
@@ -19,6 +20,7 @@ _LABEL_FLAGS = (
 
 def settled(data: DataSpec, report: DataReport) -> DataSpec:
     """Returns `data` with what its rows have shown, or raises UserError if they leave a doubt."""
+    require_clear_splits(data, report)
     require_few_bad_rows(data, report)
     _require_clear_labels(report.labels)
     numbers = _answer_numbers(report)

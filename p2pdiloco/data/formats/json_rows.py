@@ -137,7 +137,7 @@ class JsonRows:
             if not self._is_row(fields) and self._is_at_list_of_rows(key, cursor):
                 is_wrapper = True
                 self._note_unwrapped(key, cursor.peek_item()[0])
-                yield from _under(key, cursor.items())
+                yield from self._under_key(key, cursor.items())
             else:
                 fields[key] = cursor.value()
                 num_characters += len(key) + cursor.offset - start
@@ -169,7 +169,7 @@ class JsonRows:
         self._report_unused([key for key in value if key not in lists])
         for key, items in lists.items():
             self._note_unwrapped(key, items[0])
-        return chain(*(_under(key, items) for key, items in lists.items()))
+        return chain(*(self._under_key(key, items) for key, items in lists.items()))
 
     def _note_unwrapped(self, key: str, first_item: JsonValue) -> None:
         """Notes that a list is taken for rows, unless its items show that by their own form."""
@@ -192,6 +192,10 @@ class JsonRows:
                     "for each, with all that the model should see",
                     self._place,
                 )
+
+    def _under_key(self, key: str, rows: Iterable[JsonValue]) -> Iterator[_RowInSplit]:
+        self._report.note_part("key", key[:100], split_in(key))
+        return _under(key, rows)
 
     def _is_list_of_rows(self, key: str, items: list[JsonValue]) -> bool:
         """Returns whether a key's list holds rows, judging by the key and the list's `items`."""

@@ -70,6 +70,7 @@ def sheets(
         )
         if first_rows:
             split = split_in(sheet.title) if has_training else None
+            report.note_part("sheet", sheet.title, split)
             yield where, split, named_rows(body, names, shapes, report, where)
     if not tables:
         raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")

@@ -39,7 +39,7 @@ def read(*paths: str) -> tuple[list[str], str]:
         "wandb/run-1/files/requirements.txt",
         "runs/1/notes.txt",
         "train.log nohup.out trainer_log.jsonl",
-        *("test.jsonl", "gsm8k_test.csv", "myValSet.json", "validation/0.jsonl"),
+        *("test.jsonl", "rows_test.csv", "rowsValSet.json", "validation/0.jsonl"),
         "training_data/dev.jsonl",
     ],
 )

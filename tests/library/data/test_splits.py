@@ -16,6 +16,7 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tokenizing import preparation
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
+from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 Splits = dict[str, list[dict[str, str]]]
@@ -160,3 +161,32 @@ def test_test_rows_without_answers_are_neither_held_out_nor_refused() -> None:
 )
 def test_the_spec_may_select_other_splits(split: str, trained: str) -> None:
     assert prepared(as_csv({"train": rows("ab"), "test": rows("x")}), split=split) == (trained, "")
+
+
+@pytest.mark.parametrize("form", [form for form in FORMS if form not in ("column", "saved")])
+def test_a_name_that_may_be_a_topic_is_refused_until_it_is_settled(form: str) -> None:
+    path = FORMS[form]({"Sales": rows("a"), "Dev": rows("x"), "HR": rows("b")})
+    with pytest.raises(UserError, match=r"Dev.*data.split=all .*data.split=all-dev "):
+        prepared(path)
+    with pytest.raises(UserError, match="all-dev"):
+        list(read_prompts(path, DataSpec(), Path(), DataReport()))
+    assert prepared(path, split="all") == ("abx", "")
+    assert prepared(path, split="all-dev") == ("ab", "x")
+
+
+@pytest.mark.parametrize("name", ["dev_tools.jsonl", "drug_test_questions.jsonl"])
+def test_a_file_with_the_word_of_a_split_is_not_silently_set_aside(name: str) -> None:
+    paths = as_lines("faq.jsonl", rows("a")), as_lines(name, rows("x"))
+    with pytest.raises(UserError, match=name):
+        prepared(*paths)
+    assert prepared(*paths, eval_paths=(name,)) == ("a", "x")
+
+
+@pytest.mark.parametrize("names", [("data", "test"), ("gsm8k", "gsm8k_test"), ("0", "val/0")])
+def test_a_file_that_only_the_word_of_a_split_sets_apart_is_held_out(names: list[str]) -> None:
+    paths = as_lines(f"{names[0]}.jsonl", rows("a")), as_lines(f"{names[1]}.jsonl", rows("x"))
+    assert prepared(*paths) == ("a", "x")
+
+
+def test_test_rows_among_blank_cells_are_held_out() -> None:
+    assert prepared(as_csv({"": rows("ab"), "test": rows("x")})) == ("ab", "x")
