@@ -27,11 +27,14 @@ class NotDataError(UserError):
     """A file holds no training data.
 
     Such a file is skipped if it was found in a folder, and refused if the spec names it.
+    If it is a table, `num_rows` were seen. `sample_bytes` is their size, if more rows may follow.
     """
 
-    def __init__(self, place: str, cause: str) -> None:
+    def __init__(self, place: str, cause: str, num_rows: int = 0, sample_bytes: int = 0) -> None:
         super().__init__(f"{place}: {cause}")
         self.cause = cause
+        self.num_rows = num_rows
+        self.sample_bytes = sample_bytes
 
 
 class RowError(ValueError):

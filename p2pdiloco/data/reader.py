@@ -6,7 +6,7 @@ into records with `row_shapes/rows.py`, and any other text into one document. A 
 yielded in several pieces.
 
 A file that holds no data is an error if the spec names it. It is only skipped and reported if it
-was found in a folder or an archive.
+was found in a folder or an archive. The rows of a table that is skipped so count as bad rows.
 
 What belongs to another split than `data.split` is passed over, unless the data has nothing else.
 """
@@ -246,8 +246,17 @@ class FileReader(ABC, Generic[R]):
         try:
             yield from records
         except NotDataError as error:
-            self._report.skip(error.cause, place)
+            self._report.skip_table(error.cause, place, self._num_rows_lost(error, place))
             self._report.files.lose(error.cause, self._file_bytes)
+
+    def _num_rows_lost(self, error: NotDataError, place: str) -> int:
+        """Returns the rows of a skipped file. For a large one, they are estimated by its size."""
+        # Programs keep their settings in JSON files, and chat exports have many beside the chats.
+        if _ending(place) == ".json" or exclusions.describes_data(PurePath(place).name):
+            return 0
+        if self._quota or not error.sample_bytes:
+            return error.num_rows
+        return max(error.num_rows, error.num_rows * self._file_bytes // error.sample_bytes)
 
     def _content(
         self, stream: io.BufferedReader, place: str, size: UnpackedSize, layers: tuple[str, ...]

@@ -404,7 +404,17 @@ class DataReport:
 
     def skip_bad_row(self, cause: str, place: str) -> None:
         self.skip(cause, place)
-        self.bad_rows.count += 1
+        self._count_bad_rows(1, cause, place)
+
+    def skip_table(self, cause: str, place: str, num_rows: int) -> None:
+        """Skips a whole file or sheet that cannot be read. Its rows count as bad rows."""
+        self.skip(cause, place)
+        if num_rows:
+            self.num_rows += num_rows
+            self._count_bad_rows(num_rows, cause, f"in {place}")
+
+    def _count_bad_rows(self, count: int, cause: str, place: str) -> None:
+        self.bad_rows.count += count
         self.bad_rows.places = self.bad_rows.places or [f"{place}: {cause}"]
 
     def note_label(self, kind: str, answer: str, place: str) -> None:

@@ -20,6 +20,9 @@ _METADATA = re.compile(
     r"(\.(md|txt|rst|cff|bib))?"
     r"|(dataset_infos?|dataset_dict|dataset-metadata|state)\.json|cache-\w+\.arrow|\w+\dsums(\.txt)?"
 )
+_DESCRIPTION = re.compile(
+    r"(read ?me|meta(data)?|manifest|settings|config|about|info|notes|legend)(\..*)?"
+)
 _BESIDE_CHATGPT = {"chat.html", "model_comparisons.json", "message_feedback.json"}
 TABLE_ENDINGS = {".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arrow", ".zip"}
 IMAGE_ENDINGS = {
@@ -47,6 +50,11 @@ def private_text(head: str) -> str | None:
     if _SPEC_NAME.match(head) and _SPEC_TABLE.search(head):
         return "a run spec, which is never training data"
     return None
+
+
+def describes_data(name: str) -> bool:
+    """Returns whether a table or sheet is named like one that is about the data."""
+    return bool(_DESCRIPTION.fullmatch(name.strip().lower()))
 
 
 def metadata_names(names: Iterable[str]) -> dict[str, str]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from p2pdiloco.data.cells import column_name
-from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, NotDataError
+from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, NotDataError
 from p2pdiloco.data.row_shapes.rows import Shapes
 
 TITLE_LINES_MAX = 20
@@ -113,7 +113,11 @@ def csv_layout(head: str, ending: str, shapes: Shapes, place: str) -> CsvLayout 
     likely = _likeliest_layout(lines, likely_delimiters)
     names, _ = _record(lines, likely.header_line - 1, likely.delimiter)
     advice = "a table without a header needs --no-header (data.header = false)"
-    raise NotDataError(place, f"in the header line, {shapes.mismatch(names)}; {advice}")
+    cause = f"in the header line, {shapes.mismatch(names)}; {advice}"
+    body = (line.replace("\r", "") for line in lines[likely.header_line :])
+    num_rows = sum(map(any, csv.reader(body, delimiter=likely.delimiter)))
+    size = len(head.encode())
+    raise NotDataError(place, cause, num_rows, size if size > CHUNK_BYTES // 4 else 0)
 
 
 def declares_table(head: str, ending: str) -> bool:

@@ -17,8 +17,9 @@ from p2pdiloco.data.formats.unpacking import UnpackedSize, damaged
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.errors import UserError
+from p2pdiloco.files.exclusions import describes_data
 from p2pdiloco.files.splits import EVALUATION_SPLITS, split_in
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ def sheets(
         head = list(islice(rows, TITLE_LINES_MAX))
         if not head:
             continue
+        split = split_in(sheet.title) if has_training else None
         layout = sheet_layout(head, sheet.max_column or 0, shapes)
         hidden = _columns_left_out(head[0].hidden_columns, layout, shapes, where, report)
         names = _without(layout.names, hidden)
@@ -59,7 +61,9 @@ def sheets(
                 [title for title in _without(layout.titles, hidden) if title]
             )
             mismatches.append(mismatch)
-            report.skip(mismatch, where)
+            is_lost = split not in EVALUATION_SPLITS and not describes_data(sheet.title)
+            num_rows = _num_rows(sheet, chain(head[1:], rows)) if is_lost else 0
+            report.skip_table(mismatch, where, num_rows)
             continue
         _report_skipped_rows(head, layout.header, where, report)
         tables.append(sheet)
@@ -69,14 +73,10 @@ def sheets(
             for row in _visible(chain(first_rows, rows), where, report)
         )
         if first_rows:
-            split = split_in(sheet.title) if has_training else None
             report.note_part("sheet", sheet.title, split)
             yield where, split, named_rows(body, names, shapes, report, where)
     if not tables:
         raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")
-    if _num_rows(tables) < _num_rows(visible) / 2:
-        what = "most rows are in skipped sheets; name their columns"
-        report.warn(what, place)
 
 
 def _columns_left_out(
@@ -105,9 +105,10 @@ def _visible(rows: Iterable["SheetRow"], place: str, report: DataReport) -> Iter
             yield row
 
 
-def _num_rows(worksheets: Iterable[Any]) -> int:
-    """Returns the number of rows that the sheets declare, without reading them."""
-    return sum(sheet.max_row or 0 for sheet in worksheets)
+def _num_rows(sheet: Any, rows: Iterable["SheetRow"]) -> int:
+    """Counts the visible rows. Of a long sheet, it returns the number that the sheet declares."""
+    count = sum(not row.is_hidden for row in islice(rows, BAD_ROWS_MAX))
+    return count if count < BAD_ROWS_MAX else max(count, sheet.max_row or 0)
 
 
 def _report_skipped_rows(

@@ -52,6 +52,7 @@ from p2pdiloco.data.column_names import (
     hints_of,
     is_media,
 )
+from p2pdiloco.data.formats.reservoir import json_size
 from p2pdiloco.data.limits import ACCEPT_BAD_ROWS, NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.marks import VERDICTS, label_kind, read_marks
 from p2pdiloco.data.paths import shown
@@ -248,6 +249,7 @@ class RowConverter:
         """
         num_good = 0
         num_bad = 0
+        unknown_bytes = 0
         first_error = ""
         # Bad rows are reported only once some row has had a known shape. Otherwise the file is
         # skipped whole, and is reported once.
@@ -264,6 +266,8 @@ class RowConverter:
                 place = f"{origin} ({error.subject})" if error.subject else origin
                 pending.append((str(error), place))
                 num_bad += 1
+                if not (self._described_columns or isinstance(row, RowError)):
+                    unknown_bytes += json_size(row)
                 place_in_file = place.removeprefix(f"{self._place}, ")
                 first_error = first_error or f"{place_in_file}: {error}"
                 may_go_on = self._shapes.skips_bad_rows and self._described_columns
@@ -281,7 +285,9 @@ class RowConverter:
                 self._report.num_rows += 1
                 yield record
         if not self._described_columns:
-            raise NotDataError(self._place, first_error or "the file has no rows")
+            cause = first_error or "the file has no rows"
+            sample_bytes = unknown_bytes if num_bad >= BAD_ROWS_MAX else 0
+            raise NotDataError(self._place, cause, num_bad, sample_bytes)
         if num_bad > num_good and not self._shapes.skips_bad_rows:
             raise UserError(
                 f"{self._place}: {num_bad:,} of the {num_bad + num_good:,} rows read cannot be "

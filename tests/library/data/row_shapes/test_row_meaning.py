@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pyarrow
 import pytest
+from openpyxl import Workbook
 from pyarrow import parquet
 from token_builders import CALLS, PROMPT, chatml, small_tokenizer, turns
 
@@ -162,6 +163,51 @@ def test_more_than_one_bad_row_in_a_hundred_is_refused_unless_a_flag_accepts_it(
     with pytest.raises(UserError, match=rf"(?s)1 of the 99 rows.*line 99: .*{cause}.*--skip-bad"):
         Learnt(*[PAIR] * 98, row, *unlearnt, template=template)
     assert len(Learnt(PAIR, row, row, template=template, skip_bad_rows=True).targets) == 1
+
+
+def rows_in_folder(files: dict[str, str], **keys: Any) -> int:
+    """Returns the number of examples in a folder with 100 good rows and these files."""
+    Path("data").mkdir(exist_ok=True)
+    for name, text in {"jan.csv": "question,answer\n" + "Q,good\n" * 100, **files}.items():
+        Path("data", name).write_text(text)
+    return len(Learnt(PAIR, paths=("data",), **keys).targets)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "count"),
+    [
+        ("feb.csv", "Anliegen,Reaktion\n" + 'Q,"a\nb"\n' * 100, "100"),
+        ("feb.tsv", "Where is it?\tIt is here.\n" * 101, "100"),
+        ("feb.jsonl", '{"anliegen": "Q"}\n' * 100, "100"),
+        ("feb.csv", "Anliegen,Reaktion\n" + "Where is it?,Here\n" * 50_500, r"50,\d+"),
+        ("feb.jsonl", '{"anliegen": "Q"}\n' * 5000, r"[45],\d+"),
+    ],
+    ids=["csv", "no header", "jsonl", "long csv", "long jsonl"],
+)
+def test_the_rows_of_a_table_that_cannot_be_read_are_bad(name: str, text: str, count: str) -> None:
+    with pytest.raises(UserError, match=rf"(?s)^{count} of the .*{name}.*--skip-bad-rows"):
+        rows_in_folder({name: text})
+    assert rows_in_folder({name: text}, skip_bad_rows=True) == 100
+
+
+def test_files_that_are_no_data_have_no_bad_rows() -> None:
+    lines = '{"id": 1}\n' * 9
+    files = {"metadata.jsonl": lines, "trainer_log.jsonl": lines, "README.md": "About"}
+    assert rows_in_folder(files | {"users.json": json.dumps([{"id": 1}] * 9)}) == 100
+
+
+@pytest.mark.parametrize("title", ["February", "README", "test"])
+def test_the_rows_of_a_sheet_that_cannot_be_read_are_bad_if_it_is_data(title: str) -> None:
+    book = Workbook()
+    for name, header in {"January": ["question", "answer"], title: ["Frage", "Reaktion"]}.items():
+        sheet = book.create_sheet(name)
+        for row in [header, *[["Q", "good"]] * 5]:
+            sheet.append(row)
+    book.save("book.xlsx")
+    if title == "February":
+        with pytest.raises(UserError, match=r"5 of the 10 rows.*sheet February"):
+            Learnt(PAIR, paths=("book.xlsx",))
+    assert len(Learnt(PAIR, paths=("book.xlsx",), skip_bad_rows=title == "February").targets) == 5
 
 
 @pytest.mark.parametrize("answer", ["None", "null", "N/A", "Nan"])
