@@ -23,6 +23,16 @@ _WORDS = {
     **dict.fromkeys(("true", "yes", "good", "desirable", "chosen", "correct"), True),
     **dict.fromkeys(("false", "no", "bad", "undesirable", "rejected", "incorrect", "wrong"), False),
 }
+_RATINGS = {
+    word: is_good
+    for is_good, words in {
+        True: "positive pos thumbsup up 👍 upvote like liked accept accepted approved pass passed "
+        "success helpful preferred valid right ok",
+        False: "negative neg thumbsdown down 👎 downvote dislike disliked reject fail failed "
+        "failure unhelpful nothelpful dispreferred invalid poor",
+    }.items()
+    for word in words.split()
+}
 _NUMBER = re.compile(r"[-+]?\d{1,20}(\.\d{0,20})?")
 
 
@@ -56,12 +66,21 @@ def mark_meaning(name: str) -> bool | None:
 def label_kind(value: JsonValue) -> str:
     """Returns "0", "1" or "2" for a number that says no, yes or neither.
 
-    For any other value, it returns "no", "yes" or "other".
+    It returns "false" or "true" for a boolean, and "no", "yes" or "other" for anything else.
     """
-    said = truth(value)
-    if _NUMBER.fullmatch(str(as_stored(value)).strip()):
+    text = str(as_stored(value)).strip().lower()
+    if text in ("false", "true"):
+        return text
+    said = label_truth(value)
+    if _NUMBER.fullmatch(text):
         return {False: "0", True: "1", None: "2"}[said]
     return {False: "no", True: "yes", None: "other"}[said]
+
+
+def label_truth(value: JsonValue) -> bool | None:
+    """Is like `truth`, with the further words of ratings, for a `label` that may be a verdict."""
+    word = re.sub("[-_ ]", "", str(value)[:50].lower())
+    return _RATINGS.get(word, truth(value))
 
 
 def truth(value: JsonValue) -> bool | None:

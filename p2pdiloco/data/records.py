@@ -281,6 +281,7 @@ class LabelUse:
     """The rows that have one value in the column `label`."""
 
     first_place: str
+    first_value: str
     answer: int | None
     """The checksum of the answer that all of them have, or None if their answers differ."""
     count: int = 0
@@ -417,9 +418,9 @@ class DataReport:
         self.bad_rows.count += count
         self.bad_rows.places = self.bad_rows.places or [f"{place}: {cause}"]
 
-    def note_label(self, kind: str, answer: str, place: str) -> None:
+    def note_label(self, kind: str, value: str, answer: str, place: str) -> None:
         checksum = crc32(answer.strip().casefold().encode())
-        use = self.labels.setdefault(kind, LabelUse(place, checksum))
+        use = self.labels.setdefault(kind, LabelUse(place, value, checksum))
         use.count += 1
         if use.answer != checksum:
             use.answer = None

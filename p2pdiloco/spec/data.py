@@ -109,7 +109,7 @@ class DataSpec(Section):
     """Learn the names of the classes in a column of the type ClassLabel, and not their numbers."""
     label_means: LabelMeaning | None = added(None)
     """What a column `label` beside chats is, where the rows do not show it. `class`: all rows are
-    learnt; `verdict`: those whose label is 0 or false are left out."""
+    learnt; `verdict`: those whose label says no, as 0, false or "bad" do, are left out."""
     answer_numbers: AnswerNumbers | None = added(None)
     """What a number is that answers a multiple choice, where the rows do not show it: the choice's
     position, counted `from-0` or `from-1`, or the `text` to learn."""

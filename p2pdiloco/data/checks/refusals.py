@@ -63,15 +63,19 @@ def _answer_numbers(report: DataReport) -> AnswerNumbers | None:
 def _require_clear_labels(labels: dict[str, LabelUse]) -> None:
     """Raises UserError if the column `label` may mean something else than it was taken for.
 
-    Numbers were taken for classes, and words such as "false" for verdicts. A label is evidently a
-    class if it has a third value, or if it always comes with the same answer.
+    Booleans were taken for verdicts, and all else for classes. A label is evidently a class if it
+    is a number with a third value, or if it always comes with the same answer.
     """
     zero = labels.get("0")
     if zero and "2" not in labels and not _decide_answers(zero, labels.get("1")):
-        raise _unclear(zero, "0")
+        raise _unclear(zero)
     no = labels.get("no")
-    if no and ("other" in labels or ("yes" in labels and _decide_answers(no, labels["yes"]))):
-        raise _unclear(no, 'false, or a word such as "bad",')
+    if no and not _decide_answers(no, labels.get("yes")):
+        raise _unclear(no)
+    false = labels.get("false")
+    true = labels.get("true")
+    if false and ("other" in labels or (true and _decide_answers(false, true))):
+        raise _unclear(false)
 
 
 def _decide_answers(negative: LabelUse, positive: LabelUse | None) -> bool:
@@ -82,8 +86,9 @@ def _decide_answers(negative: LabelUse, positive: LabelUse | None) -> bool:
     return min(negative.count, positive.count) > 1 and None not in answers and len(answers) == 2
 
 
-def _unclear(use: LabelUse, value: str) -> UserError:
+def _unclear(use: LabelUse) -> UserError:
     return UserError(
-        f"column label is {value} in {use.count:,} of the rows, first in {use.first_place}. That "
-        f"may be a class, or a verdict that the answer is bad; {_LABEL_FLAGS}"
+        f"column label is {shown(use.first_value)} or the like in {use.count:,} of the rows, first "
+        f"in {use.first_place}. That may be a class, or a verdict that the answer is bad; "
+        f"{_LABEL_FLAGS}"
     )

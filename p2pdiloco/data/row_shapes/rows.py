@@ -54,7 +54,7 @@ from p2pdiloco.data.column_names import (
 )
 from p2pdiloco.data.formats.reservoir import json_size
 from p2pdiloco.data.limits import ACCEPT_BAD_ROWS, NotDataError, NothingToLearnError, RowError
-from p2pdiloco.data.marks import VERDICTS, label_kind, read_marks
+from p2pdiloco.data.marks import VERDICTS, label_kind, label_truth, read_marks
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import (
     NOTES_MAX,
@@ -319,6 +319,8 @@ class RowConverter:
             meaning = self._assumed_meaning(cells, shape, origin, is_pair=bool(rejected))
         if meaning == "class" and not has_class:
             others.pop("label", None)
+        elif meaning == "verdict" and (said := label_truth(others.get("label"))) is not None:
+            others["label"] = said
         marks = read_marks({k: v for k, v in others.items() if k != "label" or meaning != "class"})
         self._describe(cells, used, marks)
         self._note_roles(cells, shape, used, marks, rejected)
@@ -472,16 +474,21 @@ class RowConverter:
     def _assumed_meaning(
         self, cells: Cells, shape: tuple[str, ...], origin: str, *, is_pair: bool
     ) -> LabelMeaning:
-        """Takes a numeric `label` for a class, and any other for a verdict.
+        """Takes a boolean `label` for a verdict, and a number or a yes or no for a class.
 
         The report gets what `checks/refusals.py` needs to confirm that on all rows.
         """
         kind = label_kind(cells["label"])
+        value = str(cells["label"]).strip()[:50]
         with suppress(RowError):
             chat, _ = self._content(cells, shape, origin, is_pair=is_pair)
             assert isinstance(chat, Conversation)
-            self._report.note_label(kind, str(chat.messages[-1]["content"]), origin)
-        return "class" if kind.isdecimal() else "verdict"
+            answer = str(chat.messages[-1]["content"])
+            if kind in ("no", "yes") and re.search(rf"(?i)\b{re.escape(value)}\b", answer):
+                answer = kind  # Answers that state their label agree, whatever else they say.
+            self._report.note_label(kind, value, answer, origin)
+        # An unknown word marks nothing, but gets the warning of a mark that is ignored.
+        return "verdict" if kind in ("false", "true", "other") else "class"
 
     def _cells(self, row: JsonValue | RowError, origin: str) -> Cells:
         """Returns a row's cells by normalized column name.

@@ -87,7 +87,7 @@ def answered(content: object, **keys: object) -> dict[str, object]:
     [
         ("label", True, False),
         ("Label", 1, 0),
-        ("label", "desirable", "undesirable"),
+        ("Label", "desirable", "undesirable"),
         ("kto_tag", True, False),
         ("weight", 1.0, 0.0),
         ("doNotTrain", False, True),
@@ -126,19 +126,32 @@ def test_a_number_that_decides_the_answer_is_a_class(labels: list[object], endin
     assert Learnt(*labelled(answers, labels * 3), ending=ending).targets == answers
 
 
+@pytest.mark.parametrize("answer", ["{label}", "Class {index}", "That is {label}, since {row}."])
+@pytest.mark.parametrize("words", [["negative", "positive", "neutral"], ["incorrect", "correct"]])
+def test_a_word_that_the_answers_follow_is_a_class(words: list[str], answer: str) -> None:
+    labels = words * 2
+    answers = [answer.format(label=w, index=words.index(w), row=n) for n, w in enumerate(labels)]
+    assert Learnt(*labelled(answers, [*labels])).targets == answers
+
+
 @pytest.mark.parametrize(
     ("answers", "labels"),
     [
         (["a", "b", "c", "d"], [0, 1, 0, 1]),
         (["spam", "ham", "spam", "ham"], [False, True, False, True]),
         (["a", "b", "c", "d"], ["bad", "good", "bad", "neutral"]),
+        (["a", "b", "c", "d"], ["incorrect", "correct"] * 2),
+        (["a", "b", "c", "d"], ["thumbs_down", "thumbs_up"] * 2),
+        (["a", "b", "c", "d"], ["Negative", "Positive"] * 2),
+        (["a", "b", "c", "d"], [-1, 1] * 2),
     ],
 )
 def test_a_label_that_may_be_a_class_or_a_verdict_is_refused_until_a_flag_settles_it(
     answers: list[str], labels: list[object]
 ) -> None:
     rows = labelled(answers, labels)
-    with pytest.raises(UserError, match=r"column label .*line 1\..*--label-means class.*verdict"):
+    refusal = rf"column label is {labels[0]} .*line 1\..*--label-means class.*verdict"
+    with pytest.raises(UserError, match=refusal):
         Learnt(*rows)
     assert Learnt(*rows, label_means="class").targets == answers
     assert Learnt(*rows, label_means="verdict").targets == answers[1::2]
