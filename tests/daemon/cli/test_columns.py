@@ -400,7 +400,8 @@ def test_named_columns_are_found_wherever_the_reader_finds_them(name: str) -> No
         "--prompt-column 'Subject line' --completion-column Team",
         "--completion-column team",
     ):
-        assert taught(None, flags, name) == LABELLED
+        accepted = " --skip-bad-rows" if name in ("sheets.xlsx", "tables", "kinds") else ""
+        assert taught(None, flags + accepted, name) == LABELLED
 
 
 def test_notes_that_a_gap_parts_from_the_table_are_not_its_header() -> None:
