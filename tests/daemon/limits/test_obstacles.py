@@ -236,6 +236,7 @@ def test_resume_does_not_call_a_full_disk_a_limit(
 ) -> None:
     disk.is_full = True
     answer = Control(pause=pause_for_room(tmp_path))
+    monkeypatch.setattr(resume, "find_target", lambda *_: None)
     monkeypatch.setattr(resume, "send_request", lambda *_: (None, answer))
     resume.run(argparse.Namespace(port=0, dir=None, wanted_run=None))
     assert capsys.readouterr().out.startswith("The node cannot resume yet. Paused: the disk of")
