@@ -16,7 +16,11 @@ from p2pdiloco.data.cells import Row, as_text, check_value, column_name, is_blan
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.turns import read_turns
 from p2pdiloco.data.checks.refusals import require_few_bad_rows
-from p2pdiloco.data.checks.split_doubts import require_clear_splits
+from p2pdiloco.data.checks.split_doubts import (
+    found_split_column,
+    require_clear_splits,
+    unsettled_column,
+)
 from p2pdiloco.data.formats.csv_layout import UNNAMED
 from p2pdiloco.data.formats.decoding import check_encoding, split_lines
 from p2pdiloco.data.limits import RowError
@@ -53,6 +57,9 @@ def read_prompts(
         raise UserError(f"{shown(name)}: there are no prompts{skipped_lines(report)}")
     yield first
     yield from rows
+    split_column = found_split_column(data, report)
+    if split_column:
+        raise unsettled_column(split_column)
     require_clear_splits(data, report)
     require_few_bad_rows(data, report)
 

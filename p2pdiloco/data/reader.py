@@ -21,7 +21,7 @@ from itertools import chain, islice, repeat
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
 
-from p2pdiloco.data.cells import Row
+from p2pdiloco.data.cells import Row, column_name
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice
 from p2pdiloco.data.checks.split_doubts import FILE
@@ -179,12 +179,13 @@ class FileReader(ABC, Generic[R]):
         self, rows: Iterable[Row], convert: Callable[[Iterable[Row]], Iterator[R]]
     ) -> Iterator[R]:
         """Converts the rows of the selected splits. A table of other splits only is no fault."""
-        learnt_columns = set(chain.from_iterable(self._shapes.named))
+        learnt_columns = set(chain.from_iterable(self._shapes.named)) or self._shapes.columns
+        split_column = column_name(self._data.split_column or "")
         has_others = False
 
         def is_selected(row: Row) -> bool:
             nonlocal has_others
-            own = split_of_row(row, learnt_columns, self._report)
+            own = split_of_row(row, learnt_columns, split_column, self._report)
             self._report.names_splits |= bool(own)
             split = within(self._split, own)
             if split is None or split in self._selected:

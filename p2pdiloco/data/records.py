@@ -374,6 +374,8 @@ class DataReport:
     """Whether any file has splits inside: in a column, keys, sheets or the files of an archive."""
     part_names: dict[str, dict[str, list[str]]] = field(default_factory=dict)
     """The first names of each kind that may name splits, such as "sheet", by their split or ""."""
+    column_splits: dict[str, list[str]] = field(default_factory=dict)
+    """The splits that each column names in the rows without a split, and "" for any other value."""
     num_rows: int = 0
     """The rows that were meant to be learnt, including the `bad_rows`."""
     bad_rows: Note = field(default_factory=Note)
@@ -432,6 +434,16 @@ class DataReport:
         names = self.part_names.setdefault(kind, {}).setdefault(split or "", [])
         if len(names) < NOTES_MAX and name not in names:
             names.append(name)
+
+    def may_name_splits(self, column: str) -> bool:
+        """Returns whether a column has had no other values than names of splits."""
+        splits = self.column_splits.get(column)
+        return "" not in splits if splits else len(self.column_splits) < ROLES_MAX
+
+    def note_column_split(self, column: str, split: str | None) -> None:
+        splits = self.column_splits.setdefault(column, [])
+        if (split or "") not in splits:
+            splits.append(split or "")
 
     def warn(self, what: str, place: str) -> None:
         _add_note(self.warnings, what, place)

@@ -1,15 +1,21 @@
 """Finds the split to which a row belongs, by a column such as `split` or by its place."""
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from typing import Self
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import ClassNumber, Row, column_name
+from p2pdiloco.data.cells import ClassNumber, Row, column_name, is_blank
 from p2pdiloco.data.column_names import SPLIT_COLUMNS
 from p2pdiloco.data.marks import truth
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, split_in, split_named
+
+FLAG_PREFIX = "is_"
+"""Begins the name of a column that says yes or no to one split, such as `is_test`."""
+
+_METADATA = ("meta", "metadata", "info", "extra_info")
+"""The columns whose fields count as columns, with names such as `metadata.split`."""
 
 
 class InSplit(str):
@@ -24,31 +30,55 @@ class InSplit(str):
 
 
 def split_of_row(
-    row: Row, learnt_columns: Container[str] = (), report: DataReport | None = None
+    row: Row,
+    learnt_columns: Container[str] = (),
+    split_column: str | None = None,
+    report: DataReport | None = None,
 ) -> str | None:
     """Returns the split that a row's place or cells name. A column that is learnt names none.
 
-    `report` gets the values of the columns that may as well hold topics.
+    `split_column` counts besides `SPLIT_COLUMNS`. `report` gets the values of the columns that may
+    as well hold topics, and those of all columns if the row has no split.
     """
     origin, value = row
     split = origin.split_name if isinstance(origin, InSplit) else None
-    if isinstance(value, dict):
-        for key, cell in value.items():
-            name = column_name(key)
-            if name in SPLIT_COLUMNS and name not in learnt_columns:
-                own = _split_of_cell(name, cell)
-                split = within(split, own)
-                if report and name != "is_test" and "split" not in name:
-                    report.note_part(f"{name} value", _text(cell), own)
+    others = []
+    for column, name, cell in _cells(value, learnt_columns):
+        if column == split_column or (name in SPLIT_COLUMNS and "split" in name):
+            split = within(split, _split_of_cell(name, cell) or split_in(_text(cell)))
+        elif name in SPLIT_COLUMNS:  # It may as well hold topics, such as "unit test generation".
+            own = _split_of_cell(name, cell)
+            split = within(split, own)
+            if report and not name.startswith(FLAG_PREFIX):
+                report.note_part(f"{column} value", _text(cell), own)
+        else:
+            others.append((column, name, cell))
+    if report and not split:
+        for column, name, cell in others:
+            if report.may_name_splits(column) and not is_blank(cell):
+                report.note_column_split(column, _split_of_cell(name, cell))
     return split
 
 
-def _split_of_cell(column: str, cell: JsonValue) -> str | None:
-    """Returns the split that a cell of one of `SPLIT_COLUMNS` names."""
-    if column == "is_test":
-        return "test" if truth(cell) else TRAIN
-    # A column such as `subset` may as well hold topics, such as "unit test generation".
-    return split_in(_text(cell)) if "split" in column else split_named(_text(cell))
+def _cells(row: object, learnt_columns: Container[str]) -> Iterator[tuple[str, str, JsonValue]]:
+    """Yields the column, its name without the prefix of metadata, and the value of each cell."""
+    for key, cell in row.items() if isinstance(row, dict) else ():
+        name = column_name(key)
+        if name in learnt_columns:
+            continue
+        if name in _METADATA and isinstance(cell, dict):
+            for field, value in cell.items():
+                yield f"{name}.{column_name(field)}", column_name(field), value
+        else:
+            yield name, name, cell
+
+
+def _split_of_cell(name: str, cell: JsonValue) -> str | None:
+    """Returns the split that is the whole of a cell, or to which a flag says yes."""
+    flagged = name.startswith(FLAG_PREFIX) and split_named(name.removeprefix(FLAG_PREFIX))
+    if flagged in EVALUATION_SPLITS:
+        return str(flagged) if truth(cell) else TRAIN
+    return split_named(_text(cell))
 
 
 def _text(cell: JsonValue) -> str:

@@ -23,7 +23,7 @@ _SPELLINGS = {
     "validation": "validat(ion|e)",
     "dev": "dev(el)?",
     "eval": "eval(uation)?",
-    "test": "test(ing)?",
+    "test": "((public|private) ?)?test(ing)?",
     "holdout": "h[eo]ld ?out",
 }
 _PATTERNS = {

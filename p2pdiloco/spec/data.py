@@ -44,6 +44,7 @@ TEXT_KEYS = (
     "class_names",
     "label_means",
     "answer_numbers",
+    "split_column",
     "chosen_column",
     "rejected_column",
 )
@@ -113,6 +114,9 @@ class DataSpec(Section):
     answer_numbers: AnswerNumbers | None = added(None)
     """What a number is that answers a multiple choice, where the rows do not show it: the choice's
     position, counted `from-0` or `from-1`, or the `text` to learn."""
+    split_column: str | None = added(None)
+    """The column that names each row's split, such as `fold`, `metadata.usage` or `is_valid`, where
+    neither its name nor its values show it."""
     skip_bad_rows: bool = added(False)
     """Train even if more than 1 % of the rows cannot be read, and leave those out."""
     system: str | None = added(None)

@@ -2,7 +2,7 @@
 
 from typing import get_args
 
-from p2pdiloco.data.checks.split_doubts import require_clear_splits
+from p2pdiloco.data.checks.split_doubts import found_split_column, require_clear_splits
 from p2pdiloco.data.limits import ACCEPT_BAD_ROWS
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, LabelUse
@@ -19,7 +19,13 @@ _LABEL_FLAGS = (
 
 
 def settled(data: DataSpec, report: DataReport) -> DataSpec:
-    """Returns `data` with what its rows have shown, or raises UserError if they leave a doubt."""
+    """Returns `data` with what its rows have shown, or raises UserError if they leave a doubt.
+
+    A column of splits changes which rows count, so they must be read again to settle the rest.
+    """
+    split_column = found_split_column(data, report)
+    if split_column:
+        return data.model_copy(update={"split_column": split_column})
     require_clear_splits(data, report)
     require_few_bad_rows(data, report)
     _require_clear_labels(report.labels)

@@ -1,9 +1,10 @@
-"""Refuses data in which the word of a split, such as "dev", may as well be a topic."""
+"""Decides whether names and columns stand for splits, and refuses data that leaves a doubt."""
 
 from collections.abc import Mapping, Sequence
 
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.row_splits import FLAG_PREFIX
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import TRAIN, ambiguous_files, ambiguous_names, preferred_first
 from p2pdiloco.spec.data import DataSpec
@@ -24,6 +25,38 @@ def require_clear_splits(data: DataSpec, report: DataReport) -> None:
         ambiguous = ambiguous_files(splits) if kind == FILE else ambiguous_names(splits)
         set_aside = [name for name in ambiguous if splits[name] in report.other_splits]
         _refuse(data, kind, set_aside, splits)
+
+
+def found_split_column(data: DataSpec, report: DataReport) -> str | None:
+    """Returns the column that holds only names of splits, among them train, if the spec lacks it.
+
+    Raises UserError if there are several, or if it is a flag such as `is_valid`.
+    """
+    if data.split_column and not report.names_splits:
+        raise UserError(f"data.split_column: no row has a split in {shown(data.split_column)}")
+    columns = [
+        column
+        for column, splits in report.column_splits.items()
+        if TRAIN in splits and len(splits) > 1 and report.may_name_splits(column)
+    ]
+    if not columns or data.split == "all":
+        return None
+    if data.split_column:
+        raise UserError(
+            f"column {shown(columns[0])} names splits in rows that have none in "
+            f"{shown(data.split_column)}; give both columns the same name"
+        )
+    if len(columns) > 1 or columns[0].rpartition(".")[2].startswith(FLAG_PREFIX):
+        raise unsettled_column(columns[0])
+    return columns[0]
+
+
+def unsettled_column(column: str) -> UserError:
+    return UserError(
+        f"column {shown(column)} may say which rows are for validation or testing; add --set "
+        f"data.split_column={shown(column)} to hold those out, or --set data.split=all to train on "
+        "all rows"
+    )
 
 
 def _refuse(

@@ -87,6 +87,7 @@ _KEYS_OF_ALL_FILES = {
     "system",
     "class_names",
     "rules",
+    "split_column",
     "label_means",
     "answer_numbers",
     "skip_bad_rows",
@@ -116,6 +117,7 @@ class Shapes:
         self.messages = column_name(data.messages_column or "messages")
         self._unnamed = DataSpec(**data.model_dump(include=_KEYS_OF_ALL_FILES))
         self.system = data.system
+        self.split_column = column_name(data.split_column or "")
         self.is_labelled = data.labelled
         self.names_classes = data.class_names
         self.has_rules_of_0_7 = data.has_rules_of_0_7
@@ -161,7 +163,7 @@ class Shapes:
         name = column_name(name)
         is_group_id = self.has_rules_of_0_7 and bool(GROUP_ID.fullmatch(name))
         is_known = name in (*self.columns, *SPLIT_COLUMNS) or is_group_id or names_choices(name)
-        return self.takes_any or is_known or bool(hints_of(name))
+        return self.takes_any or is_known or name == self.split_column or bool(hints_of(name))
 
     def matching(self, names: Iterable[str]) -> list[tuple[str, ...]]:
         """Returns the shapes whose columns are all among `names`, in order of preference."""
@@ -310,7 +312,8 @@ class RowConverter:
         choices = choices_in(cells, shape[-1]) if len(shape) > 1 and not rejected else None
         if choices:
             used = (*used, *(name for name in choices.columns if name not in used))
-        known = (*used, *SPLIT_COLUMNS)  # The reader has chosen the row by its split.
+        # The reader has chosen the row by its split.
+        known = (*used, *SPLIT_COLUMNS, self._shapes.split_column)
         others = {name: value for name, value in cells.items() if name not in known}
         # Beside a document or a column of classes, `label` is a class, and no verdict on the row.
         has_class = is_text or (self._shapes.is_labelled and bool(CLASS_NAME.fullmatch(shape[-1])))

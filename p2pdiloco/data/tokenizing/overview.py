@@ -41,6 +41,8 @@ class Overview:
         report = self.report
         if report.names_splits or report.labels or report.answer_numbers.column:
             return True
+        if data.split_column or any(map(report.may_name_splits, report.column_splits)):
+            return True
         # A second download is worth its time only if these defaults would change later rows.
         changes_rows = self.defaults.system or self.defaults.thinking.is_off
         return bool(self.chats and (changes_rows or not data.dataset))

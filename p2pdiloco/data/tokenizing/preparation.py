@@ -136,8 +136,11 @@ class Preparation:
         first = [record for _, record in head]
         overview, data = self._overview(first, progress, has_more=bool(following))
         if data != self._data:
+            has_other_rows = data.split_column != self._data.split_column
             self._adopt(data)
             self._report.restore(before)
+            if has_other_rows:
+                return self.examples(progress)
             records = self._reader.records(self._sources, self._report, meter.on_bytes)
         self.defaults = overview.defaults
         self._chats_to_try = overview.chats

@@ -190,3 +190,42 @@ def test_a_file_that_only_the_word_of_a_split_sets_apart_is_held_out(names: list
 
 def test_test_rows_among_blank_cells_are_held_out() -> None:
     assert prepared(as_csv({"": rows("ab"), "test": rows("x")})) == ("ab", "x")
+
+
+@pytest.mark.parametrize("column", ["dataset", "fold", "type", "train_test", "Usage"])
+def test_any_column_of_split_names_is_followed(
+    column: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 400)
+    items = in_column({"Training": rows("abcdefg"), "PublicTest": rows("x")}, column)
+    datasets.Dataset.from_list(items).to_parquet("all.parquet")
+    for path in (as_lines("all.jsonl", items), "all.parquet"):
+        assert prepared(path) == ("abcdefg", "x")
+        assert prepared(path, split="all") == ("abcdefgx", "")
+    with pytest.raises(UserError, match=f"data.split_column={column.lower()}"):
+        list(read_prompts(path, DataSpec(), Path(), DataReport()))
+    assert len(list(held_out_prompts(path, DataSpec(split_column=column), Path()))) == 1
+
+
+@pytest.mark.parametrize("field", ["split", "fold"])
+def test_metadata_may_name_the_split(field: str) -> None:
+    splits = {"a": "train", "x": "test"}
+    items: list[Any] = [rows(row)[0] | {"metadata": {field: splits[row]}} for row in splits]
+    assert prepared(as_lines("all.jsonl", items)) == ("a", "x")
+
+
+def test_answers_and_topics_are_no_splits() -> None:
+    answers = [{"prompt": "a?", "answer": "train"}, {"prompt": "b?", "answer": "test"}]
+    assert prepared(as_lines("all.jsonl", answers)) == ("ab", "")
+    topics = in_column({"train": rows("a"), "test": rows("b"), "bus": rows("c")}, "topic")
+    assert prepared(as_lines("all.jsonl", topics)) == ("abc", "")
+
+
+def test_a_column_is_valid_is_refused_until_it_is_settled() -> None:
+    path = as_lines("all.jsonl", in_column({"False": rows("ab"), "True": rows("x")}, "is_valid"))
+    with pytest.raises(UserError, match=r"data.split_column=is_valid .*data.split=all"):
+        prepared(path)
+    assert prepared(path, split_column="is_valid") == ("ab", "x")
+    assert prepared(path, split="all") == ("abx", "")
+    with pytest.raises(UserError, match="no row has a split in is_vaild"):
+        prepared(path, split_column="is_vaild")
