@@ -139,7 +139,7 @@ class _PromptReader(FileReader[PromptRow]):
         # Reward functions may take any value, but an empty cell that stands in for an error would
         # mislead them.
         checked = [name for name, cell in row.items() if name == "prompt" or cell == ""]
-        for warning in value_warnings(row, checked, ["prompt"]):
+        for warning in value_warnings(row, checked, ["prompt"], nan_is_text=self._data.nan_is_text):
             self._report.warn(warning, origin)
         prompt = row.get("prompt")
         if not is_blank(prompt):

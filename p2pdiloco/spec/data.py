@@ -45,6 +45,7 @@ TEXT_KEYS = (
     "label_means",
     "answer_numbers",
     "split_column",
+    "nan_is_text",
     "chosen_column",
     "rejected_column",
 )
@@ -117,6 +118,8 @@ class DataSpec(Section):
     split_column: str | None = added(None)
     """The column that names each row's split, such as `fold`, `metadata.usage` or `is_valid`, where
     neither its name nor its values show it."""
+    nan_is_text: bool = added(False)
+    """Learn values such as NaN, NULL and #N/A as they are. Otherwise they count as missing."""
     skip_bad_rows: bool = added(False)
     """Train even if more than 1 % of the rows cannot be read, and leave those out."""
     system: str | None = added(None)

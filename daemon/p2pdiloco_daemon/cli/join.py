@@ -322,6 +322,13 @@ def _add_own_data_options(parser: argparse.ArgumentParser) -> None:
     _add_setting(group, "label_means", "WHAT", "a column label is a class, or a verdict")
     _add_setting(group, "answer_numbers", "HOW", "answers count from-0 or from-1, or are text")
     group.add_argument(
+        "--nan-is-text",
+        dest="set",
+        action="append_const",
+        const="data.nan_is_text=true",
+        help="learn values such as NaN and NULL, which otherwise count as missing",
+    )
+    group.add_argument(
         "--skip-bad-rows",
         dest="set",
         action="append_const",

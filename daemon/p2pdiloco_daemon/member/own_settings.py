@@ -6,7 +6,14 @@ COLUMN_KEYS = (
     *("prompt_column", "completion_column", "chosen_column", "rejected_column"),
     *("text_column", "messages_column", "image_column", "label_column"),
 )
-ROW_KEYS = ("split", "split_column", "label_means", "answer_numbers", "skip_bad_rows")
+ROW_KEYS = (
+    "split",
+    "split_column",
+    "label_means",
+    "answer_numbers",
+    "nan_is_text",
+    "skip_bad_rows",
+)
 """The keys that settle a doubt about certain rows. Those of the run do not apply to a member's."""
 OTHER_KEYS = ("header", "encoding", "system", "question", "labelled", "class_names", "max_tokens")
 

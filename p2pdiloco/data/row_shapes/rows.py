@@ -90,6 +90,7 @@ _KEYS_OF_ALL_FILES = {
     "split_column",
     "label_means",
     "answer_numbers",
+    "nan_is_text",
     "skip_bad_rows",
 }
 """The keys of [data] that also apply to a file without the named columns."""
@@ -124,6 +125,7 @@ class Shapes:
         self.has_header = data.header
         self.label_means = data.label_means
         self.answer_numbers = data.answer_numbers
+        self.nan_is_text = data.nan_is_text
         self.skips_bad_rows = data.skip_bad_rows
         self.chosen = (column_name(data.chosen_column),) if data.chosen_column else CHOSEN
         self.rejected = (column_name(data.rejected_column),) if data.rejected_column else REJECTED
@@ -330,7 +332,7 @@ class RowConverter:
         _require_learnt(marks)
         others = {name: value for name, value in others.items() if name not in marks}
         required = shape[-1:] if len(shape) > 2 else shape  # One of several inputs may be missing.
-        warnings = list(value_warnings(cells, used, required))
+        warnings = list(value_warnings(cells, used, required, nan_is_text=self._shapes.nan_is_text))
         if choices:
             record, about_content = self._multiple_choice(cells, shape, choices, origin)
         else:
@@ -382,7 +384,8 @@ class RowConverter:
             is_pair=is_pair,
             joins_calls=self._shapes.has_rules_of_0_7,
         )
-        require_answers(conversation)
+        if not self._shapes.nan_is_text:
+            require_answers(conversation)
         remarks += [Change(f"column {shown(name)} is written as JSON") for name in nested]
         return conversation, remarks
 

@@ -17,9 +17,14 @@ CLASS_NUMBERS = (
 )
 
 _MISSING = re.compile(
-    r"nan|NaN|NaT|<NA>|\\N|(\[object Object\],?)+|#(N/A|NV|NAME\?|DIV/0!|[A-Z]{3,8}!)|Err:\d{3}"
+    r"nan|NaN|NaT|<NA>|null|NULL|\\N|(\[object Object\],?)+"
+    r"|#(N/A|NV|NAME\?|DIV/0!|[A-Z]{3,8}!)|Err:\d{3}"
 )
-"""Matches what programs write for a missing value. "None" and "null" may be real answers."""
+"""Matches what programs write for a missing value. "None" and "NA" are usual classes."""
+_A_MISSING_VALUE = (
+    "a missing value, such as NaN, NULL or #N/A (to learn it as text, add --nan-is-text or set "
+    "data.nan_is_text)"
+)
 
 _LOOKS = {
     "a missing value, such as NaN or NULL": r"(nan|NaN|NaT|<NA>|null|NULL|-?inf|\\N)\Z",
@@ -41,12 +46,16 @@ _PATTERNS = {looks: re.compile(pattern) for looks, pattern in _LOOKS.items()}
 
 
 def value_warnings(
-    cells: Mapping[str, JsonValue], used: Iterable[str], required: Collection[str]
+    cells: Mapping[str, JsonValue],
+    used: Iterable[str],
+    required: Collection[str],
+    *,
+    nan_is_text: bool,
 ) -> Iterator[str]:
     """Yields warnings about the cells of the `used` columns.
 
     Raises RowError if a cell cannot be learnt, unless it counts as empty and its column is not
-    `required`.
+    `required`. With `nan_is_text`, no text counts as a missing value.
     """
     for name in used:
         cell = cells[name]
@@ -56,7 +65,8 @@ def value_warnings(
                 raise RowError(problem)
             yield f"{problem}, and counts as empty"
         elif name in required and isinstance(cell, str) and _MISSING.fullmatch(cell.strip()):
-            raise RowError(f"column {shown(name)} holds a missing value, such as nan or #N/A")
+            if not nan_is_text:
+                raise RowError(f"column {shown(name)} holds {_A_MISSING_VALUE}")
         elif not holds_messages(cell):
             for value in _leaves(cell):
                 warning = _warning(value, name)
@@ -69,7 +79,7 @@ def require_answers(chat: Conversation) -> None:
     for index, message in enumerate(chat.messages):
         is_learnt = message["role"] == "assistant" and index not in chat.context_turns
         if is_learnt and _MISSING.fullmatch(str(message["content"]).strip()):
-            raise RowError("an answer is a missing value, such as nan or [object Object]")
+            raise RowError(f"an answer is {_A_MISSING_VALUE}")
 
 
 def with_class_names(value: JsonValue) -> JsonValue:

@@ -121,6 +121,14 @@ def _add_data_options(parser: argparse._ActionsContainer) -> None:
         "downloaded nor read (default: all of it)",
     )
     parser.add_argument(
+        "--nan-is-text",
+        dest="data.nan_is_text",
+        action="store_const",
+        const=True,
+        help="learn values such as NaN and NULL, which otherwise count as missing "
+        "(data.nan_is_text)",
+    )
+    parser.add_argument(
         "--skip-bad-rows",
         dest="data.skip_bad_rows",
         action="store_const",

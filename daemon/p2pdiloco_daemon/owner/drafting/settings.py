@@ -55,7 +55,11 @@ SETTING_FLAGS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
 }
 """For each spec key: its flags, separated by spaces, their type, metavar and help text."""
 
-SWITCH_FLAGS = {"data.header": "--no-header", "data.skip_bad_rows": "--skip-bad-rows"}
+SWITCH_FLAGS = {
+    "data.header": "--no-header",
+    "data.nan_is_text": "--nan-is-text",
+    "data.skip_bad_rows": "--skip-bad-rows",
+}
 """The flags that take no value, by the spec key that they set."""
 
 

@@ -223,7 +223,20 @@ def test_the_rows_of_a_sheet_that_cannot_be_read_are_bad_if_it_is_data(title: st
     assert len(Learnt(PAIR, paths=("book.xlsx",), skip_bad_rows=title == "February").targets) == 5
 
 
-@pytest.mark.parametrize("answer", ["None", "null", "N/A", "Nan"])
+@pytest.mark.parametrize("ending", ["jsonl", "csv"])
+@pytest.mark.parametrize("answer", ["NULL", "null", "NaN"])
+def test_a_missing_value_is_refused_until_a_flag_drops_or_learns_it(
+    answer: str, ending: str
+) -> None:
+    pairs = [PAIR, PAIR | {"completion": answer}]
+    for rows in (pairs, [answered("good"), answered(answer)]):
+        with pytest.raises(UserError, match=r"(?s)--nan-is-text.*--skip-bad-rows"):
+            Learnt(*rows, ending=ending)
+        assert Learnt(*rows, ending=ending, skip_bad_rows=True).targets == ["good"]
+        assert Learnt(*rows, ending=ending, nan_is_text=True).targets == ["good", answer]
+
+
+@pytest.mark.parametrize("answer", ["None", "N/A", "Nan"])
 def test_an_answer_that_may_name_a_class_is_learnt(answer: str) -> None:
     assert Learnt(answered(answer), PAIR | {"completion": answer}).targets == [answer] * 2
 

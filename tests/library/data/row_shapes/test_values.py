@@ -323,7 +323,7 @@ def test_pictures_and_other_bytes_are_refused_as_text() -> None:
 @pytest.mark.parametrize(
     "value",
     [
-        *("inf", "NULL", "b'\\x89PNG'", "a\0b"),
+        *("inf", "b'\\x89PNG'", "a\0b"),
         *("data:image/png;base64,AAAA", "cats/001.JPG", ["a", None], {"path": "a.wav"}),
     ],
     ids=ascii,
