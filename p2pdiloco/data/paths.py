@@ -214,14 +214,17 @@ class Search:
                 continue
             if exclusions.is_hidden(name) and not part.startswith("."):
                 self._report.skip(exclusions.HIDDEN, shown(folder / name))
-            elif has_splits and name != self._split and not self._may_be_held_out(name):
+            elif has_splits and not self._reads_split(name):
                 self._report.skip(f'not part of data.split "{self._split}"', shown(folder / name))
             else:
                 remaining_parts = parts if part == "**" else parts[1:]
                 if not self.leaves_out(folder / name, remaining_parts):
                     yield from self.below(folder / name, remaining_parts)
 
-    def _may_be_held_out(self, name: str) -> bool:
+    def _reads_split(self, name: str) -> bool:
+        """Returns whether this split of a saved dataset may be trained on or held out."""
+        if self._split == name or self._split.partition("-")[0] == "all":
+            return True
         return self._split == TRAIN and split_named(name) in EVALUATION_SPLITS
 
     def leaves_out(self, path: Path, parts: tuple[str, ...] = ()) -> bool:

@@ -108,6 +108,7 @@ def prepared(*paths: str, **keys: Any) -> tuple[str, str]:
 def test_validation_rows_are_held_out_and_test_rows_stay_unused(form: str) -> None:
     path = FORMS[form]({"train": rows("abc"), "Test": rows("xy"), "val": rows("vw")})
     assert prepared(path) == ("abc", "vw")
+    assert prepared(path, split="all") == ("abcvwxy", "")
     assert prepared(path, eval_paths=(as_lines("quiz.jsonl", rows("q")),)) == ("abc", "q")
     assert prepared(as_lines("more.jsonl", rows("m")), eval_paths=(path,)) == ("m", "vw")
 
