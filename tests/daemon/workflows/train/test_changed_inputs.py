@@ -172,7 +172,7 @@ def test_any_change_of_content_leads_to_a_new_run_that_is_found_again(
     assert (file_of(job), file_of(str(old))) == (new, old)
 
 
-@pytest.mark.parametrize("data", ["rows", "."])
+@pytest.mark.parametrize("data", ["rows", ". --set data.split=all-eval"])
 def test_files_that_are_touched_copied_or_not_read_are_no_change(
     data: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
