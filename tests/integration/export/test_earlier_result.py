@@ -21,6 +21,7 @@ from peft import (
 )
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers.utils.hub import hf_api
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.probes import probe_logits
@@ -133,6 +134,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalHub]:
     """A hub that has the base as some/base, with an empty cache."""
     with local_hub() as hub:
         hub.publish("some/base", Path("base"))
+        monkeypatch.setattr(hf_api(), "endpoint", hub.url)  # transformers keeps its own client.
         template = hub.url + "/{repo_id}/resolve/{revision}/{filename}"
         settings = {"ENDPOINT": hub.url, "HUGGINGFACE_CO_URL_TEMPLATE": template}
         settings |= {"HF_HUB_CACHE": str(tmp_path / "cache"), "HF_HUB_OFFLINE": False}
