@@ -219,3 +219,14 @@ def take(fields: dict[str, JsonValue], *keys: str) -> JsonValue:
         if key in fields:
             return fields.pop(key)
     return None
+
+
+def json_size(value: JsonValue | Exception) -> int:
+    """Returns about the length of a value as JSON, where a picture counts with its bytes."""
+    if isinstance(value, Binary):
+        return len(value.data)
+    if isinstance(value, dict):
+        return sum(map(json_size, [*value, *value.values()]))
+    if isinstance(value, list):
+        return sum(map(json_size, value))
+    return len(str(value)) + len('"", ')

@@ -21,7 +21,7 @@ from itertools import chain, islice, repeat
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
 
-from p2pdiloco.data.cells import Row, column_name
+from p2pdiloco.data.cells import Row, column_name, json_size
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice
 from p2pdiloco.data.checks.split_doubts import FILE
@@ -38,7 +38,7 @@ from p2pdiloco.data.formats.csv_rows import csv_rows
 from p2pdiloco.data.formats.decoding import TextDecoder, check_encoding
 from p2pdiloco.data.formats.excerpts import Quota, excerpt
 from p2pdiloco.data.formats.json_rows import JsonRows, json_format
-from p2pdiloco.data.formats.reservoir import json_size, until_full
+from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.formats.sheets import sheets
 from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows

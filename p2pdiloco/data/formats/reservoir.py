@@ -5,10 +5,6 @@ from collections.abc import Callable, Iterable, Iterator
 from random import Random
 from typing import TypeVar
 
-from pydantic import JsonValue
-
-from p2pdiloco.data.cells import Binary
-
 T = TypeVar("T")
 K = TypeVar("K")
 
@@ -49,14 +45,3 @@ def evenly_spaced(size: int, count: int) -> list[int]:
     if size <= count:
         return list(range(size))
     return [index * (size - 1) // (count - 1) for index in range(count)]
-
-
-def json_size(value: JsonValue | Exception) -> int:
-    """Returns about the length of a value as JSON, where a picture counts with its bytes."""
-    if isinstance(value, Binary):
-        return len(value.data)
-    if isinstance(value, dict):
-        return sum(map(json_size, [*value, *value.values()]))
-    if isinstance(value, list):
-        return sum(map(json_size, value))
-    return len(str(value)) + len('"", ')

@@ -25,6 +25,7 @@ from p2pdiloco.data.cells import (
     check_value,
     column_name,
     is_blank,
+    json_size,
     structured,
 )
 from p2pdiloco.data.chat.conversations import (
@@ -52,7 +53,6 @@ from p2pdiloco.data.column_names import (
     hints_of,
     is_media,
 )
-from p2pdiloco.data.formats.reservoir import json_size
 from p2pdiloco.data.limits import ACCEPT_BAD_ROWS, NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.marks import VERDICTS, label_kind, label_truth, read_marks
 from p2pdiloco.data.paths import shown

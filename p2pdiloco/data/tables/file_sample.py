@@ -15,12 +15,12 @@ from operator import itemgetter
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Row, check_value, column_name
+from p2pdiloco.data.cells import Row, check_value, column_name, json_size
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.exports import conversion_advice, is_export
 from p2pdiloco.data.column_names import CHOSEN
 from p2pdiloco.data.formats.excerpts import Quota
-from p2pdiloco.data.formats.reservoir import json_size, reservoir, until_full
+from p2pdiloco.data.formats.reservoir import reservoir, until_full
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport
