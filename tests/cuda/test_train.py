@@ -39,15 +39,17 @@ def test_two_cards_train_in_4_bits_and_a_third_exports_and_samples(
     anna = homes.join("2060", owner.line_starting(PREFIX), in_4_bits, TYPED)
     anna.until("merged work", lambda status: (status["tokens"] or {}).get("merged"))
     hers = anna.until("enough steps to learn", lambda status: status["learner"]["step"] >= 150)
-    assert setup_of(hers) == setup_of(own_node(owner)) == ("cuda", "4bit", 0)
+    ours = own_node(owner)
+    assert setup_of(hers) == setup_of(ours) == ("cuda", "4bit", 0)
     assert main(["finish", "--dir", owner.get()["directory"]]) == 0
     output_of(anna)
     assert "before training, " in output_of(owner)
     model = tmp_path / "run-model"
     assert answer_loss(model, unseen_chats()) < answer_loss(base, unseen_chats()) - 0.1
 
-    with counting() as exporting:
-        assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
+    assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
+    with counting() as exporting:  # Only the owner's node still has the rows to evaluate on.
+        assert main(["export", str(tmp_path / "ours"), "--from", ours["directory"]]) == 0
     weights = [each / "model.safetensors" for each in (model, tmp_path / "annas")]
     assert exporting.num_launches and weights[0].read_bytes() == weights[1].read_bytes()
 
