@@ -166,10 +166,7 @@ class VirtualSwarm:
     ) -> None:
         assert spec.genesis
         self.directory, self._seed = directory, seed
-        self._genesis = [
-            genesis(p, a, spec.rounds.stores_momentum, spec.features.uses_blake3)
-            for p, a in enumerate(anchors)
-        ]
+        self._genesis = [genesis(p, a, spec.rounds.stores_momentum) for p, a in enumerate(anchors)]
         digests = tuple(state.digest for state in self._genesis)
         self.spec = spec.with_genesis(spec.genesis.model_copy(update={"state_digests": digests}))
         self.owner, packed = self.identity("owner"), canonical_bytes(self.spec)

@@ -83,7 +83,7 @@ class Lockstep:
         self._task, fragments = open_task(spec, files), fragments_of(spec)
         self._spec, self._files, self._density = spec, files, density
         self._replica = replica_of(spec, fragments)
-        self._replica.put(make_state(0, 0, genesis, NO_MOMENTUM, spec.features.uses_blake3))
+        self._replica.put(make_state(0, 0, genesis, NO_MOMENTUM))
         self._anchor, self._norm_limit = genesis, 0.0
         self._genesis, self._learnt = genesis, np.zeros_like(genesis)
         trained = self._task.model()

@@ -3,8 +3,6 @@
 import hashlib
 import struct
 from dataclasses import dataclass
-from itertools import chain
-from typing import NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -16,20 +14,9 @@ from p2pdiloco.optim.vector_pieces import check_finite
 
 NO_MOMENTUM: Vector = np.empty(0, np.float32)
 
-
-class _Format(NamedTuple):
-    """What the magic of a packed state says, so that a file can be checked without the spec."""
-
-    has_momentum: bool = True
-    uses_blake3: bool = False
-
-
-_MAGICS = {
-    _Format(has_momentum=True, uses_blake3=False): b"PDS1",
-    _Format(has_momentum=False, uses_blake3=False): b"PDS2",
-    _Format(has_momentum=True, uses_blake3=True): b"PDS3",
-    _Format(has_momentum=False, uses_blake3=True): b"PDS4",
-}
+_MAGIC_WITH_MOMENTUM = b"PDS3"
+_MAGIC_WITHOUT_MOMENTUM = b"PDS4"
+"""The magic says whether a packed state has a momentum, so that no spec is needed to check it."""
 _HEADER = struct.Struct("<4sIQQ")
 """The magic, fragment, version and number of values. The anchor and momentum follow as float32."""
 
@@ -57,26 +44,20 @@ class FragmentState:
     """The outer optimizer's state. It is empty in a run that stores no momentum."""
     digest: str
     """See `state_digest`."""
-    uses_blake3: bool = False
-    """The run's feature of that name, which selects the hash."""
 
 
-def genesis(
-    fragment: int, anchor: Vector, stores_momentum: bool = True, uses_blake3: bool = False
-) -> FragmentState:
+def genesis(fragment: int, anchor: Vector, stores_momentum: bool = True) -> FragmentState:
     """Returns version 0 of a fragment: a copy of the starting weights, and zero or no momentum."""
     momentum = np.zeros(anchor.size, np.float32) if stores_momentum else NO_MOMENTUM
-    return make_state(fragment, 0, anchor.astype(np.float32), momentum, uses_blake3)
+    return make_state(fragment, 0, anchor.astype(np.float32), momentum)
 
 
-def make_state(
-    fragment: int, version: int, anchor: Vector, momentum: Vector, uses_blake3: bool = False
-) -> FragmentState:
+def make_state(fragment: int, version: int, anchor: Vector, momentum: Vector) -> FragmentState:
     """Takes ownership of the arrays, makes them read-only and digests them."""
     anchor.setflags(write=False)
     momentum.setflags(write=False)
-    digest = state_digest(fragment, version, anchor, momentum, uses_blake3)
-    return FragmentState(fragment, version, anchor, momentum, digest, uses_blake3)
+    digest = state_digest(fragment, version, anchor, momentum)
+    return FragmentState(fragment, version, anchor, momentum, digest)
 
 
 def make_finite_state(
@@ -84,30 +65,19 @@ def make_finite_state(
 ) -> FragmentState:
     """Makes a later state of `base`. Raises PayloadError for values that are not finite."""
     check_finite(anchor, momentum)
-    return make_state(base.fragment, version, anchor, momentum, base.uses_blake3)
+    return make_state(base.fragment, version, anchor, momentum)
 
 
-def state_digest(
-    fragment: int, version: int, anchor: Vector, momentum: Vector, uses_blake3: bool
-) -> str:
-    """Returns the state's digest in hex, as merge records and the run spec list it.
-
-    Runs that do not use BLAKE3 have BLAKE2b-256, or SHA-256 if they store no momentum.
-    """
+def state_digest(fragment: int, version: int, anchor: Vector, momentum: Vector) -> str:
+    """Returns the state's BLAKE3 digest in hex, as merge records and the run spec list it."""
     head = b"state" + struct.pack("<IQ", fragment, version)
-    if uses_blake3:
-        # BLAKE3 is fastest on input that is aligned with its tree, so each array is hashed apart.
-        return blake3(head + _blake3_of(anchor) + _blake3_of(momentum)).hexdigest()
-    hasher = hashlib.blake2b(head, digest_size=32) if momentum.size else hashlib.sha256(head)
-    for piece in chain(pieces(anchor), pieces(momentum)):
-        hasher.update(piece.data)
-    return hasher.hexdigest()
+    # BLAKE3 is fastest on input that is aligned with its tree, so each array is hashed apart.
+    return blake3(head + _blake3_of(anchor) + _blake3_of(momentum)).hexdigest()
 
 
 def verify_digest(state: FragmentState) -> None:
     """Raises StateDamagedError if the state's arrays no longer match its digest."""
-    arrays = state.anchor, state.momentum
-    if state_digest(state.fragment, state.version, *arrays, state.uses_blake3) != state.digest:
+    if state_digest(state.fragment, state.version, state.anchor, state.momentum) != state.digest:
         raise StateDamagedError(state)
 
 
@@ -123,12 +93,12 @@ def packed_state_bytes(num_values: int, stores_momentum: bool = True) -> int:
 
 def num_packed_values(buffer: Buffer) -> int:
     """Returns the number of values that a packed state has room for."""
-    return max(0, len(buffer) - _HEADER.size) // (8 if _format_of(buffer).has_momentum else 4)
+    return max(0, len(buffer) - _HEADER.size) // (8 if _has_momentum(buffer) else 4)
 
 
 def state_parts(state: FragmentState) -> tuple[Buffer, ...]:
     """Returns the packed state as buffers to write in order, without copying the arrays."""
-    magic = _MAGICS[_Format(state.momentum.size > 0, state.uses_blake3)]
+    magic = _magic_of(has_momentum=state.momentum.size > 0)
     header = _HEADER.pack(magic, state.fragment, state.version, state.anchor.size)
     return header, *(part.data.cast("B") for part in (state.anchor, state.momentum) if part.size)
 
@@ -145,14 +115,14 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
     size is checked before the values are read.
     """
     view = memoryview(buffer).cast("B")
-    form = _format_of(view)  # The digest tells the formats apart.
-    num_bytes = packed_state_bytes(num_values, form.has_momentum)
+    has_momentum = _has_momentum(view)  # The digest covers the momentum, and so checks this.
+    num_bytes = packed_state_bytes(num_values, has_momentum)
     if len(view) != num_bytes:
         raise PayloadError(
             f"a packed state of {len(view)} bytes; {num_values} values take {num_bytes}"
         )
     magic, got_fragment, version, count = _HEADER.unpack_from(view)
-    expected = _MAGICS[form]
+    expected = _magic_of(has_momentum)
     if (magic, got_fragment, count) != (expected, fragment, num_values):
         raise PayloadError(
             f"a packed state with header {magic!r}, fragment {got_fragment}, {count} values; "
@@ -161,17 +131,20 @@ def unpack_state(buffer: Buffer, fragment: int, num_values: int, digest: str) ->
     values = np.frombuffer(view, np.float32, offset=_HEADER.size)
     anchor = values[:num_values]
     momentum = values[num_values:]
-    state = make_state(fragment, version, anchor, momentum, form.uses_blake3)
+    state = make_state(fragment, version, anchor, momentum)
     if state.digest != digest:
         raise PayloadError(f"a packed state with digest {state.digest}; expected {digest}")
     check_finite(anchor, momentum)
     return state
 
 
-def _format_of(packed: Buffer) -> _Format:
-    """Returns the format that the magic names. `unpack_state` refuses an unknown magic."""
-    named = (form for form, magic in _MAGICS.items() if bytes(packed[: len(magic)]) == magic)
-    return next(named, _Format())
+def _magic_of(has_momentum: bool) -> bytes:
+    return _MAGIC_WITH_MOMENTUM if has_momentum else _MAGIC_WITHOUT_MOMENTUM
+
+
+def _has_momentum(packed: Buffer) -> bool:
+    """Returns what the magic says. `unpack_state` refuses an unknown magic."""
+    return bytes(packed[: len(_MAGIC_WITHOUT_MOMENTUM)]) != _MAGIC_WITHOUT_MOMENTUM
 
 
 def _blake3_of(values: Vector) -> bytes:

@@ -114,9 +114,7 @@ class Replica:
         wire: WireFormat,
         merge_rule: MergeRule,
         paced_inner_steps: int | None = None,
-        allows_zero: bool = False,
         stores_momentum: bool = True,
-        uses_blake3: bool = False,
         density: float = DENSITY_DEFAULT,
         error_decay: float = 1.0,
         error_lookahead: float = 0.0,
@@ -126,16 +124,11 @@ class Replica:
         mixes_codecs: bool = False,
         scales_outer_only: bool = False,
         counts_group_members: bool = False,
-        sends_grids: bool = False,
         weighting: scaling.Weighting = "tokens",
     ) -> None:
         """Creates a replica that holds no state yet.
 
         `paced_inner_steps` is H, and is given only in a run whose periods vary.
-
-        `allows_zero` accepts outer gradients that are zero, which come from layers that the data
-        does not reach or from rollouts with equal rewards. Otherwise such a fragment would never
-        merge, and the run could not end.
 
         `error_decay` is the share of the error buffer that enters the next contribution, and
         `error_lookahead` the share that also stays in the learner's weights.
@@ -148,12 +141,11 @@ class Replica:
         that takes the place of the momentum. With 0 there is none.
 
         With `mixes_codecs`, any payload of a sparse run may be dense, and is applied like a sparse
-        payload. With `sends_grids`, a sparse payload of a high density is a grid.
+        payload.
         """
         assert stores_momentum or outer_momentum == trend_decay == 0
         self.fragments = tuple(fragments)
         self.stores_momentum = stores_momentum
-        self.uses_blake3 = uses_blake3
         self.is_sparse = is_sparse(wire)
         self.is_robust = is_robust
         self.scratch = Allocator()
@@ -162,7 +154,6 @@ class Replica:
         self.wire = wire
         self._merge_rule = merge_rule
         self._paced_inner_steps = paced_inner_steps
-        self._allows_zero = allows_zero
         self._density = density
         self._error_lookahead = error_lookahead
         self._error_decay = error_decay
@@ -173,7 +164,6 @@ class Replica:
         self._weighting = weighting
         self.mixes_codecs = mixes_codecs and self.is_sparse
         self._may_be_dense = autoscales or self.mixes_codecs
-        self._sends_grids = sends_grids and self.is_sparse
         self._open_payloads = OpenPayloads()
         self._states: list[FragmentState | None] = [None] * len(self.fragments)
 
@@ -192,7 +182,7 @@ class Replica:
         self._states[state.fragment] = state
 
     def check_format(self, state: FragmentState) -> None:
-        """Raises PayloadError unless the state has the size and the hash function of this run."""
+        """Raises PayloadError unless the state has the sizes that this run expects."""
         size = self.fragments[state.fragment].size
         momentum_size = size if self.stores_momentum else 0
         if state.anchor.shape != (size,) or state.momentum.shape != (momentum_size,):
@@ -200,19 +190,18 @@ class Replica:
                 f"a state of {state.anchor.size} values for fragment {state.fragment}; "
                 f"expected {size}, {'with' if momentum_size else 'without'} momentum"
             )
-        if state.uses_blake3 != self.uses_blake3:
-            raise PayloadError(f"a state of fragment {state.fragment} with another run's hash")
 
     def wire_of(self, fragment: int, density: float | None = None) -> WireFormat:
         """Returns the codec for the fragment's payloads at this density.
 
-        Buffers are sent losslessly and merged by plain mean, so that a variance stays positive.
+        A sparse payload of a high density is a grid. Buffers are sent losslessly and merged by
+        plain mean, so that a variance stays positive.
         """
         if self.fragments[fragment].holds_buffers:
             return "float32"
         if density == DENSE and self.is_sparse and self._may_be_dense:
             return DENSE_WIRE
-        if self._sends_grids and density and density >= GRID_DENSITY_MIN:
+        if self.is_sparse and density and density >= GRID_DENSITY_MIN:
             return GRID_WIRE
         return self.wire
 
@@ -280,8 +269,6 @@ class Replica:
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
         length = norm_of_parts(differences(base.anchor, local))
-        if length == 0 and not self._may_be_zero(fragment):
-            raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         factor = self._clip_factor(length, base)
         clipped = (delta * factor for delta in differences(base.anchor, local))
         return encode_parts(clipped, local.size, self.wire_of(fragment, density), self._density)
@@ -302,8 +289,6 @@ class Replica:
         """
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32
-        if not self._allows_zero and not any(d.any() for d in differences(base.anchor, local)):
-            raise PayloadError(f"nothing of fragment {fragment} has changed since v{base_version}")
         lengths: list[float] = []
         decay = self._error_decay - (self._error_lookahead if lookahead is None else lookahead)
         # The *candidate* is the sum from which the values to send are chosen.
@@ -331,23 +316,16 @@ class Replica:
     def check_contribution(self, fragment: int, payload: Buffer) -> EncodedVector:
         """Opens a peer's outer gradient and checks its norm.
 
-        Raises PayloadError if the norm is too large, or is zero in a run that does not allow that.
+        Raises PayloadError if the norm is too large. It may be zero: a layer that the data does
+        not reach, or rollouts with equal rewards, must not keep a fragment from merging.
         """
         delta = self.open(fragment, payload)
-        self._check_contributed_norm(fragment, delta.norm)
+        self._check_norm(delta.norm, self._newest(fragment))
         return delta
 
     def check_outer_gradient(self, fragment: int, delta: Vector) -> None:
         """Applies the checks of `check_contribution` to a decoded outer gradient, or to a part."""
-        self._check_contributed_norm(fragment, norm(delta))
-
-    def _check_contributed_norm(self, fragment: int, length: float) -> None:
-        if length == 0 and not self._may_be_zero(fragment):
-            raise PayloadError(f"an outer gradient of fragment {fragment} that is zero")
-        self._check_norm(length, self._newest(fragment))
-
-    def _may_be_zero(self, fragment: int) -> bool:
-        return self._allows_zero or self.fragments[fragment].holds_buffers
+        self._check_norm(norm(delta), self._newest(fragment))
 
     def merge(
         self, fragment: int, parts: Sequence[tuple[Sliceable, float]], density: float | None = None
@@ -514,7 +492,7 @@ class Replica:
         self._check_norm(delta.norm / 2, base)
         if declared_norm is not None and not is_declared_norm(delta.norm, declared_norm):
             raise PayloadError(f"a merge of norm {delta.norm:g}; its record says {declared_norm:g}")
-        return make_state(fragment, base.version + 1, anchor, momentum, self.uses_blake3)
+        return make_state(fragment, base.version + 1, anchor, momentum)
 
     def _stepped(
         self, base: FragmentState, delta: EncodedVector, step: OuterStep
@@ -621,9 +599,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         wire=spec.sync.wire,
         merge_rule=spec.sync.merge,
         paced_inner_steps=spec.sync.inner_steps if spec.sync.slack_steps else None,
-        allows_zero=spec.traits.may_send_zero or spec.features.merges_zeros,
         stores_momentum=spec.rounds.stores_momentum,
-        uses_blake3=spec.features.uses_blake3,
         density=spec.sync.density,
         error_decay=spec.sync.error_decay,
         error_lookahead=spec.sync.error_lookahead,
@@ -633,7 +609,6 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         mixes_codecs=spec.traits.rolls_out and spec.rounds.are_planned,
         scales_outer_only=spec.rounds.scales_outer_only,
         counts_group_members=spec.features.counts_group_members,
-        sends_grids=spec.features.sends_grids,
         weighting=spec.sync.weighting,
     )
 

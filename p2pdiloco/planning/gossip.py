@@ -89,13 +89,9 @@ class MixSizes:
     """The number of values that Mix2 covers, in a run where it is with the partners of Mix1. The
     plan then chooses its density, and ignores `outer_bytes` and `outer_group`. It is 0 in any other
     run."""
-    counts_partners_exactly: bool = True
-    """The run's feature of that name. Without it, some sizes of swarm count too many partners."""
 
     def largest_group(self, num_members: int, size_max: int) -> int:
         """Returns the largest size among the fewest even groups of at most `size_max`."""
-        if not self.counts_partners_exactly:
-            return min(num_members, size_max)
         num_groups = math.ceil(num_members / size_max)
         return math.ceil(num_members / num_groups)
 
@@ -110,12 +106,9 @@ class MixSizes:
         """Whether a node can remember all of its partners, and so send them differences."""
         # This is log2 of the number of members, rounded up.
         num_hops = (num_members - 1).bit_length()
-        if self.counts_partners_exactly:
-            # A hop forwards and another one backwards may reach the same member.
-            hops = [sign * 2**power for power in range(num_hops) for sign in (-1, 1)]
-            num_reached = len({hop % num_members for hop in hops})
-        else:
-            num_reached = min(2 * num_hops, num_members - 1)
+        # A hop forwards and another one backwards may reach the same member.
+        hops = [sign * 2**power for power in range(num_hops) for sign in (-1, 1)]
+        num_reached = len({hop % num_members for hop in hops})
         num_distinct_partners = {"hypercube": num_hops, "exponential": num_reached, "ring": 2}
         # The other topologies are never sent differences.
         return num_distinct_partners.get(self.mix, math.inf) <= RETURNING_MAX

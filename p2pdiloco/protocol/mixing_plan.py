@@ -50,8 +50,6 @@ class GossipPlan:
     """The fragments that have tensors for Mix2; None means all."""
     sizes: MixSizes | None = None
     """The sizes of the transfers, if rounds follow the links and the run ends with a last mix."""
-    skips_lost_vectors: bool = False
-    """Whether a round ends without a lost vector, instead of waiting for another transfer."""
 
     @property
     def has_partner_mix2(self) -> bool:

@@ -61,7 +61,6 @@ def _draw_swarm(rng: random.Random) -> Swarm:
         seed="lossy",
         by_quorum=by_quorum,
         sizes=sizes,
-        skips_lost_vectors=True,
     )
     return Swarm(
         num_machines=rng.randint(3, 5),

@@ -14,7 +14,7 @@ therefore needs a field in `features.py`, which is true only for new runs.
 from dataclasses import dataclass
 
 from p2pdiloco.features import features_of
-from p2pdiloco.spec.versions import Run, has_inner_key_of_protocol_6, has_key_of_protocol_3
+from p2pdiloco.spec.versions import Run
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,8 +25,6 @@ class Rounds:
     """Learners keep training while a quorum merges."""
     are_planned: bool
     """A quorum's rounds adapt to the measured speed of the members' network links."""
-    gossip_can_adapt: bool
-    """`sync.adaptive` would have an effect on the rounds of gossip."""
     can_autoscale: bool
     """The run may scale its batch, its rates and the period between its merges."""
     autoscales: bool
@@ -51,20 +49,16 @@ def rounds_of(run: Run) -> Rounds:
     autoscales = run.inner.autoscale and sync.adaptive and can_autoscale
 
     uses_momentum = run.outer.momentum > 0 or has_outer_ema
-    # Nodes before protocol 3 expect a momentum in every state, even if it is unused.
-    always_stores_momentum = sync.gossips or not has_key_of_protocol_3(run)
 
     return Rounds(
         overlaps_merges=_overlaps_merges(run),
         are_planned=plans_rounds(run),
-        # Nodes before protocol 6 ignore `sync.adaptive` in gossip, so it counts only beside a key
-        # that keeps them out: `inner.autoscale`, `inner.muon_momentum` or the linear schedule.
-        gossip_can_adapt=has_inner_key_of_protocol_6(run),
         can_autoscale=can_autoscale,
         autoscales=autoscales,
         scales_outer_only=features.scales_outer_only and has_outer_ema,
         has_forecast=autoscales and sync.is_sparse and run.adapter is not None and has_outer_ema,
-        stores_momentum=uses_momentum or always_stores_momentum,
+        # The outer step of gossip always carries a momentum, even at a factor of 0.
+        stores_momentum=uses_momentum or sync.gossips,
     )
 
 

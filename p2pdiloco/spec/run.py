@@ -256,11 +256,6 @@ class RunSpec(Section):
                 "sync.mix2_wait_share needs sync.adaptive = true, because fixed rounds all have a "
                 "Mix2; remove the key"
             )
-        if not self.rounds.gossip_can_adapt:
-            raise ValueError(
-                'sync.mix2_wait_share needs inner.autoscale = true or inner.schedule = "linear", '
-                "without which the rounds of gossip are fixed and all have a Mix2; remove the key"
-            )
         return self
 
     @model_validator(mode="after")

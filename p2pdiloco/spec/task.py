@@ -73,8 +73,6 @@ class TaskTraits:
     """Whether the node may scale batch and rates, decay them, and average the merged models."""
     directions_agree: bool = True
     """Whether honest outer gradients on shared data point the same way."""
-    may_send_zero: bool = False
-    """Whether an honest outer gradient can be zero, so that every release accepts one."""
     rolls_out: bool = False
     """Whether every node generates, and learners step on the swarm's episodes instead of data.
     They then wait for each merge."""

@@ -49,8 +49,8 @@ def take_built(
 
 
 def genesis_state(fragment: int, anchor: Vector, spec: RunSpec) -> FragmentState:
-    """Returns version 0 of a fragment, in the run's format and with its hash."""
-    return genesis(fragment, anchor, spec.rounds.stores_momentum, spec.features.uses_blake3)
+    """Returns version 0 of a fragment, with a momentum if the run stores one."""
+    return genesis(fragment, anchor, spec.rounds.stores_momentum)
 
 
 def write_genesis(directory: Path, fragment: int, anchor: Vector, spec: RunSpec) -> str:

@@ -8,7 +8,6 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.seeded_adapter import seeded_anchor
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.storage.genesis_states import genesis_state
-from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 logger = logging.getLogger(__name__)
 
@@ -22,8 +21,8 @@ def seeded_state(spec: RunSpec, fragment: Fragment) -> FragmentState | None:
 class SeededGenesis:
     """Derives initial states, and checks them against the signed spec. Only the worker uses it.
 
-    The digests alone tell whether a run began with these values. It therefore needs no key for
-    them, and stays open to older nodes, which fetch the same states.
+    The digests alone tell whether a run began with these values. One that continues another run
+    did not, and its states are fetched.
     """
 
     def __init__(self, spec: RunSpec) -> None:
@@ -41,9 +40,7 @@ class SeededGenesis:
             return state
         self._has_differed = True
         logger.info(
-            "The adapter is fetched from peers, because the seed does not give its first weights. "
-            "That is normal for a run that began before 0.7.0.",
-            extra=ESSENTIAL,
+            "The adapter is fetched from peers, because the seed does not give its first weights."
         )
         return None
 

@@ -19,6 +19,7 @@ from typing import Any
 from p2pdiloco.recipes.inner import best_optimizer, optimizer_settings, width_of
 from p2pdiloco.recipes.releases import kinds
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.versions import has_inner_key_of_protocol_6
 
 Keys = Mapping[str, Any]
 
@@ -244,7 +245,7 @@ def _papers_gossip_keys(draft: RunSpec) -> list[str]:
     The paper is Factored Gossip DiLoCo. An empty list means that the draft gets adaptive rounds.
     The files of earlier releases all name a schedule other than `linear`, and no `autoscale`.
     """
-    if "schedule" in draft.inner.model_fields_set and not draft.rounds.gossip_can_adapt:
+    if "schedule" in draft.inner.model_fields_set and not has_inner_key_of_protocol_6(draft):
         return ["inner.schedule"]
     if "adaptive" in draft.sync.model_fields_set:
         return [] if draft.sync.adaptive else ["sync.adaptive"]

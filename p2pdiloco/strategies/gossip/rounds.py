@@ -217,9 +217,7 @@ class Gossiper:
 
     def _history(self, mix: MixId, peer: PeerId) -> LinkHistory | None:
         """Returns the history of the link, if this mix may be one-sided."""
-        if self.plan.skips_lost_vectors and mix.part == "start":
-            return self._histories[mix.fragment][peer]
-        return None
+        return self._histories[mix.fragment][peer] if mix.part == "start" else None
 
     def _period_s(self) -> float:
         return self.node.times.inner_steps * self.node.swarm_step_s()
@@ -257,7 +255,7 @@ class Gossiper:
         links = self._links_of(event.mix)
         if links:
             links.failed(event.peer, sentence(event.reason), event.hostile)
-            if event.is_lost and self.plan.skips_lost_vectors:
+            if event.is_lost:
                 self._lost(links, event.peer)
 
     def _lost(self, links: PairExchanges, peer: PeerId) -> None:

@@ -40,7 +40,7 @@ the consensus step size of CHOCO-SGD (arXiv 1902.00340)."""
 
 def follows_links(spec: RunSpec) -> bool:
     """Whether the run gossips in adaptive rounds."""
-    return spec.sync.gossips and spec.sync.adaptive and spec.rounds.gossip_can_adapt
+    return spec.sync.gossips and spec.sync.adaptive
 
 
 def gossip_autoscales(spec: RunSpec) -> bool:
@@ -57,7 +57,7 @@ def has_partner_mix2(spec: RunSpec) -> bool:
     sync = spec.sync
     is_sparse_mean = sync.is_sparse and sync.merge == "mean"
     is_adaptive_factored = sync.strategy == "factored" and follows_links(spec)
-    return spec.features.has_partner_mix2 and is_adaptive_factored and is_sparse_mean
+    return is_adaptive_factored and is_sparse_mean
 
 
 def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
@@ -80,7 +80,6 @@ def gossip_plan(spec: RunSpec, run_id: str) -> GossipPlan | None:
         by_quorum=spec.sync.strategy == "factored",
         mix2_fragments=mix2_fragments,
         sizes=mix_sizes(spec) if follows_links(spec) else None,
-        skips_lost_vectors=spec.features.skips_lost_vectors,
     )
 
 
@@ -101,7 +100,6 @@ def mix_sizes(spec: RunSpec) -> MixSizes:
         outer_group=mix2.size if mix2 else 1,
         outer_wait_share=sync.mix2_wait_share,
         partner_mix2_values=outer_size if mix2 and has_partner_mix2(spec) else 0,
-        counts_partners_exactly=spec.features.counts_partners_exactly,
     )
 
 
@@ -189,12 +187,7 @@ def mixing_bytes_per_parameter(spec: RunSpec) -> int:
 def num_remembered(spec: RunSpec) -> int:
     """Returns the most partners whose copies a node keeps. Even a ring reaches the limit, as
     members come and go."""
-    if not partners_return(spec):
-        return 0
-    if spec.features.counts_partners_exactly:
-        return RETURNING_MAX
-    # This is one too few for a large hypercube, but an upgrade must not lock a member out.
-    return min(RETURNING_MAX, PARTNERS[spec.sync.mix] + 2)
+    return RETURNING_MAX if partners_return(spec) else 0
 
 
 def _width_of(wire: WireFormat) -> int:

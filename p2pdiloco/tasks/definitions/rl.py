@@ -44,7 +44,6 @@ RL = TaskDefinition(
     rows=None,
     traits=TaskTraits(
         is_steered=False,
-        may_send_zero=True,  # All rollouts may have the same reward.
         rolls_out=True,
         grace_least_s=2.0,  # Learners are idle anyway, and rollouts take longer.
         why_not_evaluated="an RL run has no held-out loss; the members' pages show the reward",

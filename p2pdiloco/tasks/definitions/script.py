@@ -9,7 +9,6 @@ SCRIPT = TaskDefinition(
     traits=TaskTraits(
         pipeline_tag=None,
         is_steered=False,  # The script sets its own batch and learning rates.
-        may_send_zero=True,  # Layers that the data does not reach have an outer gradient of 0.
         why_not_evaluated="only the members' scripts can run the model",
     ),
     least_protocol=PROTOCOL_VERSION_MIN,

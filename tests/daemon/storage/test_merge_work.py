@@ -11,7 +11,6 @@ import pytest
 from p2pdiloco.compress import open_payloads
 from p2pdiloco.compress.codec import PIECE_VALUES, encode
 from p2pdiloco.compress.grid import GRID, GRID_WIRE, Grid
-from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.merge import Vector
@@ -33,7 +32,7 @@ def noise(seed: str) -> Vector:
     return integers.astype(np.float32) * np.float32(1e-6)
 
 
-def new_replica(sends_grids: bool = True) -> Replica:
+def new_replica() -> Replica:
     replica = Replica(
         plan_fragments({"weight": (SIZE,)}, 1, ()),
         outer_learning_rate=0.7,
@@ -41,10 +40,8 @@ def new_replica(sends_grids: bool = True) -> Replica:
         wire="sparse",
         merge_rule="normalized",
         is_robust=True,
-        uses_blake3=True,
-        sends_grids=sends_grids,
     )
-    replica.put(genesis(0, noise("anchor"), uses_blake3=True))
+    replica.put(genesis(0, noise("anchor")))
     return replica
 
 
@@ -98,9 +95,3 @@ def test_only_a_few_payloads_keep_a_few_pieces(monkeypatch: pytest.MonkeyPatch) 
     deltas = [replica.open(0, bytearray(payload)) for _ in range(10)]
     is_kept = [delta.entries(i) is delta.entries(i) for delta in deltas for i in range(2)]
     assert sum(is_kept) == open_payloads.PAYLOADS_MAX
-
-
-def test_an_older_run_refuses_a_grid_as_its_older_nodes_do() -> None:
-    payload = encode(noise("theirs"), GRID_WIRE, 1 / 4)
-    with pytest.raises(PayloadError, match="format 5"):
-        new_replica(sends_grids=False).check_contribution(0, payload)

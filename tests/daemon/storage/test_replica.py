@@ -32,8 +32,6 @@ def weights(seed: int = 0, scale: float = 0.02) -> Vector:
 def new_replica(
     wire: WireFormat = "int8",
     paced_inner_steps: int | None = None,
-    *,
-    allows_zero: bool = False,
 ) -> Replica:
     replica = Replica(
         FRAGMENTS,
@@ -42,7 +40,6 @@ def new_replica(
         wire=wire,
         merge_rule="rda",
         paced_inner_steps=paced_inner_steps,
-        allows_zero=allows_zero,
     )
     replica.put(genesis(0, weights()))
     return replica
@@ -132,21 +129,8 @@ def test_a_contribution_of_another_shape_is_refused() -> None:
         new_replica().check_contribution(0, encode(weights()[:999], "int8"))
 
 
-def test_a_learner_that_has_not_moved_contributes_nothing() -> None:
+def test_a_merge_of_nothing_makes_the_next_version() -> None:
     replica = new_replica()
-    state = replica.state(0)
-    assert state
-    with pytest.raises(PayloadError, match="nothing of fragment 0 has changed since v0"):
-        replica.encode_outer_gradient(0, 0, state.anchor)
-
-
-def test_a_zero_contribution_is_refused() -> None:
-    with pytest.raises(PayloadError, match="zero"):
-        new_replica().check_contribution(0, encode(np.zeros(SIZE, np.float32), "int8"))
-
-
-def test_where_steps_may_teach_nothing_a_merge_of_nothing_makes_the_next_version() -> None:
-    replica = new_replica(allows_zero=True)
     before = replica.state(0)
     assert before
     payload = replica.encode_outer_gradient(0, 0, before.anchor)

@@ -402,7 +402,7 @@ def test_a_fragment_that_never_changes_is_merged_like_any_other(wire: str) -> No
     spec = start(None)[0].spec
     spec = spec.model_copy(update={"sync": spec.sync.model_copy(update={"wire": wire})})
     replica, anchor = replica_of(spec, fragments_of(spec)), genesis_anchors(FIRST, spec)[0]
-    replica.put(genesis(0, anchor, spec.rounds.stores_momentum, spec.features.uses_blake3))
+    replica.put(genesis(0, anchor, spec.rounds.stores_momentum))
     if wire == "sparse":
         payload = replica.encode_with_error(0, 0, anchor, None).payload
     else:

@@ -62,7 +62,7 @@ def signed_with(key: str, value: str) -> bytes:
 def merged(spec_file: Path, deltas: list[np.ndarray]) -> np.ndarray:
     """Returns the outer gradient that a replica applies, which is its first momentum."""
     replica = replica_of(read_spec_file(spec_file), plan_fragments({"w": DELTA.shape}, 1, ()))
-    replica.put(genesis(0, np.zeros_like(DELTA), uses_blake3=replica.uses_blake3))
+    replica.put(genesis(0, np.zeros_like(DELTA)))
     sent = [replica.encode_outer_gradient(0, 0, -delta) for delta in deltas]
     payload = replica.merge(0, [(replica.check_contribution(0, each), 1.0) for each in sent])
     assert len(payload) <= replica.payload_bytes_max(0)

@@ -1,5 +1,6 @@
 """A grid carries what a list of gaps does, in about as many bytes, and is checked as strictly."""
 
+from collections.abc import Iterator
 from contextlib import suppress
 
 import numpy as np
@@ -13,10 +14,19 @@ from p2pdiloco.compress.quantize import Vector
 from p2pdiloco.compress.sparse import DENSITY_MAX, SPARSE
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.merge import norm
-from tests.fixtures.merge_fingerprints import awkward_vectors
 
 LEVELS = bytes.fromhex("803f0040")
 """1 and 2."""
+
+
+def awkward_vectors(size: int) -> Iterator[Vector]:
+    """Yields noise, ties, zeros of both signs, long gaps, and all orders of magnitude."""
+    rng = np.random.default_rng(size)
+    noise = rng.standard_normal(size, np.float32)
+    yield from (noise, noise.round(), np.sign(noise) / 3, noise * 0)
+    yield noise * (rng.random(size) < 0.01)
+    yield noise * (np.arange(size) % 9000 > 8200)
+    yield (noise * 10 ** rng.uniform(-45, 30, size)).astype(np.float32)
 
 
 def normal(size: int, seed: int = 0) -> Vector:

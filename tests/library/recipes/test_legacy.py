@@ -23,7 +23,6 @@ def test_a_new_run_is_sparse_and_adaptive(text: str) -> None:
 def test_a_file_that_0_2_0_wrote_keeps_its_meaning() -> None:
     keys = 'sync = {adaptive = true, keep_in_flight = 0.75}\ninner.schedule = "constant"'
     spec = with_defaults(draft(keys))
-    assert not spec.rounds.gossip_can_adapt
     assert (spec.sync.merge, spec.sync.error_lookahead) == ("senders", 0.25)
     assert (spec.outer.learning_rate, spec.inner.muon_learning_rate) == (0.7, 0.02)
 

@@ -19,7 +19,7 @@ def test_the_promises_hold_under_drawn_losses(seed: int) -> None:
 
 
 def pair_with_a_one_way_link() -> World:
-    plan = GossipPlan(mix1=everybody, mix2=None, seed="a", sizes=SIZES, skips_lost_vectors=True)
+    plan = GossipPlan(mix1=everybody, mix2=None, seed="a", sizes=SIZES)
     world = World(1, Swarm(num_machines=2, num_fragments=1, inner_steps=2, gossip=plan))
     first, second = world.machines
     world.mixings.losses.append(VectorLoss((first,), (second,), 1.0))

@@ -105,9 +105,9 @@ def test_a_round_begins_with_an_offer_to_its_partners() -> None:
 
 def test_a_start_that_lies_ready_is_fetched_once() -> None:
     script = gossiping(B)
-    fetch = FetchMix(MixId(0, 3, "start"), B)
-    assert fetch in script.hear(B, says("open"))
-    assert fetch not in script.hear(B, says("open"))
+    actions = script.hear(B, says("open")) + script.hear(B, says("open"))
+    fetches = [(each.mix, each.peer) for each in actions if isinstance(each, FetchMix)]
+    assert fetches == [(MixId(0, 3, "start"), B)]
 
 
 def test_an_exchange_is_told_of_until_both_have_it() -> None:
@@ -587,8 +587,8 @@ LOST = events.MixFailed(MixId(0, 3, "start"), B, "reset", is_lost=True)
 
 
 def fetching(after_s: int) -> Script:
-    """A node of a new run that has been fetching the start of B for this long."""
-    script = gossiping(B, plan=replace(PLAN, skips_lost_vectors=True))
+    """A node that has been fetching the start of B for this long."""
+    script = gossiping(B)
     script.hear(B, says("open"))
     for _ in range(after_s):
         script.beat(B, heads=heads(3))

@@ -4,7 +4,6 @@ import pytest
 
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
-from p2pdiloco.spec.versions import protocol_for_training
 from p2pdiloco.strategies.gossip.settings import (
     blocking_mix,
     gossip_plan,
@@ -48,23 +47,28 @@ def test_a_wait_share_of_0_leaves_out_mix2_and_its_memory() -> None:
     assert mixing_bytes_per_parameter(spec) == mixing_bytes_per_parameter(gossip)
 
 
-def factored_run(defaults: str | None = DEFAULTS, **sync: object) -> RunSpec:
+def factored_run(**sync: object) -> RunSpec:
     settings = SyncSpec.model_validate({"strategy": "factored", **sync})
-    return with_defaults(RunSpec(name="a", defaults=defaults, sync=settings))
+    return with_defaults(RunSpec(name="a", defaults=DEFAULTS, sync=settings))
 
 
-def test_a_new_factored_run_has_its_mix2_with_partners_and_needs_less_memory() -> None:
-    new, old = factored_run(), factored_run("0.5")
-    assert has_partner_mix2(new) and protocol_for_training(new) == 11
-    assert not has_partner_mix2(old) and not has_partner_mix2(factored_run(None))
-    assert mixing_bytes_per_parameter(new) < mixing_bytes_per_parameter(old)
+def test_a_factored_run_has_its_mix2_with_partners_which_needs_less_memory() -> None:
+    sparse, dense = factored_run(), factored_run(wire="int8")
+    assert has_partner_mix2(sparse)
+    assert mixing_bytes_per_parameter(sparse) < mixing_bytes_per_parameter(dense)
+
+
+@pytest.mark.parametrize("adaptive", [False, True])
+def test_sync_adaptive_alone_decides_whether_rounds_follow_the_links(adaptive: bool) -> None:
+    plan = gossip_plan(spec_of(strategy="gossip", adaptive=adaptive), "run")
+    assert plan and (plan.sizes is not None) == adaptive
 
 
 @pytest.mark.parametrize("keys", [{"wire": "int8"}, {"merge": "rda"}, {"adaptive": False}])
 def test_other_codecs_merge_rules_and_fixed_rounds_keep_the_mix2_of_everybody(
     keys: dict[str, object],
 ) -> None:
-    assert not has_partner_mix2(factored_run(DEFAULTS, **keys))
+    assert not has_partner_mix2(factored_run(**keys))
 
 
 @pytest.mark.parametrize(

@@ -32,12 +32,10 @@ NAMES = ("anna", "bert", "cleo", "dora")
 STEP_S = 0.25
 
 
-def new_swarm(
-    directory: Path, steps: int | None = None, defaults: str = DEFAULTS, **sync: Any
-) -> VirtualSwarm:
+def new_swarm(directory: Path, steps: int | None = None, **sync: Any) -> VirtualSwarm:
     """The run ends after so many `steps` of all members together."""
     settings = SyncSpec(**{"strategy": "gossip", **sync})
-    spec = with_defaults(RunSpec(name="new", defaults=defaults, sync=settings))
+    spec = with_defaults(RunSpec(name="new", defaults=DEFAULTS, sync=settings))
     end = EndSpec(tokens=steps and steps * TOKENS_PER_STEP)
     tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec(), "end": end}
     return drifting_swarm(directory, dict(spec.sync), outer=spec.outer, **tables)
@@ -90,12 +88,12 @@ def test_rounds_use_most_of_a_slow_link_and_learners_hardly_wait(
 
 
 @pytest.mark.parametrize(
-    ("defaults", "mix2"), [(DEFAULTS, "then 1 of 1"), exhaustive("0.5", "then 3 of 3")]
+    ("wire", "mix2"), [("sparse", "then 1 of 1"), exhaustive("int8", "then 3 of 3")]
 )
 def test_factored_blocks_in_each_round_where_that_is_cheap(
-    tmp_path: Path, defaults: str, mix2: str
+    tmp_path: Path, wire: str, mix2: str
 ) -> None:
-    swarm = new_swarm(tmp_path, defaults=defaults, strategy="factored")
+    swarm = new_swarm(tmp_path, strategy="factored", wire=wire)
 
     async def scenario() -> None:
         start(swarm, 100, 4 * (6.0,))
@@ -268,11 +266,10 @@ def delay_vectors(patch: pytest.MonkeyPatch, silence_s: Callable[[str], float]) 
     patch.setattr(VirtualExchange, "pull_vector", delayed)
 
 
-@pytest.mark.parametrize(("defaults", "is_held"), [(DEFAULTS, False), ("0.6", True)])
-def test_a_silent_loss_holds_a_round_for_long_only_in_an_old_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, defaults: str, is_held: bool
+def test_a_silent_loss_does_not_hold_a_round_for_long(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    swarm = new_swarm(tmp_path, steps=300, defaults=defaults, strategy="factored")
+    swarm = new_swarm(tmp_path, steps=300, strategy="factored")
     rng = random.Random(0)
     share = 0.3
     delay_vectors(monkeypatch, lambda _: np.inf if rng.random() < share else 0.0)
@@ -282,8 +279,8 @@ def test_a_silent_loss_holds_a_round_for_long_only_in_an_old_run(
         start(swarm, 10, 2 * (STEP_S,))
         await swarm.train(30)
         rounds = swarm.shells["anna"].node.state.rounds
-        assert (max(round_.duration_s for round_ in rounds) > 3) == is_held
-        assert any("was lost, but" in round_.reason for round_ in rounds) != is_held
+        assert max(round_.duration_s for round_ in rounds) <= 3
+        assert any("was lost, but" in round_.reason for round_ in rounds)
         share = 0.0
         await until_finished(swarm)
 
