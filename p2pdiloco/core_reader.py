@@ -75,7 +75,7 @@ class CoreReader:
     def own_seal(self) -> Seal | None:
         """Returns None unless this node is the bootstrap peer, and has sealed its model."""
         state = self._state
-        if state.orders is None or state.end.sealed_by != state.me:
+        if state.end.sealed_by != state.me:
             return None
         return Seal(state.heads, len(state.orders.orders))
 
@@ -111,11 +111,8 @@ class CoreReader:
         """Returns how long this node's merges may pause for other work, if at all."""
         return self._strategy.pause_allowance()
 
-    def orders(self) -> views.OrdersView | None:
-        """Returns None in a run that takes no orders."""
+    def orders(self) -> views.OrdersView:
         log = self._state.orders
-        if log is None:
-            return None
         return views.OrdersView(
             orders=tuple(log.orders),
             checksum=log.checksum,

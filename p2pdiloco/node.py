@@ -68,8 +68,6 @@ class Node:
     After a restart, the caller passes what the node had left on disk: `chains` has the merge
     records of each fragment, `saved` is the result of `save`, and `orders` is the log of the
     owner's orders.
-
-    If `orders` is None, the run takes no orders at all, which is not the same as an empty log.
     """
 
     def __init__(
@@ -80,7 +78,8 @@ class Node:
         now: float,
         chains: Sequence[Chain | None] = (),
         saved: Mapping[str, Any] | None = None,
-        orders: OrderLog | None = None,
+        *,
+        orders: OrderLog,
     ):
         num_fragments = len(config.genesis_digests)
         has_started = bool(saved and saved.get("started"))
@@ -233,8 +232,7 @@ class Node:
         """
         self.state.has_several_invites = bool(saved.get("several_invites"))
         self.state.end.confirmed = list(saved.get("confirmed", ()))
-        # Earlier releases saved only the confirmation.
-        self.state.end.agreed = list(saved.get("agreed", self.state.end.confirmed))
+        self.state.end.agreed = list(saved.get("agreed", ()))
         self.state.end.seal = SEAL.validate_python(saved.get("seal"))
         self.ending.partners.resume(saved.get("partners", ()))
         self.attendance.resume(saved.get("waits", {}))

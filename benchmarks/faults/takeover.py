@@ -4,7 +4,7 @@
 
 The parts are `attacks`, `churn`, and `long-stays`, which is churn ten times as slow on a tenth of
 the seeds. Those that are not named keep their stored results. All run in the simulator with kills
-and partitions, counted by invite and, as runs of 0.2.0 are, by key. A broken promise, such as an
+and partitions, with `security.robust` and, for comparison, without. A broken promise, such as an
 honest member that is named, is printed with its seed, and its run is counted apart.
 """
 
@@ -27,8 +27,8 @@ from benchmarks.harness.takeover_runs import (
 from p2pdiloco.simulation.checkers import PromiseBroken
 
 OUTPUT = RESULTS / "takeover"
-BY_KEY_SEEDS = 10
-"""The attacks on runs that count by key show only that they are real."""
+TRUSTING_SEEDS = 10
+"""The attacks on runs that are not robust show only that they are real."""
 LONGER = 10
 ATTACK_COLUMNS = ("runs", "broken", "with a ruined model", "over 5 % early", "earliest")
 EARLY_MAX = 0.05
@@ -41,28 +41,28 @@ T = TypeVar("T")
 
 def attacks(num_seeds: int, names: Sequence[str] = ATTACKS) -> Rows:
     """Each seed meets all attacks before the next, so that a fault shows early."""
-    seeds = {True: num_seeds, False: min(num_seeds, BY_KEY_SEEDS)}
+    seeds = {True: num_seeds, False: min(num_seeds, TRUSTING_SEEDS)}
     found: dict[tuple[str, bool], list[Harm]] = {each: [] for each in product(names, seeds)}
     runs = [(*case, seed) for seed in range(num_seeds) for case in found if seed < seeds[case[1]]]
     with Pool() as pool:
         for run, harms in zip(runs, pool.starmap(_attack, runs, chunksize=1), strict=True):
             found[run[:2]] += harms
-    rows = [["One of four, with ten keys", "counted by", *ATTACK_COLUMNS]]
-    for (attack, by_invite), harms in found.items():
+    rows = [["One of four, with ten keys", "robust", *ATTACK_COLUMNS]]
+    for (attack, is_robust), harms in found.items():
         ruined, shortfalls = zip(*harms, strict=True)
-        num, num_early = seeds[by_invite], sum(each > EARLY_MAX for each in shortfalls)
+        num, num_early = seeds[is_robust], sum(each > EARLY_MAX for each in shortfalls)
         counts = map(str, (num, num - len(harms), sum(ruined), num_early))
-        rows.append([attack, "invite" if by_invite else "key", *counts, f"{max(shortfalls):.1%}"])
+        rows.append([attack, "yes" if is_robust else "no", *counts, f"{max(shortfalls):.1%}"])
     return rows
 
 
-def _attack(attack: str, by_invite: bool, seed: int) -> list[Harm]:
-    return list(_kept(partial(_harm, attack, by_invite), [seed]))
+def _attack(attack: str, is_robust: bool, seed: int) -> list[Harm]:
+    return list(_kept(partial(_harm, attack, is_robust), [seed]))
 
 
-def _harm(attack: str, by_invite: bool, seed: int) -> Harm:
-    outcome = simulate_takeover(seed, attack, by_invite)
-    if by_invite and (outcome.num_ruined or outcome.shortfall):
+def _harm(attack: str, is_robust: bool, seed: int) -> Harm:
+    outcome = simulate_takeover(seed, attack, is_robust)
+    if is_robust and (outcome.num_ruined or outcome.shortfall):
         harm = f"{outcome.num_ruined} ruined, {outcome.shortfall:.1%} early"
         print(f"seed {seed}, {attack}: {harm}", flush=True)
     return outcome.num_ruined > 0, outcome.shortfall
@@ -74,10 +74,10 @@ def churn(num_seeds: int, online_s: float = ONLINE_S) -> Rows:
     def both(seed: int) -> list[Churn]:
         return [simulate_churn(seed, rule, online_s) for rule in (True, False)]
 
-    for ours, by_key in _kept(both, range(num_seeds)):
-        shares[ours.world.swarm.has_observer].append((ours.share, by_key.share, ours.scoring))
+    for ours, trusting in _kept(both, range(num_seeds)):
+        shares[ours.world.swarm.has_observer].append((ours.share, trusting.share, ours.scoring))
     title = f"Honest members, online for {online_s:.0f} s at a time"
-    rows = [[title, "runs", "merged, by invite", "by key", "points lost", "time in scores"]]
+    rows = [[title, "runs", "merged, robust", "not robust", "points lost", "time in scores"]]
     for name, pairs in zip(("with", "without"), shares.values(), strict=True):
         if pairs:
             new, old, scoring = map(fmean, zip(*pairs, strict=True))

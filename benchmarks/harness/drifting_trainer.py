@@ -26,7 +26,6 @@ from p2pdiloco.spec import (
     ModelSpec,
     OuterSpec,
     RunSpec,
-    SecuritySpec,
     SyncSpec,
     TensorLayout,
 )
@@ -117,7 +116,7 @@ def drifting_swarm(
         state_digests=("0" * 64,) * num,
         epoch_tokens=epoch_tokens,
     )
-    tables = {"outer": OuterSpec(**SPARSE_OUTER), "security": SecuritySpec(robust=True), **tables}
+    tables = {"outer": OuterSpec(**SPARSE_OUTER), **tables}
     draft = RunSpec(name="drift", model=ModelSpec(preset="tiny"), sync=settings, **tables)
     anchors = np.zeros_like(TARGET).reshape(num, -1)
     return VirtualSwarm(directory, draft.with_genesis(genesis), list(anchors), seed)

@@ -33,10 +33,10 @@ class _Step(NamedTuple):
 
 
 class _RecordingNode(Node):
-    def __init__(self, config: NodeConfig, signer: Signer, *others: Any) -> None:
-        self._second = Node(config, signer, *deepcopy(others))
+    def __init__(self, config: NodeConfig, signer: Signer, *others: Any, **named: Any) -> None:
+        self._second = Node(config, signer, *deepcopy(others), **deepcopy(named))
         self._steps: list[_Step] = []
-        super().__init__(config, signer, *others)
+        super().__init__(config, signer, *others, **named)
 
     def handle(self, event: Event, now: float) -> list[Action]:
         actions = super().handle(event, now)

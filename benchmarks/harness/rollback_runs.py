@@ -1,7 +1,7 @@
 """Simulation runs of the owner's rollback, during outages and after the run's end."""
 
 import random
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from p2pdiloco.protocol.ids import PeerId
@@ -44,7 +44,7 @@ def rollback_world(
     seed: int, strategy: str, end_tokens: int | None = None, trace: Trace | None = None
 ) -> World:
     swarm = new_world(seed, strategy, NUM_MEMBERS, end_tokens=end_tokens, has_observer=True).swarm
-    return World(seed, replace(swarm, by_invite=True), trace)
+    return World(seed, swarm, trace)
 
 
 def keep_state(world: World) -> Rollback:

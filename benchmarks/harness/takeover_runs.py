@@ -1,4 +1,4 @@
-"""Simulation runs with `security.by_invite`: one member tries to take the run, or all come and go.
+"""Simulation runs in which one member tries to take the run, or all come and go.
 
 Each raises PromiseBroken. That no honest member counts as faulty is checked after every event.
 """
@@ -104,7 +104,7 @@ class Forger:
         world, config = self._world, self._world.node(self._machine.name).state.config
         wanted = math.ceil(self._tokens(parent, end) / NUM_KEYS)
         parts = [Contributor(key, 1, 1) for key in sorted(self._keys)]
-        steps_max = steps_limit(parent, parts, config, False) // NUM_KEYS
+        steps_max = steps_limit(parent, parts, config) // NUM_KEYS
         steps = max(1, min(math.ceil(wanted / config.step_tokens_max), steps_max))
         parts = [
             Contributor(p.peer, min(wanted, steps * config.step_tokens_max), steps) for p in parts
@@ -131,7 +131,7 @@ class Forger:
             norm=min(1.0, norm_limit_after(parent) or 1.0),
             norm_limit=norm_limit_after(parent),
         )
-        return self._signed(self._with_invite(parent, record) if config.by_invite else record)
+        return self._signed(self._with_invite(parent, record) if config.is_robust else record)
 
     def _with_invite(self, parent: Record | None, record: Record) -> Record:
         """Backdates the merge, which would gain it time if its clock were believed."""
@@ -154,12 +154,12 @@ class Forger:
 
 
 def simulate_takeover(
-    seed: int, attack: str, by_invite: bool = True, strategy: str = "defaults"
+    seed: int, attack: str, is_robust: bool = True, strategy: str = "defaults"
 ) -> Takeover:
     """One member of four attacks from some time on until the run ends, during kills and partitions.
     For a heavier lineage it is cut off at first."""
     rng = random.Random(seed)
-    world = new_members(seed, by_invite, strategy)
+    world = new_members(seed, is_robust, strategy)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
     speed = sum(m.learner.tokens_per_step / m.learner.step_s for m in members)
     world.swarm = replace(world.swarm, end_tokens=int(RUN_S * speed))
@@ -185,9 +185,9 @@ def simulate_takeover(
     return Takeover(world, num_ruined, max(0.0, 1 - trained / (world.swarm.end_tokens or 1)))
 
 
-def simulate_churn(seed: int, by_invite: bool = True, online_s: float = ONLINE_S) -> Churn:
+def simulate_churn(seed: int, is_robust: bool = True, online_s: float = ONLINE_S) -> Churn:
     """Four honest members come and go, by kills or in order, and are partitioned twice."""
-    rng, world = random.Random(seed), new_members(seed, by_invite)
+    rng, world = random.Random(seed), new_members(seed, is_robust)
     members = [machine for machine in world.machines.values() if not machine.is_observer]
     schedule: list[tuple[float, faults.Fault]] = []
     total_s = NUM_SESSIONS * online_s
@@ -209,10 +209,10 @@ def simulate_churn(seed: int, by_invite: bool = True, online_s: float = ONLINE_S
     return Churn(world, merged / trained, world.model_checks.tokens_while_scoring / trained)
 
 
-def new_members(seed: int, by_invite: bool = True, strategy: str = "defaults") -> World:
+def new_members(seed: int, is_robust: bool = True, strategy: str = "defaults") -> World:
     """Half of these worlds have a bootstrap peer that follows the run."""
     swarm = new_world(seed, strategy, NUM_MEMBERS).swarm
-    return World(seed, replace(swarm, by_invite=by_invite))
+    return World(seed, replace(swarm, is_robust=is_robust))
 
 
 def _have_ended(world: World, machines: list[Machine]) -> None:

@@ -257,7 +257,7 @@ def main() -> None:
         require_lab()
         model = ModelSpec(preset=options.preset)
         draft = RunSpec(name="serving", defaults=DEFAULTS, model=model, inner=INNER, sync=SYNC)
-        measure(noise_run(draft, ["security.by_invite=false", *options.set]), options, path)
+        measure(noise_run(draft, ["security.robust=false", *options.set]), options, path)
     stored = read_json(path)
     if len(stored.get("blocks", ())) < 2 * len(ARMS):
         raise SystemExit(f"{path}.json has fewer than two rounds; run it with --rounds {ROUNDS}")

@@ -282,7 +282,7 @@ def main() -> None:
         draft = RunSpec(
             name="yielding", defaults=DEFAULTS, model=model, inner=serving.INNER, sync=SYNC
         )
-        measure(noise_run(draft, ["security.by_invite=false", *options.set]), options, path)
+        measure(noise_run(draft, ["security.robust=false", *options.set]), options, path)
     stored = read_json(path)
     if len(stored.get("blocks", ())) < 2 * len(ARMS):
         raise SystemExit(f"{path}.json has fewer than two rounds; run it with --resume")

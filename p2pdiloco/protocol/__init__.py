@@ -15,6 +15,6 @@ A few conventions hold throughout the core:
 - A `register` is the `FragmentProgress` of one fragment, and `p` is a fragment's index.
 - A method named `beat` runs once per heartbeat period, and an argument named `beats` is true once
   per period.
-- A peer id stands for a node's key. With `security.by_invite`, all keys that joined with the same
-  invite count as one member.
+- A peer id stands for a node's key. In a robust run, all keys that joined with the same invite
+  count as one member.
 """

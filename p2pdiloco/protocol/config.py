@@ -13,7 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,19 +47,18 @@ class NodeConfig:
 
     rolls_out: bool = False
     """Whether learners train on a share of rollouts and then wait for the merge, as in RL."""
-    protocol_version: int = PROTOCOL_VERSION_MIN
-    features: Features = field(default_factory=features_of)
-    """The spec's `features`. The default is that of a run of the first release."""
+    protocol_version: int = PROTOCOL_VERSION_MAX
+    features: Features = field(default=features_of(PROTOCOL_VERSION_MAX, "0.7"))
+    """The spec's `features`."""
     adaptive: Payloads | None = None
     """The payloads' sizes, if rounds adapt to links and step times. `times` then holds minimums."""
     keep_in_flight: float = 0.0
     """The share that a learner keeps of the work it does while a merge is under way."""
     follows_progress: bool = False
     """Whether learning-rate schedules count the run's steps instead of the learner's."""
-    is_robust: bool = False
-    """Whether contributions are signed, screened and bounded, and merges are audited."""
-    by_invite: bool = False
-    """Whether all keys of an invite count as one member, and unwitnessed work is checked."""
+    is_robust: bool = True
+    """Whether contributions are signed, screened and bounded, merges are witnessed and audited, and
+    all keys of an invite count as one member."""
     has_held_out: bool = True
     """Whether the run has a held-out loss, by which unwitnessed work can be checked."""
     shares_data: bool = True
@@ -91,7 +90,7 @@ class NodeConfig:
     wants_credit: bool = False
     """Whether this member agrees to have its name listed in the model card."""
     credential: Credential | None = None
-    """This node's credential, which a run that counts by invite needs."""
+    """This node's credential, which a robust run needs."""
     is_observer: bool = False
     """Whether this node only follows and serves the merges."""
     machine: int = 0

@@ -371,7 +371,7 @@ class StateReached:
     state_digest: str
     record: Record | None
     cosine: float | None = None
-    """The cosine similarity of the merge and our contribution, with `security.by_invite`."""
+    """The cosine similarity of the merge and our contribution, in a robust run."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ Sentence = Annotated[str, Field(max_length=SENTENCE_CHARS_MAX, pattern=r"^\P{Cc}
 """Text for people. It has no control characters, because logs and terminals show it."""
 FragmentIndex = Annotated[int, Field(ge=0, lt=4096)]
 OMITTED_IF_EMPTY = Field(exclude_if=lambda value: not value)
-"""Marks a field that a later release added. Omitting it keeps older runs' bytes and digests."""
+"""Marks a field that is usually empty, and then takes no bytes in a message or a record."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

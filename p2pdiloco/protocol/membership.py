@@ -167,7 +167,7 @@ class Membership:
     round_trip_s: float = 0.0
     """The round-trip time to the more distant members, as the shell measures it."""
     member_of: Callable[[PeerId], PeerId] | None = None
-    """Maps a key to its member, in a run that counts by invite.
+    """Maps a key to its member, in a robust run.
 
     Samples then count members instead of keys, and a sighting cannot contradict what a key has
     recently said itself.
@@ -216,7 +216,7 @@ class Membership:
             if member is None or incarnation < member.incarnation:
                 continue
             if incarnation > member.incarnation or sequence > member.sequence:
-                # In a run that counts by invite, a recent direct heartbeat outranks the sighting,
+                # In a robust run, a recent direct heartbeat outranks the sighting,
                 # which then only shows that the member is alive.
                 if self.member_of and now < member.heard_at + SUSPECT_MAX_S * slowness:
                     if member.left:

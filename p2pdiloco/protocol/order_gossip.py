@@ -7,7 +7,6 @@ its log of orders, so that the others can send what it has missed.
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
-from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.actions import SaveOrders
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import ORDER_BYTES_MAX, Order
@@ -17,8 +16,6 @@ from p2pdiloco.protocol.wire import ORDERS_AT_ONCE, Heartbeat, Ordered
 
 def take(node: CoreState, orders: Iterable[Order]) -> None:
     """Adds orders to our log, and passes on the new ones. Raises PeerError for a forged order."""
-    if node.orders is None:
-        raise PeerError("an order in a run that takes none")
     new: list[Order] = []
     try:
         # If an order is forged, `new` keeps the valid ones before it, and they are still announced.
@@ -33,7 +30,7 @@ def heartbeat(node: CoreState, sender: PeerId, message: Heartbeat) -> None:
     log = node.orders
     (length, checksum) = message.orders or (0, 0)
     # There is nothing to send if we have no orders, or the peer has more or the same ones.
-    if log is None or length > len(log.orders) or checksum == log.checksum or not log.orders:
+    if length > len(log.orders) or checksum == log.checksum or not log.orders:
         return
     missing = log.after(length, checksum)
     if missing is None:  # We cannot tell which orders it lacks, so we start at a random one.

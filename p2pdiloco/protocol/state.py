@@ -158,8 +158,8 @@ class CoreState:
     """The difference between the wall clock, in seconds since 1970, and `now`."""
     plan: RoundPlan | None = None
     """The period and density of an adaptive run, from the first step of any learner on."""
-    orders: OrderLog | None = None
-    """The owner's orders; None in a run that takes none."""
+    orders: OrderLog = field(kw_only=True)
+    """The owner's orders."""
     learner: LearnerView = field(default_factory=LearnerView)
     standstill: Standstill = field(default_factory=Standstill)
     trial: Trial = field(default_factory=Trial)
@@ -203,7 +203,7 @@ class CoreState:
 
     def __post_init__(self) -> None:
         self.started_at = self.now
-        if self.config.by_invite:
+        if self.config.is_robust:
             self.evidence.member_of = self.membership.member_of = self.member_of
 
     @property
@@ -240,7 +240,7 @@ class CoreState:
     def seal_in_force(self) -> Seal | None:
         """The seal that this node has accepted, unless the owner has resumed the run since."""
         seal = self.end.seal
-        return seal if seal and self.orders and seal.holds_under(self.orders) else None
+        return seal if seal and seal.holds_under(self.orders) else None
 
     @property
     def is_ending(self) -> bool:
@@ -291,8 +291,8 @@ class CoreState:
         return not heartbeat.machine or heartbeat.machine not in machines
 
     def credential_of(self, peer: PeerId) -> Credential | None:
-        """Returns the peer's credential, if it has shown one in a run that counts by invite."""
-        if peer == self.me and self.config.by_invite:
+        """Returns the peer's credential, if it has shown one in a robust run."""
+        if peer == self.me and self.config.is_robust:
             return self.config.credential
         return self.credentials.get(peer)
 
@@ -324,12 +324,12 @@ class CoreState:
 
     def is_revoked(self, peer: PeerId) -> bool:
         """Returns whether an order bans this very key. The shell refuses revoked invites."""
-        return self.orders is not None and self.orders.revocation_of(peer) is not None
+        return self.orders.revocation_of(peer) is not None
 
     @property
     def rollback(self) -> Order | None:
         """The owner's newest rollback, if it is valid for this run."""
-        order = self.orders.rollback if self.orders and self.config.by_invite else None
+        order = self.orders.rollback if self.config.is_robust else None
         return order if order and len(targets_of(order)) == len(self.registers) else None
 
     @property
@@ -349,8 +349,7 @@ class CoreState:
     @property
     def end_tokens(self) -> int | None:
         """The merged tokens after which the run ends."""
-        end = self.config.end_tokens
-        return self.orders.end_instead_of(end) if self.orders else end
+        return self.orders.end_instead_of(self.config.end_tokens)
 
     @property
     def times(self) -> SyncTimes:
@@ -413,7 +412,7 @@ class CoreState:
         That is so if the lineage is short of the end, while our own model is sound and confirmed.
         Such a lineage may replace ours only once it has been trained to the end too.
         """
-        if self.config.gossip or (self.orders and self.orders.has_finish):
+        if self.config.gossip or self.orders.has_finish:
             return False  # The end does not depend on the lineage.
         is_short = tokens_total < (self.end_tokens or 0)
         return is_short and self.is_confirmed and not any(r.distrusted for r in self.registers)

@@ -48,7 +48,7 @@ class Suspicion(NamedTuple):
     """One node's belief that a member has a fault."""
 
     peer: PeerText
-    """A key, or in a run that counts by invite also an invite."""
+    """A key, or in a robust run also an invite."""
     fault: Fault
 
 

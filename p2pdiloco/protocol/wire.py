@@ -308,7 +308,7 @@ class RoundDeclined:
     attempt: Count = 0
     kind: Literal["round_declined"] = "round_declined"
     witness: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
-    """A slow member's signature as a witness, in a run that counts by invite."""
+    """A slow member's signature as a witness, in a robust run."""
 
 
 class Descendant(NamedTuple):

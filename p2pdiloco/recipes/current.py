@@ -22,8 +22,6 @@ Recipe: TypeAlias = dict[str, Any]
 
 DEFENCES: Recipe = {
     "security.members_only": True,
-    "security.robust": True,
-    "security.by_invite": True,
 }
 
 NEWEST_RULES: Recipe = {"sync.rules": "0.7"}
@@ -130,7 +128,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
         case "quorum":
             recipe = _quorum(draft)
         case "gossip" | "factored":
-            recipe = _gossip(draft) | {"security.robust": False}  # That needs a synchronizer.
+            recipe = _gossip(draft)
         case "diloco":
             recipe = _without_rounds(_of_model(draft)) | DILOCO_ROUNDS
     if _may_split_chats(draft):

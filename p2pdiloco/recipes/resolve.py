@@ -119,8 +119,6 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
     for key, (required_key, required_value) in _ONLY_WITH.items():
         if settings[required_key] != required_value:
             settings[key] = without_recipe[key]
-    if not (settings["security.robust"] and settings["security.members_only"]):
-        settings["security.by_invite"] = given.get("security.by_invite", False)
     if not (settings["inner.autoscale"] and settings["sync.adaptive"]):
         settings["outer.trend_decay"] = without_recipe["outer.trend_decay"]
         settings["inner.batch_divisor"] = without_recipe["inner.batch_divisor"]

@@ -263,7 +263,7 @@ class Checkers:
 
     def _may_be_flagged(self, machine: Machine) -> bool:
         """Returns whether the machine, or another that counts as the same member, is faulty."""
-        if not self.world.swarm.by_invite:
+        if not self.world.swarm.has_robust_merges:
             return machine.is_faulty
         machines = self.world.machines.values()
         return any(each.is_faulty for each in machines if each.invite == machine.invite)

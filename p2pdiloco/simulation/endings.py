@@ -85,4 +85,4 @@ class Endings:
 
 
 def _num_orders(state: CoreState) -> int:
-    return len(state.orders.orders) if state.orders else 0
+    return len(state.orders.orders)

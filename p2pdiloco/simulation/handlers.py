@@ -135,7 +135,7 @@ class ActionHandlers:
 
     def _keep(self, machine: Machine, contribution: Contribution) -> None:
         """Keeps a contribution for auditors, in a run that has audits."""
-        if self.world.swarm.is_robust:
+        if self.world.swarm.has_robust_merges:
             keep_input(machine, contribution)
 
     def pull(self, machine: Machine, round_id: RoundId, peer: PeerId) -> None:

@@ -1,8 +1,7 @@
-"""Simulation runs for protocol 4 and later: random faults in robust runs and during orders.
+"""Simulation runs with random faults in each kind of rounds, and during orders.
 
 The orders tested here revoke a member, amend the learning rates, or finish the run. Meanwhile the
-machines suffer only `schedule.OUTAGES`, which leave disks and clocks alone. Runs with
-`security.robust` also screen contributions and audit merges.
+machines suffer only `schedule.OUTAGES`, which leave disks and clocks alone.
 
 Each run raises PromiseBroken on a violation. After every event, the checkers also verify that no
 honest member is flagged.
@@ -38,27 +37,24 @@ from p2pdiloco.strategies.gossip.topology import everybody, hypercube
 # For each kind of run, a function that turns a swarm with fixed rounds into that kind.
 STRATEGIES: Mapping[str, Callable[[Swarm], Swarm]] = {
     "defaults": lambda swarm: swarm.with_defaults(1_000_000),
-    "paced": lambda swarm: replace(STRATEGIES["adaptive"](swarm), slack_steps=3, by_invite=True),
+    "paced": lambda swarm: replace(STRATEGIES["adaptive"](swarm), slack_steps=3),
     "fixed": lambda swarm: swarm,
     "adaptive": lambda swarm: replace(
         swarm, adaptive=Payloads(num_values=1_000_000, density=1 / 32), keep_in_flight=0.75
     ),
     "two-stage": lambda swarm: replace(STRATEGIES["adaptive"](swarm), contributors_max=3),
     "scaled": lambda swarm: replace(
-        STRATEGIES["adaptive"](swarm), keep_in_flight=1.0, autoscales=True, by_invite=True
+        STRATEGIES["adaptive"](swarm), keep_in_flight=1.0, autoscales=True
     ),
     "scaled two-stage": lambda swarm: replace(STRATEGIES["scaled"](swarm), contributors_max=3),
     "diloco": lambda swarm: replace(swarm, blocks=True, num_fragments=1, overlap_steps=1),
     "hybrid": lambda swarm: replace(swarm, mixes_below_quorum=True, quorum=2),
     "rl": lambda swarm: replace(swarm, rolls_out=True, num_fragments=1, overlap_steps=1),
-    "gossip": lambda swarm: replace(
-        swarm, gossip=GossipPlan(mix1=hypercube, mix2=None, seed=""), is_robust=False
-    ),
+    "gossip": lambda swarm: replace(swarm, gossip=GossipPlan(mix1=hypercube, mix2=None, seed="")),
     "factored": lambda swarm: replace(
         swarm,
         gossip=GossipPlan(mix1=hypercube, mix2=everybody, seed="", by_quorum=True),
         quorum=2,
-        is_robust=False,
     ),
 }
 ORDER_AT_S = 25.0
@@ -88,7 +84,7 @@ def new_world(
     end_tokens: int | None = None,
     has_observer: bool | None = None,
 ) -> World:
-    """Returns a world with orders in which nothing has started. Its details follow the seed."""
+    """Returns a world in which nothing has started. Its details follow the seed."""
     rng = random.Random(f"swarm {seed}")
     swarm = Swarm(
         num_machines=num_machines,
@@ -96,8 +92,6 @@ def new_world(
         term_merges=rng.choice((1, 4)),
         links=rng.choice((HALL_LINKS, HOME_LINKS)),
         state_bytes=400_000,
-        takes_orders=True,
-        is_robust=True,
         end_tokens=end_tokens,
         has_observer=rng.random() < 0.5 if has_observer is None else has_observer,
     )
@@ -120,7 +114,7 @@ def simulate_defaults(seed: int, trace: Trace | None = None) -> World:
 
 
 def simulate_robust_run(seed: int, trace: Trace | None = None) -> World:
-    """Runs all kinds of fault on the robust runs of earlier releases."""
+    """Runs all kinds of fault on rounds that differ from the default ones."""
     rng = random.Random(seed)
     strategy = ("fixed", "adaptive", "two-stage", "scaled", "scaled two-stage")[seed % 5]
     return _suffer_unequally(new_world(seed, strategy, rng.randint(1, 7), trace), rng, "robust")

@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any
 
 from p2pdiloco import recipes
-from p2pdiloco.features import Rules
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning.adaptive import Payloads
@@ -24,6 +23,7 @@ from p2pdiloco.protocol.deck import SHARD_BLOCKS
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, Contributor, Record
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco.simulation.disk import WRITES_MAX, Disk, genesis_digest
 from p2pdiloco.simulation.machine import (
     BLOCK_TOKENS,
@@ -38,7 +38,6 @@ from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Qu
 from p2pdiloco.spec import DEFAULTS, RunSpec
 from p2pdiloco.spec.genesis import GenesisSpec, TensorLayout
 from p2pdiloco.spec.rl import RlSpec
-from p2pdiloco.spec.versions import COMMON_START_PROTOCOL_VERSION, protocol_for_training
 from p2pdiloco.strategies.settings import sync_times_of
 
 Trace = Callable[[float, str, str], None]
@@ -87,22 +86,17 @@ class Swarm:
     mixes_below_quorum: bool = False
     adaptive: Payloads | None = None
     """If set, rounds adapt, nodes know their uplinks, and sparse payloads vary in size."""
-    rules: Rules = "0.3"
     keep_in_flight: float = 0.0
     contributors_max: int = CONTRIBUTORS_MAX
     rolls_out: bool = False
     """Whether learners wait for the merge after H steps, as in an RL run."""
-    takes_orders: bool = False
-    """Whether the run has protocol 4, which the settings below need. Members then leave once they
-    are finished."""
-    is_robust: bool = False
+    is_robust: bool = True
+    """The value of `security.robust`, unless the swarm gossips; see `has_robust_merges`."""
     end_tokens: int | None = None
     autoscales: bool = False
-    """Protocol 6, with `adaptive`: the run scales its settings, and its rates decay."""
-    by_invite: bool = False
-    """Protocol 7, with `is_robust`: a member is an invite."""
+    """With `adaptive`: whether the run scales its settings, and its rates decay."""
     wait_for: int = 0
-    """Protocol 8: the machines that must be ready before any takes a step."""
+    """The number of machines that must be ready before any takes a step."""
     invites: tuple[str, ...] = ()
     """The invite labels of the first machines. Equal labels share an invite, and every machine
     without a label has its own invite."""
@@ -110,8 +104,6 @@ class Swarm:
     """Whether the bootstrap peer runs a node, beside `num_machines`."""
     shares_data: bool = True
     """Whether all members learn from one set of data, and not each from its own."""
-    deals_data: bool = False
-    """With `autoscales`: whether the members share out one shard of data."""
     slack_steps: int = 0
     """If this is set, each learner delays rounds by a random number of steps, up to this many."""
 
@@ -127,13 +119,8 @@ class Swarm:
             overlap_steps=sync.overlap_steps,
             quorum=sync.quorum,
             adaptive=replace(sizes, largest_share=1 / sync.num_fragments),
-            rules=sync.rules,
             keep_in_flight=sync.keep_in_flight,
-            takes_orders=True,
-            is_robust=spec.security.robust,
-            by_invite=spec.security.by_invite,
             autoscales=spec.rounds.autoscales,
-            deals_data=True,
         )
 
     def bytes_at(self, density: float | None) -> int:
@@ -148,6 +135,11 @@ class Swarm:
         return self.payload_bytes
 
     @property
+    def has_robust_merges(self) -> bool:
+        """Whether the run is robust, which needs a synchronizer."""
+        return self.is_robust and not self.gossip
+
+    @property
     def times(self) -> SyncTimes:
         return sync_times_of(self.spec)
 
@@ -159,7 +151,6 @@ class Swarm:
         sync = {key: getattr(self, key) for key in periods + others} | {
             "strategy": "diloco" if self.blocks else "quorum",
             "adaptive": bool(self.adaptive or self.autoscales),
-            "rules": self.rules,
             "pacing": "random" if self.slack_steps else "fixed",
             "gossip_below_quorum": self.mixes_below_quorum,
         }
@@ -167,28 +158,22 @@ class Swarm:
         tables: dict[str, dict[str, Any]] = {
             "sync": sync,
             "inner": {"autoscale": self.autoscales, "schedule": schedule},
-            "security": {"robust": self.is_robust, "by_invite": self.by_invite},
+            "security": {"robust": self.has_robust_merges},
             "end": {"tokens": self.end_tokens},
             "limits": {"max_contributors": self.contributors_max, "max_step_tokens": STEP_TOKENS},
         }
         new = _new_run()
         keys = {name: getattr(new, name).model_copy(update=tables[name]) for name in tables}
         fragments = range(self.num_fragments)
+        has_epochs = self.shares_data and not self.rolls_out
         keys["genesis"] = GenesisSpec(
             num_parameters=self.num_fragments,
             tensors=tuple(TensorLayout(name=str(p), shape=()) for p in fragments),
             state_digests=tuple(map(genesis_digest, fragments)),
-            epoch_tokens=BLOCK_TOKENS * SHARD_BLOCKS if self.deals_data else None,
+            epoch_tokens=BLOCK_TOKENS * SHARD_BLOCKS if has_epochs else None,
         )
-        spec = new.model_copy(update=keys | {"rl": RlSpec() if self.rolls_out else None})
-        # The run gets the lowest protocol version that has all the features in use.
-        needs = {4: self.takes_orders, 6: self.autoscales, 7: self.by_invite}
-        version = max((v for v in needs if needs[v]), default=1)
-        # Up to protocol 7 the swarm's flags decide, and from protocol 8 on the spec's keys do.
-        needed_by_keys = protocol_for_training(spec)
-        if needed_by_keys >= COMMON_START_PROTOCOL_VERSION:
-            version = needed_by_keys
-        return spec.model_copy(update={"protocol_version": version})
+        keys["protocol_version"] = PROTOCOL_VERSION_MAX
+        return new.model_copy(update=keys | {"rl": RlSpec() if self.rolls_out else None})
 
 
 def _new_run() -> RunSpec:

@@ -88,7 +88,7 @@ class World(DataPlane):
             [part[0] if part else None for part in loaded],
             # The round trip ensures that the node has saved only what JSON can hold.
             json.loads(json.dumps(disk.saved)) if disk.saved else None,
-            order_log(disk.orders) if self.swarm.takes_orders else None,
+            orders=order_log(disk.orders),
         )
         if self.swarm.adaptive:
             machine.node.state.uplink_mb_s = self.network.link(machine.name).up_mbit_s / 8
@@ -98,7 +98,7 @@ class World(DataPlane):
         self.last_seen[machine.name] = self.now
         self.tell(machine.name, f"starts for the {disk.incarnation}. time")
         self.checkers.started(machine)
-        if self.swarm.by_invite:
+        if self.swarm.has_robust_merges:
             self.read_clock(machine)
         self._discover(machine, machine.life)
         self._persist(machine)
@@ -211,7 +211,7 @@ class World(DataPlane):
                 if self.machines[name].node
                 or self.now - self.last_seen.get(name, float("-inf")) < ANNOUNCED_S
             ]
-            listed = known if self.swarm.by_invite else ()
+            listed = known if self.swarm.has_robust_merges else ()
             credentials = tuple(self.machines[name].credential for name in listed)
             self.handle(machine, events.PeersFound(tuple(known), credentials))
             again = self.now + self.swarm.discovery_s
@@ -363,7 +363,7 @@ class World(DataPlane):
                 assert_never(action)
 
     def _save_orders(self, machine: Machine) -> None:
-        assert machine.node and machine.node.state.orders
+        assert machine.node
         orders = list(machine.node.state.orders.orders)
         self.write(machine, partial(setattr, machine.disk, "orders", orders))
 

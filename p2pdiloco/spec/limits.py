@@ -2,7 +2,7 @@
 
 from typing import Self
 
-from pydantic import Field, ValidationInfo, model_validator
+from pydantic import Field, model_validator
 
 from p2pdiloco.spec.section import Section, added
 
@@ -21,21 +21,12 @@ class LimitsSpec(Section):
 class SecuritySpec(Section):
     """The run's defences; see docs/explanation/security.md."""
 
-    members_only: bool = False
+    members_only: bool = True
     """Peers serve only those who show a certificate made from an invite."""
-    robust: bool = False
-    """Contributions are bounded and screened, counts are signed, and merges are audited."""
-    by_invite: bool = added(False)
-    """A member is an invite, however many keys it has: votes, elections and the plan count by
-    invite, and what one member has merged alone is checked. It needs the other two keys."""
-
-    @model_validator(mode="after")
-    def _invites_are_known(self, info: ValidationInfo) -> Self:
-        needed = [key for key in ("members_only", "robust") if self.is_final(info, key)]
-        disabled = [key for key in needed if not getattr(self, key)]
-        if self.by_invite and disabled:
-            raise ValueError(f"by_invite needs {' and '.join(disabled)}; set by_invite = false")
-        return self
+    robust: bool = True
+    """Contributions are bounded and screened, merges are witnessed and audited, and what one member
+    has merged alone is checked. A member is an invite, however many keys it has. All this needs a
+    synchronizer, so the default is false for the strategies `gossip` and `factored`."""
 
 
 class EndSpec(Section):

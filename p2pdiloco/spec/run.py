@@ -47,8 +47,6 @@ from p2pdiloco.spec.task import (
 )
 from p2pdiloco.spec.traits import data_format_of
 from p2pdiloco.spec.versions import (
-    ORDERS_PROTOCOL_VERSION,
-    protocol_for_training,
     protocol_to_sign,
 )
 
@@ -97,7 +95,7 @@ class RunSpec(Section):
     sync: SyncSpec = SyncSpec()
     rl: RlSpec | None = None
     limits: LimitsSpec = LimitsSpec()
-    security: SecuritySpec = added(SecuritySpec())
+    security: SecuritySpec = Field(default=SecuritySpec(), validate_default=True)
     end: EndSpec = added(EndSpec())
     genesis: GenesisSpec | None = None
 
@@ -130,6 +128,17 @@ class RunSpec(Section):
             definition = task_definition(info.data["task"] or "text")
             definition.read_options(options)  # This raises if the task refuses an option.
         return options
+
+    @field_validator("security")
+    @classmethod
+    def _robustness_follows_the_strategy(
+        cls, security: SecuritySpec, info: ValidationInfo
+    ) -> SecuritySpec:
+        """Makes a run that leaves out `security.robust` robust if it has a synchronizer."""
+        if "robust" in security.model_fields_set or "sync" not in info.data:
+            return security
+        values = dict(security) | {"robust": not info.data["sync"].gossips}
+        return SecuritySpec.model_construct(security.model_fields_set, **values)
 
     @model_validator(mode="after")
     def _quorum_can_be_reached(self) -> Self:
@@ -424,14 +433,6 @@ class RunSpec(Section):
     def directions_agree(self) -> bool:
         """Whether honest outer gradients point the same way, so that an outlier is suspect."""
         return self.data.source != "own" and self.traits.directions_agree
-
-    @property
-    def takes_orders(self) -> bool:
-        """Whether members obey the owner's signed orders, such as an amendment or a rollback.
-
-        This follows from the keys and not from `protocol_version`, so it holds for a draft too.
-        """
-        return protocol_for_training(self) >= ORDERS_PROTOCOL_VERSION
 
     # ---------------------------------------------------------------- from a draft to a run
 

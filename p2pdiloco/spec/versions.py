@@ -128,16 +128,14 @@ TRAINING_REQUIREMENTS = (
     Requirement(
         ORDERS_PROTOCOL_VERSION,
         "a key of `[security]` or `[end]`",
-        lambda run: run.security != SecuritySpec() or run.end != EndSpec(),
+        lambda run: True,
     ),
     Requirement(
         STEERING_PROTOCOL_VERSION,
         "`inner.autoscale`, `inner.muon_momentum` or the schedule `linear`",
         has_inner_key_of_protocol_6,
     ),
-    Requirement(
-        INVITES_PROTOCOL_VERSION, "`security.by_invite`", lambda run: run.security.by_invite
-    ),
+    Requirement(INVITES_PROTOCOL_VERSION, "`security.robust`", lambda run: run.security.robust),
     Requirement(
         COMMON_START_PROTOCOL_VERSION,
         "`sync.wait_for`, `outer.trend_decay` or `adapter.start`",

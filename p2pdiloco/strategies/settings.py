@@ -37,7 +37,6 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         keep_in_flight=float(spec.sync.keep_in_flight) if spec.rounds.overlaps_merges else 0.0,
         follows_progress=spec.sync.adaptive,
         is_robust=spec.security.robust,
-        by_invite=spec.security.by_invite,
         has_held_out=spec.traits.has_held_out,
         shares_data=spec.shares_data,
         step_tokens_max=spec.step_tokens_max,

@@ -175,7 +175,7 @@ def make_node(
     blocks: bool = False,
     rolls_out: bool = False,
     mixes_below_quorum: bool = False,
-    takes_orders: bool = False,
+    is_robust: bool = False,
     protocol: int = PROTOCOL_VERSION_MIN,
     adaptive: Payloads | None = None,
     rules: Rules = "0.3",
@@ -199,11 +199,9 @@ def make_node(
         protocol_version=protocol,
         features=features_of(protocol, rules, bool(adaptive)),
         adaptive=adaptive,
+        is_robust=is_robust,
     )
-    if takes_orders:
-        config = replace(config, protocol_version=4, is_robust=not gossip, step_tokens_max=100)
-    orders = make_log() if takes_orders else None
-    return Node(config, FakeSigner(me), random.Random(1), 0.0, chains, saved, orders)
+    return Node(config, FakeSigner(me), random.Random(1), 0.0, chains, saved, orders=make_log())
 
 
 class Script:
@@ -264,7 +262,7 @@ def training(*peers: PeerId, version: int = 0, me: PeerId = A, **times: Any) -> 
 
 def protocol_4(*peers: PeerId, version: int = 0) -> Script:
     """The same in a robust run that takes orders."""
-    return training(*peers, version=version, takes_orders=True)
+    return training(*peers, version=version, protocol=4)
 
 
 def sent(done: Sequence[actions.Action], kind: type[M]) -> list[M]:

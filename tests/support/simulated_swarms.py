@@ -7,7 +7,7 @@ from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.strategies.gossip.topology import everybody
 
-PAIR = Swarm(num_machines=2, num_fragments=2, takes_orders=True, state_bytes=1000)
+PAIR = Swarm(num_machines=2, num_fragments=2, state_bytes=1000)
 SCALED = PAIR.with_defaults(10**6)
 SIZES = MixSizes(
     mix="GlobalM1",

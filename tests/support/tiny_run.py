@@ -33,6 +33,7 @@ from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.machine import KeyedSigner
+from p2pdiloco.simulation.owner import order_log
 from p2pdiloco.spec import GenesisSpec, ModelSpec, RunSpec, TensorLayout
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -130,8 +131,10 @@ async def open_node(
             genesis_donors=(BOOT,),
             times=TIMES,
             term_merges=2,
+            is_robust=False,
         )
-        core = kind(config, signer, random.Random(me), now, storage.resume(RUN, digests, signer))
+        chains = storage.resume(RUN, digests, signer)
+        core = kind(config, signer, random.Random(me), now, chains, orders=order_log())
         async with virtual_node(core, storage, network, QuorumHandlers) as node:
             yield node
 

@@ -140,7 +140,7 @@ def _swarm(directory: Path, case: Case, is_dealt: bool, seed: int) -> VirtualSwa
     epoch_tokens = case.num_rows * TOKENS_PER_STEP // BATCH
     sync = {"inner_steps": 20, **dict(case.sync)}
     swarm = drifting_swarm(
-        directory, sync, seed, epoch_tokens, inner=inner, security=SecuritySpec()
+        directory, sync, seed, epoch_tokens, inner=inner, security=SecuritySpec(robust=False)
     )
     names = [f"data/{shard_name(index)}" for index in range(case.num_shards)]
     files = tuple(RunFile(name=name, num_bytes=1, sha256="0" * 64) for name in names)

@@ -51,7 +51,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
-    owned.require_orders()
     rates = _rates(arguments, owned.spec)
     end_tokens = _end_tokens(arguments, owned)
     if not rates and end_tokens is None:

@@ -55,7 +55,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
-    owned.require_orders()
     if arguments.skip_evaluation:
         _skip_evaluation(owned)
         known = owned.members()

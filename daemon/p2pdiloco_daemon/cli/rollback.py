@@ -47,10 +47,10 @@ def run(arguments: argparse.Namespace) -> int:
     only_lists = not arguments.best and arguments.to is None
     purpose = Purpose.READ if only_lists else Purpose.CHANGE
     owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key, purpose)
-    if not owned.spec.security.by_invite:
+    if not owned.spec.security.robust:
         raise UserError(
-            f"the run {owned.spec.name} cannot go back, because its spec lacks "
-            "security.by_invite; start a new run from the model of `p2pdiloco export --best`"
+            f"the run {owned.spec.name} cannot go back, because its merges are not "
+            "robust; start a new run from the model of `p2pdiloco export --best`"
         )
     _ask_to_save(owned)
     disk = KeptStates(kept_folder(owned.files.directory), Scratch(None))

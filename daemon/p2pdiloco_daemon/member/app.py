@@ -235,7 +235,7 @@ async def _train(context: NodeContext, signed: SignedSpec, offloaded_bytes: int)
         seal = await watch.seal()
         rows = await asyncio.to_thread(OwnersRows.held_in, directory, signed.spec)
         if provisioner is None:
-            if rows and seal and context.orders and seal.holds_under(context.orders):
+            if rows and seal and seal.holds_under(context.orders):
                 await asyncio.to_thread(rows.delete)
             return
         opening = open_node(context, signed, storage, context.options.flags.credit)

@@ -356,7 +356,7 @@ class Status:
     completion: whole_run.Completion | None = None
     access: whole_run.Access | None = None
     orders: Sequence[whole_run.Order] | None = None
-    """The owner's last orders, newest first; None in a run that takes none."""
+    """The owner's last orders, newest first; None while the node starts."""
     learning_rates: whole_run.LearningRates | None = None
     defences: whole_run.Defences | None = None
     """None unless the run is robust."""

@@ -151,11 +151,11 @@ def _replaces(new: Certificate, saved: Certificate, orders: OrderLog) -> bool:
 def _peers_keep_old_invite(
     node_dir: NodeDirectory, new: Certificate, saved: Certificate, orders: OrderLog
 ) -> bool:
-    """Returns whether the run counts members by invite, and peers would ignore the new one."""
+    """Returns whether the run is robust, and peers would ignore the new one."""
     if supersedes(new.credential, saved.credential, orders):
         return False
     signed = node_dir.spec()
-    return signed is not None and signed.spec.security.by_invite
+    return signed is not None and signed.spec.security.robust
 
 
 def _warn_that_old_invite_stays(saved: Certificate) -> None:

@@ -64,7 +64,7 @@ class PeerContext:
 
     node_dir: NodeDirectory
     identity: Identity
-    orders: OrderLog | None
+    orders: OrderLog
     gate: Gate | None
     """None in a run that is open to anybody."""
     network: Network
@@ -182,7 +182,7 @@ async def open_node(
     status.sentence = "Reading what is on disk."
     restore = partial(
         restore_node,
-        orders=peer.orders if spec.takes_orders else None,
+        orders=peer.orders,
         is_observer=status.is_observer,
         name=status.node_name,
         wants_credit=wants_credit,

@@ -212,9 +212,8 @@ class Ending:
             self._agreed_at = None
 
     def _is_reached(self) -> bool:
-        orders = self.node.orders
         end = self.node.end_tokens
-        if (orders and orders.has_finish) or self.node.seal_in_force:
+        if self.node.orders.has_finish or self.node.seal_in_force:
             return True
         return end is not None and self._progress.tokens_merged >= end
 
@@ -269,7 +268,7 @@ class Ending:
         Only the owner's machine waits, until the owner orders the end or a deadline nears.
         """
         node = self.node
-        if self.is_finished or self._gives_up_partners or (node.orders and node.orders.has_finish):
+        if self.is_finished or self._gives_up_partners or node.orders.has_finish:
             return False
         is_owners = node.config.is_observer or node.is_beside_bootstrap_peer
         return is_owners and node.now < self._drained_at + MISSING_S

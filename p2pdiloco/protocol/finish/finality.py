@@ -19,7 +19,7 @@ def is_saved_model_final(saved: Mapping[str, Any], digests: Sequence[str]) -> bo
     A node that has stopped hears nobody, so every partner that it has saved is missing.
     """
     confirmed = saved.get("confirmed")
-    agreed = saved.get("agreed", confirmed)  # Earlier releases saved only the confirmation.
+    agreed = saved.get("agreed")
     return is_final_model(
         is_agreed=agreed == list(digests),
         is_confirmed=confirmed == list(digests),

@@ -55,7 +55,7 @@ class Partners:
             peer
             for peer in sorted(self._known)
             if not (node.is_alive(peer) or peer in node.faulty)
-            if not (node.orders and node.orders.revocation_of(peer, node.invite_of(peer)))
+            if not node.orders.revocation_of(peer, node.invite_of(peer))
         ]
 
     def names(self, peers: Iterable[PeerId]) -> list[str]:

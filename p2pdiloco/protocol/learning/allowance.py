@@ -27,8 +27,7 @@ REST_MAX_S = 60.0
 REST_MAX_PERIODS = 3
 """If nothing is merged for `REST_MAX_S` plus this many periods, the learner's limit is lifted.
 
-This applies only where the next merge may need more steps from a resting learner, as with a
-synchronizer of release 0.3.0 or a partner in gossip.
+This applies only where the next merge may need more steps from a resting learner, as in gossip.
 """
 
 
@@ -80,8 +79,7 @@ class Allowance:
         if node.wait.reason:
             return 0
         # Only adaptive rounds open without delay while all learners rest.
-        hurries = node.config.adaptive and node.config.features.merges_when_resting
-        surplus = SURPLUS if hurries else SURPLUS_UNHURRIED
+        surplus = SURPLUS if node.config.adaptive else SURPLUS_UNHURRIED
         tokens = node.wait.head_start or node.end_tokens
         left = max(0, math.ceil(self._progress.share_left((1 + surplus) * tokens)))
         return left if left or self._may_rest() else None

@@ -70,7 +70,7 @@ def hand_over(node: CoreState, register: FragmentProgress) -> None:
 
 def follow_amendments(node: CoreState) -> None:
     """Changes the inner rates once the first fragment reaches an amendment's version."""
-    if node.orders and node.orders.orders:
+    if node.orders.orders:
         version = max(register.version for register in node.registers)
         amendment = amendment_of(node.orders.amendment_for(version))
         if amendment != node.learner.amendment:
@@ -112,8 +112,7 @@ def evaluating_changed(node: CoreState, is_evaluating: bool) -> None:
     overdue rounds.
     """
     learner = node.learner
-    config = node.config
-    if not (config.features.allows_for_scores and config.by_invite) or config.gossip:
+    if not node.config.is_robust:
         return
     if is_evaluating and learner.evaluating_since is None:
         learner.evaluating_since = node.now

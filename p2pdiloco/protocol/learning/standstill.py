@@ -1,8 +1,7 @@
 """Detects a stalled learner, such as an idle notebook or a hung process.
 
 A stalled learner reports a speed of zero until its next step, like a learner that is not running.
-Every strategy of every release leaves such learners out when it plans rounds and decides which are
-due.
+Every strategy leaves such learners out when it plans rounds and decides which are due.
 """
 
 from p2pdiloco.protocol import events

@@ -9,7 +9,7 @@ Each node keeps the time itself, so a wait begins and ends without the owner's m
 carry the time that is left, and the shortest wins. A faulty member can thus end a wait early, but
 cannot prolong it.
 
-Without `security.by_invite`, as in gossip, nobody is expected before joining, and all members share
+Without `security.robust`, as in gossip, nobody is expected before joining, and all members share
 one wait.
 """
 
@@ -69,7 +69,7 @@ class Attendance:
         elapsed_s = min(node.now - self._updated_at, GAP_MAX_S)
         self._updated_at = node.now
         self._tokens_merged = tokens_merged
-        if node.config.shares_data or not node.orders:
+        if node.config.shares_data:
             return
         if not node.is_ending:
             self._present = present_invites(node)
@@ -126,7 +126,7 @@ class Attendance:
                 left_s[entry.invite] = max(0.0, left_s[entry.invite] - elapsed_s / _stretch(entry))
         for invite in left_s.keys() & self._merged:
             left_s[invite] = min(WAIT_MAX_S, left_s[invite] + REGAINED_SHARE * elapsed_s)
-        if left_s and not self._node.config.by_invite:
+        if left_s and not self._node.config.is_robust:
             # Anybody can make new keys, so all keys share one wait.
             left_s = dict.fromkeys(left_s, min(left_s.values()))
         self._left_s = left_s
@@ -164,7 +164,6 @@ class Attendance:
         Nodes of 0.7.0 wait whatever the end is, until a heartbeat tells them that no time is left.
         """
         log = self._node.orders
-        assert log
         return math.ceil(self._left_s[entry.invite]) if log.ends_by_roster else 0
 
     def _head_start(self) -> int:
@@ -175,7 +174,7 @@ class Attendance:
         way: that member would refuse anybody else's unwitnessed work for forgetting its data.
         """
         node = self._node
-        assert node.orders and node.end_tokens
+        assert node.end_tokens
         present = present_invites(node)
         credentials = filter(None, map(node.credential_of, (node.me, *node.ready_peers)))
         is_owner_present = any(each.is_owners and each.invite in present for each in credentials)
@@ -192,19 +191,17 @@ class Attendance:
         left_s = dict(waits)
         own_invite = node.invite_of(node.me)
         # Where all keys share one wait, this would end it for every absent member.
-        if node.cannot_help and node.config.by_invite and own_invite in self._left_s:
+        if node.cannot_help and node.config.is_robust and own_invite in self._left_s:
             left_s[own_invite] = 0
         return tuple((tag_of_peer(invite), seconds) for invite, seconds in left_s.items())
 
     def _is_excused(self, entry: RosterEntry) -> bool:
         """Returns whether the owner has ended this wait. Until the next roster, all are ended."""
         log = self._node.orders
-        assert log
         return entry.is_excused or log.last_start > log.roster.last_start
 
     def _is_left_behind(self, entry: RosterEntry) -> bool:
         node = self._node
-        assert node.orders
         if self._is_excused(entry) or node.orders.has_finish:
             return True
         if node.end_tokens is None:  # An invited friend can still come at any time.

@@ -54,7 +54,7 @@ class CommonStart:
         """Returns why the wait is over, or None if it goes on."""
         node = self._node
         num = self._node.config.wait_for
-        if node.is_ending or (node.orders and node.orders.has_start):
+        if node.is_ending or node.orders.has_start:
             return "the owner has ordered it"
         heard = [h for _, h in node.membership.recent_heartbeats(node.now, MEMBERS_MAX)]
         if node.is_loaded + sum(h.is_loaded for h in heard) >= num:

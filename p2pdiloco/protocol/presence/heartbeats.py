@@ -121,7 +121,7 @@ class Heartbeats:
         state = self.state
         log = self.state.orders
         self._sequence += 1
-        may_be_awaited = state.awaits_start or state.data_size or (log and log.roster.entries)
+        may_be_awaited = state.awaits_start or state.data_size or log.roster.entries
         return Heartbeat(
             run_id=state.config.run_id,
             protocol_version=self.state.config.protocol_version,
@@ -141,7 +141,7 @@ class Heartbeats:
             asks_for_time=tuple(r.index for r in state.registers if r.asks_for_time),
             wants_credit=state.config.wants_credit,
             is_observer=state.config.is_observer,
-            orders=(len(log.orders), log.checksum) if log and log.orders else None,
+            orders=(len(log.orders), log.checksum) if log.orders else None,
             suspicions=state.evidence.suspicions,
             proofs=tuple(map(tag_of_peer, state.proofs)),
             is_ending=state.is_ending,
@@ -161,8 +161,7 @@ class Heartbeats:
             is_loaded=bool(may_be_awaited) and state.is_loaded,
             data_size=state.data_size,
             waits=state.wait.left_s,
-            refuses_work=state.config.features.announces_refusals
-            and state.now < state.trial.refuses_until,
+            refuses_work=state.now < state.trial.refuses_until,
         )
 
     def _head(self, register: FragmentProgress) -> Head:

@@ -47,7 +47,6 @@ def next_roster(
     those who are fetching the base model.
     """
     log = node.orders
-    assert log
     is_full = len(log.orders) >= ORDERS_USED_MAX and isinstance(log.orders[-1].body, Roster)
     if node.is_ending or is_full:
         return None
@@ -96,7 +95,6 @@ def _end_for(before: Roster, epochs: float, epoch_tokens: int, run_tokens: float
 
 def _entries(node: CoreState, invited: Collection[str]) -> list[RosterEntry]:
     """Returns the members that have ever announced data, and then those that are only invited."""
-    assert node.orders
     listed = {each.invite: each for each in node.orders.roster.entries}
     entries = {invite: each for invite, each in listed.items() if _is_member(node, each)}
     for invite, sizes in _announced(node).items():
@@ -115,7 +113,6 @@ def _entries(node: CoreState, invited: Collection[str]) -> list[RosterEntry]:
 
 def _is_member(node: CoreState, entry: RosterEntry) -> bool:
     """Returns whether the entry's node has joined, is not revoked, and still has that invite."""
-    assert node.orders
     if entry.peer is None or node.orders.revocation_of(entry.peer, entry.invite):
         return False
     credential = node.credential_of(entry.peer)
@@ -124,7 +121,6 @@ def _is_member(node: CoreState, entry: RosterEntry) -> bool:
 
 def _announced(node: CoreState) -> dict[str, dict[PeerId, DataSize]]:
     """Returns the sizes in the heartbeats of live nodes, by invite."""
-    assert node.orders
     sizes: dict[str, dict[PeerId, DataSize]] = {}
     for member in node.membership.alive(node.now):
         invite = node.invite_of(member.peer)

@@ -63,14 +63,14 @@ def is_signed(credential: Credential, run_id: str, owner: str, verify: VerifyWit
     return verify(grant.invite, credential_bytes(run_id, peer, grant), signature)
 
 
-def supersedes(new: Credential, known: Credential, orders: OrderLog | None) -> bool:
+def supersedes(new: Credential, known: Credential, orders: OrderLog) -> bool:
     """Returns whether peers that know a key's credential accept `new` in its place.
 
     A key keeps its invite until the owner revokes that invite, or the key shows one that expires
     later. A key therefore cannot switch back and forth, and all nodes end up with the same invite
     for it.
     """
-    if orders and orders.revocation_of(known.peer, known.invite):
+    if orders.revocation_of(known.peer, known.invite):
         return True
     return new.grant.expires_at > known.grant.expires_at
 

@@ -10,9 +10,8 @@ After a network partition there can be two chains. Every node then adopts the on
 The fields of a record from `progress` on are optional, and most depend on the kind of run:
 
 - With `security.robust`, contributors sign their counts, and a merge's norm is limited; see
-  `trust/merge_limits.py`.
-- With `security.by_invite`, members of two invites witness a merge by signing its `Subject`; see
-  `trust/witnesses.py`.
+  `trust/merge_limits.py`. Members of two invites also witness a merge by signing its `Subject`;
+  see `trust/witnesses.py`.
 - In a two-stage merge, aggregators first merge a group of members each; see `group_record.py`.
 """
 
@@ -77,7 +76,7 @@ class Weight(NamedTuple):
     """The rank of a lineage. Weights are compared field by field, and the greater one wins.
 
     A lineage that follows a later rollback by the owner has a higher `epoch`, and so beats any
-    amount of work. `epoch` and `tokens_witnessed` are 0 unless the run counts by invite.
+    amount of work. `epoch` and `tokens_witnessed` are 0 unless the run is robust.
     """
 
     epoch: int = 0
@@ -105,13 +104,13 @@ class Contributor:
     attestation: Annotated[Attestation | None, OMITTED_IF_EMPTY] = None
     """The contributor's signature, in a robust run."""
     member: Annotated[int, Field(ge=0, lt=CONTRIBUTORS_MAX), OMITTED_IF_EMPTY] = 0
-    """A number that all keys of one invite share in this record, if the run counts by invite."""
+    """A number that all keys of one invite share in this record, if the run is robust."""
     examples: Annotated[int, Field(ge=0, le=EXAMPLES_MAX), OMITTED_IF_EMPTY] = 0
     """The size of the peer's own data as the synchronizer has heard it, if weights depend on it."""
 
 
 class Subject(NamedTuple):
-    """The facts about a round that its contributors sign, in a run that counts by invite.
+    """The facts about a round that its contributors sign, in a robust run.
 
     The token counts cover the lineage up to the parent, since the merge itself does not exist yet.
     """
@@ -204,13 +203,13 @@ class Record:
     epoch: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The number of the owner's rollback order that the lineage follows."""
     credentials: Annotated[tuple[Credential, ...], Field(max_length=3), OMITTED_IF_EMPTY] = ()
-    """In a run that counts by invite: the synchronizer's credential, then the `witnesses`'."""
+    """In a robust run: the synchronizer's credential, then the `witnesses`'."""
     tokens_attested: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The tokens of the witnessed merges before this one, as its contributors have signed them."""
     voucher: Annotated[Voucher | None, OMITTED_IF_EMPTY] = None
     """The proof of the last witnessed merge, if this one is unwitnessed."""
     made_at_ms: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """In a run that counts by invite, the time on the synchronizer's clock, in ms since 1970."""
+    """In a robust run, the time on the synchronizer's clock, in ms since 1970."""
     bystander: Annotated[Contributor | None, OMITTED_IF_EMPTY] = None
     """A slow member that had no new step, and witnesses the merge without being in it."""
 
@@ -253,7 +252,7 @@ class Record:
 
     @property
     def invite(self) -> str:
-        """The synchronizer's invite, in a run that counts by invite."""
+        """The synchronizer's invite, in a robust run."""
         return self.credentials[0].invite if self.credentials else ""
 
     @property

@@ -1,4 +1,4 @@
-"""Tracks which invite each key belongs to, in a run that counts its members by invite.
+"""Tracks which invite each key belongs to, in a robust run, which counts its members by invite.
 
 Credentials come from certificates and DHT records, where the shell has already checked them. The
 sightings in heartbeats carry no credentials.
@@ -19,7 +19,7 @@ CREDENTIALS_MAX = 2 * MEMBERS_MAX
 
 def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bool:
     """Records a message's credential, and returns whether the message may be handled."""
-    if not node.config.by_invite:
+    if not node.config.is_robust:
         return True
     known = node.credentials.get(sender)
     if credential and credential != known and credential.peer == sender:
@@ -33,7 +33,7 @@ def admits(node: CoreState, sender: PeerId, credential: Credential | None) -> bo
 
 def discovered(node: CoreState, credentials: Iterable[Credential]) -> None:
     """Records the credentials of unknown keys. They may be old, so they replace no known one."""
-    if not node.config.by_invite:
+    if not node.config.is_robust:
         return
     for credential in credentials:
         if credential.peer != node.me and credential.peer not in node.credentials:

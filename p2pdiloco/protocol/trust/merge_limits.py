@@ -88,18 +88,13 @@ def member_steps_limit(parts: Sequence[Contributor], config: NodeConfig, grouped
     return max(STEPS_RATIO_MAX * usual, _planned_steps(1, config))
 
 
-def steps_limit(
-    parent: Record | None, parts: Sequence[Contributor], config: NodeConfig, grouped: bool
-) -> int:
+def steps_limit(parent: Record | None, parts: Sequence[Contributor], config: NodeConfig) -> int:
     """Returns the most steps that count for all contributors together.
 
-    In a run that counts by invite, only one contributor may be far beyond H, because a synchronizer
-    can invent the others.
+    Only one contributor may be far beyond H, because a synchronizer can invent the others.
     """
     grown = int(STEPS_GROWTH * parent.tokens) // config.step_tokens_max if parent else 0
-    usual = len(parts) * STEPS_RATIO_MAX * _steps_floor(parts, config, grouped)
-    if config.by_invite:
-        usual = (len(parts) - 1 + STEPS_RATIO_MAX) * config.times.inner_steps
+    usual = (len(parts) - 1 + STEPS_RATIO_MAX) * config.times.inner_steps
     return max(usual, _planned_steps(len(parts), config), grown)
 
 
@@ -132,7 +127,7 @@ def norm_limit_after(
         return 0.0
     had_room = parent.density == DENSE and parent.is_final
     before = parent.norm_limit / (NORM_HEADROOM_DENSE if had_room else 1.0)
-    keeps_at_zero = config and config.rolls_out and config.features.zero_keeps_norm_limit
+    keeps_at_zero = config and config.rolls_out
     limit = before if keeps_at_zero and not parent.norm else next_norm_limit(parent.norm, before)
     has_room = density == DENSE and is_final
     return min(NORM_HEADROOM_DENSE * limit, NORM_LIMIT_MAX) if has_room else limit
@@ -146,8 +141,6 @@ def validation_error(record: Record, config: NodeConfig, signer: Signer | None) 
     parts = record.contributors
     if len({part.peer for part in record.signers}) < len(record.signers):
         return "it lists a contributor twice"
-    if not config.by_invite and any(part.member for part in parts):
-        return "it groups its contributors in a run that does not count by invite"
     if record.tokens < 1 or record.discounted < discount_min(parts, config, bool(record.groups)):
         return "it counts more tokens than its contributors can have"
     if record.norm > record.norm_limit > 0:
@@ -166,7 +159,7 @@ def check_successor(parent: Record | None, record: Record, config: NodeConfig) -
     if record.norm_limit != norm_limit_after(parent, record.density, record.is_final, config):
         raise PeerError(f"the norm limit of {describe(record)} does not follow from its parent")
     steps = counted_steps(record.contributors, config, bool(record.groups))
-    limit = steps_limit(parent, record.contributors, config, bool(record.groups))
+    limit = steps_limit(parent, record.contributors, config)
     if record.tokens > limit * config.step_tokens_max:
         raise PeerError(f"{describe(record)} counts far more tokens than its parent")
     if not 0 <= record.progress - (parent.progress if parent else 0) <= min(max(steps), limit):

@@ -1,8 +1,8 @@
 """Distinguishes merges that two members have signed from those that one member made alone.
 
-In a run that counts by invite, a contributor signs the `Subject` of its round: the parent, the
-lineage's version and tokens, and the elected synchronizer. A merge with such signatures from two
-invites is witnessed.
+In a robust run, a contributor signs the `Subject` of its round: the parent, the lineage's version
+and tokens, and the elected synchronizer. A merge with such signatures from two invites is
+witnessed.
 
 We assume that one of the two witnesses is honest. A witnessed record therefore proves its weight,
 and through its parent's digest every record before it. Only its own merge rests on the
@@ -114,10 +114,10 @@ def is_of_sibling(voucher: Voucher | None, record: Record) -> bool:
     return not record.witnesses and subject == record.subject
 
 
-def check_successor(parent: Record | None, record: Record, allows_sibling: bool = False) -> None:
+def check_successor(parent: Record | None, record: Record) -> None:
     """Raises PeerError unless the record's weight follows from its parent."""
     voucher = None if record.witnesses else voucher_after(parent, record.epoch)
-    if allows_sibling and is_of_sibling(record.voucher, record):
+    if is_of_sibling(record.voucher, record):
         voucher = record.voucher
     tokens_attested = tokens_attested_after(parent, record.epoch)
     if record.tokens_attested != tokens_attested or record.voucher != voucher:

@@ -66,7 +66,7 @@ def is_vit(model: ModelSpec) -> bool:
 
 def secured() -> Recipe:
     """Returns the settings that turn on all of a run's defences."""
-    return {"security.members_only": True, "security.robust": True, "security.by_invite": True}
+    return {"security.members_only": True, "security.robust": True}
 
 
 def scaled() -> Recipe:

@@ -72,7 +72,6 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
         fill("sync", SCALED)
         fill("outer", SCALED_OUTER)
         fill("inner", {"autoscale": True})
-        fill("security", {"by_invite": draft.security.robust and draft.security.members_only})
     elif is_sparse(draft, autoscales=False):
         for table, values in unscaled_sparse(draft).items():
             fill(table, values)

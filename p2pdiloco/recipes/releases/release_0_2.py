@@ -41,7 +41,7 @@ def with_defaults(draft: RunSpec, started: RunSpec | None) -> RunSpec:
 
 def could_read(draft: RunSpec) -> bool:
     """Returns whether the draft uses none of the recipe settings that were added after 0.2.0."""
-    later_keys = {"inner": {"autoscale", "muon_momentum"}, "security": {"by_invite"}}
+    later_keys = {"inner": {"autoscale", "muon_momentum"}}
     if draft.rl:
         later_keys["rl"] = {"verification"}
     for table, keys in later_keys.items():

@@ -156,7 +156,7 @@ class Gossiper:
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Takes in the sender's token counts, and lets the fetcher look for a state to copy."""
-        self.node.tally.take(heartbeat.tallies if self.node.orders else ())
+        self.node.tally.take(heartbeat.tallies)
         self.follower.heartbeat(sender, heartbeat)
 
     def records_fetched(self, event: events.RecordsFetched) -> None:
@@ -495,8 +495,7 @@ class Gossiper:
 
     def _amended_rate(self, version: int) -> float | None:
         """Returns the outer learning rate that the owner has ordered for this version, if any."""
-        orders = self.node.orders
-        return amendment_of(orders.amendment_for(version) if orders else None).outer_learning_rate
+        return amendment_of(self.node.orders.amendment_for(version)).outer_learning_rate
 
     def _end_last(self, register: FragmentProgress, round_: GossipRound) -> None:
         """Ends the run's last round at once. With an outer rate of 1, the learner's steps enter our
@@ -568,8 +567,7 @@ class Gossiper:
         if finishing and event.version == finishing.next_version:
             # Carried tokens are in our state only, and count as merged once a partner mixes it.
             node.ledger.carry(register.index, event.version)
-            if node.orders:
-                node.tally.add(node.me, event.tokens)
+            node.tally.add(node.me, event.tokens)
             if finishing.outers:
                 node.clocks.sync_s.add(node.now - finishing.closed_at)
         else:

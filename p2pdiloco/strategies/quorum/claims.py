@@ -1,4 +1,4 @@
-"""Caps the speeds that members claim in their heartbeats, in a run that counts by invite.
+"""Caps the speeds that members claim in their heartbeats, in a robust run.
 
 The plan depends on medians, which one member among several cannot move. It also depends on the
 throughput, which one member can move, because a GPU among laptops should indeed set the pace. The

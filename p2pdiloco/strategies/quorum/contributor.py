@@ -202,7 +202,7 @@ def decline(
         is_at_work = not node.ledger.pending[register.index]
     is_on_head = register.chain and register.chain.digest == parent
     is_on_trial = register.index in node.trial.fragments
-    if node.config.by_invite and is_at_work and is_on_head and not is_on_trial:
+    if node.config.is_robust and is_at_work and is_on_head and not is_on_trial:
         subject = node.trust.subject(register.index, parent, synchronizer)
         witness = witnesses.attest_as_bystander(node.signer, node.config, subject)
     if synchronizer != node.me:

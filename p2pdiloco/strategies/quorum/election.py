@@ -10,8 +10,8 @@ never claim the same attempt. Different views may elect different nodes until go
 which fencing and the choice of lineage make harmless.
 
 The hash is the logarithmic method of Schindelhauer and Schomaker (2005). A member's weight is its
-uplink rounded to a power of two, so that noise in the measurement does not change the winner. A run
-that counts by invite first draws an invite, and then one of its keys.
+uplink rounded to a power of two, so that noise in the measurement does not change the winner. A
+robust run first draws an invite, and then one of its keys.
 """
 
 import hashlib

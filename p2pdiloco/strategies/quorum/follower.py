@@ -100,7 +100,7 @@ class Follower(StateFetcher):
         register = self.node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
             return  # Gossip brings each record several times, and we check its signature only once.
-        if node.config.by_invite and record.epoch != node.epoch:
+        if node.config.is_robust and record.epoch != node.epoch:
             return  # One of us lacks a rollback order, which the next heartbeat will reveal.
         # Each of these three checks raises PeerError for an invalid record.
         check_record(record, node.config.run_id, node.signer)

@@ -49,7 +49,7 @@ class LineageChanges:
             tokens = min(head.tokens_total for head in node.heads)
             epoch = None if node.going_back else node.epoch
             node.change = LineageChange(tokens_before=tokens, epoch=epoch, active_at=node.now)
-            if node.config.by_invite:  # In other runs, the ledger cannot go back at a restart.
+            if node.config.is_robust:  # In other runs, the ledger cannot go back at a restart.
                 self._fallback.hold(self)
         node.change.has_arrived[register.index] = False
         if pursuit.source != node.me:

@@ -382,9 +382,7 @@ class ModelCheck:
         A fragment's first unwitnessed merge may come at any moment in that time, so it is added to
         the time for fetching.
         """
-        return (
-            self._last_evaluation.interval_s if self.node.config.features.allows_for_scores else 0.0
-        )
+        return self._last_evaluation.interval_s
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
         """Returns whether a member that is worth waiting for announces a better head."""
@@ -485,7 +483,7 @@ class ModelCheck:
         Such a model has forgotten our data. If we refused it, it could never learn that again.
         """
         node = self.node
-        if not (node.orders and node.orders.roster.entries):
+        if not node.orders.roster.entries:
             return False
         owners = {each.invite for each in node.credentials.values() if each.is_owners}
         partners = node.training_invites() - {node.invite_of(node.me)}

@@ -121,7 +121,7 @@ def _needs_witnesses(node: QuorumState, donor: PeerId) -> bool:
     follows.
     """
     is_trusted = donor in (node.me, node.end.sealed_by)
-    return node.config.by_invite and not is_trusted and not node.proof_against(node.me)
+    return node.config.is_robust and not is_trusted and not node.proof_against(node.me)
 
 
 def _judge_without_model(node: QuorumState, offer: RecordsFetched) -> Judgement:

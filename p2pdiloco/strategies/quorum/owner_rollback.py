@@ -108,7 +108,7 @@ def check_epoch(node: QuorumState, parent: Record | None, record: Record) -> Non
     """
     if parent and parent.epoch > record.epoch:
         raise PeerError(f"{describe(record)} goes back behind a rollback")
-    orders = node.orders.orders if node.orders and record.epoch else ()
+    orders = node.orders.orders if record.epoch else ()
     numbered = [order for order in orders if order.number == record.epoch]
     if not numbered:
         return

@@ -20,7 +20,7 @@ def next_amendment(node: QuorumState, chain: Chain) -> Order | None:
 
     It is never older than the head's.
     """
-    known = node.orders.amendment_for(chain.version + 1) if node.orders else None
+    known = node.orders.amendment_for(chain.version + 1)
     orders = filter(None, (known, chain.head.amendment if chain.head else None))
     return max(orders, key=lambda order: order.rank, default=None)
 

@@ -29,8 +29,7 @@ class Rivals:
     def begin_trial(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
         """Puts the sender on trial if it is a rival whose turn has come. Returns whether it did."""
         node = self._node
-        has_rivals = node.config.features.announces_refusals and node.config.has_held_out
-        if not (has_rivals and heartbeat.refuses_work) or heartbeat.is_checking:
+        if not (node.config.has_held_out and heartbeat.refuses_work) or heartbeat.is_checking:
             return False
         invite = PeerId(node.invite_of(sender))
         if node.is_ending or not node.ready or not self._tried.over(invite, node.now):

@@ -51,7 +51,7 @@ class Pulled:
     tokens: int
     steps: int
     invite: str = ""
-    """The contributor's invite, or "" in a run that does not count members by invite."""
+    """The contributor's invite, or "" in a run that is not robust."""
     examples: int = 0
     """The size of its data. It is fixed here, so that the merge and its record have the same."""
 
@@ -129,7 +129,7 @@ class Round:
     amendment: Order | None = None
     """The amendment in force. Like `density`, it is set when the merge begins."""
 
-    # These matter only in a run that counts members by invite.
+    # These matter only in a robust run.
     count_members: Callable[[Collection[PeerId]], int] = len
     """Counts the members behind some peer ids, for the quorum."""
     invites: Mapping[PeerId, str] = field(default_factory=dict)

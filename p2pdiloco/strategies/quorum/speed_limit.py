@@ -36,7 +36,7 @@ def tokens_left(node: QuorumState) -> float:
     """Returns how many more tokens the learner may train before it has to wait for a merge."""
     if node.deferrals:
         return 0.0
-    if not (node.config.is_robust and node.config.features.merges_when_resting):
+    if not node.config.is_robust:
         return math.inf
     unfinished = (r for r in node.registers if not node.has_reached_end(r))
     return min((_room(node, register) for register in unfinished), default=math.inf)
@@ -74,7 +74,7 @@ def _room(node: QuorumState, register: QuorumRegister) -> float:
         return math.inf
     parts = head.contributors if head else (Contributor(node.me, 1, 1),)
     share = max(1 / len(parts), head.counted_tokens_of(node.me) / head.tokens) if head else 1.0
-    steps = share * steps_limit(head, parts, config, False)
+    steps = share * steps_limit(head, parts, config)
     most = min(steps, member_steps_limit(parts, config, False)) * config.step_tokens_max
     at_risk = min(most, SHARE_AT_RISK * (node.end_tokens or 0))
     offered = min(at_risk, register.offer.tokens) if register.offer else 0
@@ -85,7 +85,7 @@ def _may_wait(node: QuorumState, register: QuorumRegister) -> bool:
     """Returns whether the run and the learner allow a merge of this fragment to be deferred."""
     config = node.config
     can_rest = config.has_held_out and not (config.rolls_out or node.learner.batches_tag)
-    is_bounded = config.by_invite and node.end_tokens is not None and not node.is_ending
+    is_bounded = config.is_robust and node.end_tokens is not None and not node.is_ending
     return can_rest and is_bounded and node.local_steps(register) > 0
 
 

@@ -130,7 +130,6 @@ class Speeds:
 
     def validation_error(
         self,
-        node: CoreState,
         head: Record,
         makers: Iterable[str],
         duration_s: float,
@@ -145,12 +144,10 @@ class Speeds:
         if not base:
             return None
         claimed = _claimed(head, base)
-        most = self._tokens_max(node, base, [*makers, head.invite], duration_s)
+        most = self._tokens_max(base, [*makers, head.invite], duration_s)
         if doubts_witnesses and head.tokens_witnessed > base.tokens_witnessed:
             claimed = head.tokens_total - base.tokens_total
-            of_all = sum(
-                self._tokens_max(node, base, [each], duration_s) for each in self.tokens_per_s
-            )
+            of_all = sum(self._tokens_max(base, [each], duration_s) for each in self.tokens_per_s)
             most = max(most, of_all)
         if claimed <= most:
             return None
@@ -158,7 +155,7 @@ class Speeds:
 
     def allowance(self, node: CoreState, chain: Chain) -> int | None:
         """Returns how many tokens our next unwitnessed merge may count, or None for no limit."""
-        if is_unbounded(node, node.config.credential):
+        if is_unbounded(node.config.credential):
             return None
         own = node.invite_of(node.me)
         records = chain.records
@@ -176,9 +173,7 @@ class Speeds:
             base = self.bases.get(head.fragment)
         if not base:
             return None
-        most = self._tokens_max(
-            node, base, [own], max(0.0, node.now + node.clock_offset_s - began_s)
-        )
+        most = self._tokens_max(base, [own], max(0.0, node.now + node.clock_offset_s - began_s))
         return max(1, int(OWN_SHARE * most) - _claimed(head, base))
 
     def _base_of(self, head: Record, maker: str) -> Base | None:
@@ -186,9 +181,7 @@ class Speeds:
         is_timed = any(invite == maker for _, invite in self.made_at_s)
         return self.bases.get(head.fragment) if self.tokens_per_s or is_timed else None
 
-    def _tokens_max(
-        self, node: CoreState, base: Base, makers: Iterable[str], duration_s: float
-    ) -> int:
+    def _tokens_max(self, base: Base, makers: Iterable[str], duration_s: float) -> int:
         """Returns the most tokens that the fastest of the makers can have trained in this time.
 
         One merge's tokens are added, for the steps that were already under way.
@@ -196,17 +189,14 @@ class Speeds:
         known = self.tokens_per_s or {"": base.tokens / FIRST_PERIOD_S}
         time_s = duration_s + CLOCK_SLACK_S
         unseen_s = (STEPS_RATIO_MAX - 1) * max(0.0, duration_s - UNSEEN_AFTER_S)
-        seen_s = time_s + unseen_s * node.config.features.speeds_may_rise
-        possible = max(
-            known[each] * seen_s if each in known else max(known.values()) * (time_s + unseen_s)
-            for each in makers
-        )
+        speed = max(known.get(each, max(known.values())) for each in makers)
+        possible = speed * (time_s + unseen_s)
         return int(SPEED_HEADROOM * possible) + base.tokens
 
 
-def is_unbounded(node: CoreState, maker: Credential | None) -> bool:
+def is_unbounded(maker: Credential | None) -> bool:
     """Returns whether this maker's tokens count at any speed, and vouch for those before them."""
-    return node.config.features.speeds_may_rise and maker is not None and maker.is_owners
+    return maker is not None and maker.is_owners
 
 
 def _claimed(head: Record, base: Base) -> int:

@@ -17,7 +17,7 @@ def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
 
     The synchronizer then uploads each merge only once. The spreader may be this node.
 
-    An uplink is only a claim. In a run that counts by invite, the bootstrap peer is therefore
+    An uplink is only a claim. In a robust run, the bootstrap peer is therefore
     preferred, and all keys of a member that has failed as spreader are skipped.
     """
     members = node.membership.members
@@ -33,7 +33,7 @@ def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
     ]
     num_copies = len(alive) - 1
     able = [
-        (node.config.by_invite and node.invite_of(peer) == node.config.owner, mb_s, peer)
+        (node.config.is_robust and node.invite_of(peer) == node.config.owner, mb_s, peer)
         for mb_s, peer in [(node.uplink_mb_s, node.me), *offers]
         if 1e6 * mb_s >= ROOM_PER_COPY * num_copies * uplink
     ]

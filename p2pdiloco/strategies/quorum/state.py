@@ -103,7 +103,7 @@ class QuorumState(CoreState):
     _candidates: dict[PeerId, float] = field(default_factory=dict)
     """The uplink in MB/s of each peer that could synchronize."""
     _seats: election.Seats = field(default_factory=election.Seats)
-    """The candidates grouped by invite, in a run that counts by invite."""
+    """The candidates grouped by invite, in a robust run."""
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
     _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
     """For each fragment, a cached lease with the version and the fence that it follows from."""
@@ -395,7 +395,7 @@ class QuorumState(CoreState):
         head = register.chain.head if register.chain else None
         if not self.is_ending:
             return False
-        has_final_rollback = self.orders and self.rollback and self.orders.has_final_rollback
+        has_final_rollback = self.rollback and self.orders.has_final_rollback
         is_sealed = self.end.sealed_by or self.seal_in_force
         return bool(is_sealed or has_final_rollback or (head and head.is_final))
 
@@ -424,7 +424,7 @@ class QuorumState(CoreState):
 
     def _would_end_unwitnessed(self, register: QuorumRegister) -> bool:
         """Returns whether the last round has one member's steps, which all would have to check."""
-        if not (self.is_ending and self.end_tokens and self.config.by_invite and register.offer):
+        if not (self.is_ending and self.end_tokens and self.config.is_robust and register.offer):
             return False
         if not 0 < self.step_s < self.gather_s() / 4 or len(self.training_invites()) < 2:
             return False  # The round would wait for our step in vain.
@@ -461,7 +461,7 @@ class QuorumState(CoreState):
         changed = [*self.membership.changed, self.me]
         for peer in changed:
             self._update_candidate(peer)
-        if self.config.by_invite:
+        if self.config.is_robust:
             shuns_slow = self.config.features.streams_merges
             changed = self._seats.update(self._candidates, self.invite_of, shuns_slow)
         for drawing, peer in product(self._drawings.values(), changed):
@@ -473,13 +473,13 @@ class QuorumState(CoreState):
     def _update_candidate(self, peer: PeerId) -> None:
         """Adds, updates or removes one candidate.
 
-        In a run that counts by invite, a key that we know only from sightings has no credential,
+        In a robust run, a key that we know only from sightings has no credential,
         and so is no candidate.
         """
         mine = self.uplink_mb_s if self.ready else None
         uplink_mb_s = mine if peer == self.me else self.membership.candidate(peer)
         self._candidates.pop(peer, None)
-        if uplink_mb_s is not None and (self.credential_of(peer) or not self.config.by_invite):
+        if uplink_mb_s is not None and (self.credential_of(peer) or not self.config.is_robust):
             self._candidates[peer] = uplink_mb_s
 
     def review_leases(self) -> None:
@@ -500,7 +500,7 @@ class QuorumState(CoreState):
         if turn not in self._drawings:
             self._drawings[turn] = (
                 election.InviteDrawing(self.config.run_id, turn, self._seats)
-                if self.config.by_invite
+                if self.config.is_robust
                 else election.Drawing(self.config.run_id, turn, self._candidates)
             )
             if len(self._drawings) > DRAWINGS_KEPT * len(self.registers):

@@ -105,7 +105,7 @@ class QuorumStrategy(Strategy):
 
     @property
     def merges_when_resting(self) -> bool:
-        return self.state.config.features.merges_when_resting or bool(self.state.deferrals)
+        return True
 
     def save(self) -> dict[str, Any]:
         speeds = self.state.speeds
@@ -122,7 +122,7 @@ class QuorumStrategy(Strategy):
 
     def ledger_restored(self) -> None:
         self.fetcher.reverts.resume()
-        if self.state.config.by_invite:
+        if self.state.config.is_robust:
             # The node may have restarted from its fallback, which lacks the later merges.
             for register in self.state.registers:
                 self.state.ledger.lose_after(register.index, register.version, BRANCH)

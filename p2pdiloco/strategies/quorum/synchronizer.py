@@ -422,7 +422,7 @@ class Synchronizer:
                 self.node.refuse(reason, event.peer)
                 round_.pull_failed(event.peer, reason)
             else:
-                invite = self.node.invite_of(event.peer) if self.node.config.by_invite else ""
+                invite = self.node.invite_of(event.peer) if self.node.config.is_robust else ""
                 examples = 0 if round_.groups else self.node.examples_of(event.peer)
                 round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite, examples))
 
@@ -535,7 +535,7 @@ class Synchronizer:
         # This is the wall clock, because the monotonic one may stand still during a sleep.
         self._awake_at_s = node.now + node.clock_offset_s
         has_slept = self._awake_at_s - before_s > SLEPT_HEARTBEATS * node.membership.heartbeat_s
-        if has_slept and node.config.by_invite:
+        if has_slept and node.config.is_robust:
             for register in node.registers:
                 self.give_up(register, "this node has been asleep")
 

@@ -1,7 +1,7 @@
-"""Decides what a node signs, checks and bounds in a round, by the spec's [security] keys.
+"""Decides what a node signs, checks and bounds in a round, by the spec's `security.robust`.
 
-There are three policies, each of which extends the one before: `OpenTrust`, `RobustTrust` and
-`InviteTrust`. `trust_of` chooses one for the life of a node.
+`OpenTrust` is the papers' algorithm, which believes every member. `RobustTrust` extends it, and is
+the default. `trust_of` chooses one for the life of a node.
 """
 
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ from p2pdiloco.strategies.quorum.speeds import Speeds
 
 
 class OpenTrust:
-    """Believes the members' counts, and refuses the fields that only the other policies use."""
+    """Believes the members' counts, and refuses the fields that only a robust run uses."""
 
     def __init__(self, node: CoreState, speeds: Speeds) -> None:
         self.node = node
@@ -63,9 +63,9 @@ class OpenTrust:
     def check_records(self, records: Sequence[Record]) -> None:
         """Raises PeerError unless new, consecutive records have the fields of this policy."""
         if any(r.epoch or r.credentials or r.voucher or r.bystander for r in records):
-            raise PeerError("a merge record for a run that counts by invite")
+            raise PeerError("a merge record for a robust run")
         bad = [r for r in records if r.discounted]
-        if bad and not self.config.is_robust:
+        if bad:
             raise PeerError(f"{describe(bad[0])} discounts tokens in a run that is not robust")
 
     def check_successor(self, parent: Record | None, record: Record) -> None:
@@ -73,7 +73,13 @@ class OpenTrust:
 
 
 class RobustTrust(OpenTrust):
-    """Requires signed counts, screens contributions, and bounds merges."""
+    """Requires signed counts, screens contributions, bounds merges, and has them witnessed."""
+
+    def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
+        chain = self.node.registers[fragment].chain
+        if not (chain and chain.digest == parent):
+            return parent
+        return witnesses.subject_after(chain, fragment, self.node.epoch, leader)
 
     def signed(self, report: ContributionReady, subject: str, digest: str) -> ContributionReady:
         part = Contributor(self.node.me, report.tokens, report.steps)
@@ -89,6 +95,11 @@ class RobustTrust(OpenTrust):
         is_signed = merge_limits.is_attested(node.signer, run_id, subject, part)
         if not is_signed and part.peer != node.me:
             raise PeerError("a report whose counters it has not signed")
+
+    def is_witness(self, round_: Round, part: Contributor) -> bool:
+        subject = self.subject(round_.id.fragment, round_.parent, self.node.me)
+        is_valid = witnesses.has_witnessed(self.node.signer, self.config, subject, part)
+        return is_valid and not (round_.upstream or round_.groups)
 
     def screen(self, round_: Round) -> None:
         """Has all contributions screened, and leaves those of suspects out of the merge.
@@ -119,42 +130,8 @@ class RobustTrust(OpenTrust):
         return merge_limits.norm_limit_after(chain.head, density, is_final, self.config)
 
     def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
-        parts = record.contributors
-        grouped = bool(round_.groups)
-        steps_max = merge_limits.steps_limit(chain.head, parts, self.config, grouped)
-        excess_tokens = record.tokens - steps_max * self.config.step_tokens_max
-        discount_min = merge_limits.discount_min(parts, self.config, grouped)
-        period_max = min(steps_max, max(merge_limits.counted_steps(parts, self.config, grouped)))
-        progress_before = chain.head.progress if chain.head else 0
-        return replace(
-            _discounted(record, max(merged.discounted, discount_min, excess_tokens)),
-            progress=min(record.progress, progress_before + period_max),
-            density=float(round_.density or 0),
-            norm=float(merged.norm),
-            norm_limit=self.norm_limit(chain, round_),
-        )
-
-    def check_successor(self, parent: Record | None, record: Record) -> None:
-        merge_limits.check_successor(parent, record, self.config)
-
-
-class InviteTrust(RobustTrust):
-    """Also has merges witnessed by two invites, and bounds the tokens of unwitnessed ones."""
-
-    def subject(self, fragment: int, parent: str, leader: PeerId) -> str:
-        chain = self.node.registers[fragment].chain
-        if not (chain and chain.digest == parent):
-            return parent
-        return witnesses.subject_after(chain, fragment, self.node.epoch, leader)
-
-    def is_witness(self, round_: Round, part: Contributor) -> bool:
-        subject = self.subject(round_.id.fragment, round_.parent, self.node.me)
-        is_valid = witnesses.has_witnessed(self.node.signer, self.config, subject, part)
-        return is_valid and not (round_.upstream or round_.groups)
-
-    def completed(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
         node = self.node
-        record = super().completed(record, chain, round_, merged)
+        record = self._bounded(record, chain, round_, merged)
         invites = {node.invite_of(part.peer) for part in record.contributors}
         if len(invites) == 1:
             record = self._of_one_member(record, chain, round_, *invites)
@@ -166,10 +143,27 @@ class InviteTrust(RobustTrust):
             made_at_ms=max(0, round(1000 * (node.now + node.clock_offset_s))),
         )
         missed = witnesses.voucher_after(node.registers[record.fragment].successor, node.epoch)
-        if self.config.features.vouches_for_siblings and witnesses.is_of_sibling(missed, record):
+        if witnesses.is_of_sibling(missed, record):
             return replace(record, voucher=missed)
         voucher = None if record.witnesses else witnesses.voucher_after(chain.head, node.epoch)
         return replace(record, voucher=voucher)
+
+    def _bounded(self, record: Record, chain: Chain, round_: Round, merged: RoundMerged) -> Record:
+        """Returns the record with its tokens, progress and norm within their limits."""
+        parts = record.contributors
+        grouped = bool(round_.groups)
+        steps_max = merge_limits.steps_limit(chain.head, parts, self.config)
+        excess_tokens = record.tokens - steps_max * self.config.step_tokens_max
+        discount_min = merge_limits.discount_min(parts, self.config, grouped)
+        period_max = min(steps_max, max(merge_limits.counted_steps(parts, self.config, grouped)))
+        progress_before = chain.head.progress if chain.head else 0
+        return replace(
+            _discounted(record, max(merged.discounted, discount_min, excess_tokens)),
+            progress=min(record.progress, progress_before + period_max),
+            density=float(round_.density or 0),
+            norm=float(merged.norm),
+            norm_limit=self.norm_limit(chain, round_),
+        )
 
     def _of_one_member(self, record: Record, chain: Chain, round_: Round, invite: str) -> Record:
         """Completes a merge of one invite's work with a bystander, or else caps its tokens.
@@ -196,14 +190,12 @@ class InviteTrust(RobustTrust):
         witnesses.check_proof(records, self.config, self.node.signer)
 
     def check_successor(self, parent: Record | None, record: Record) -> None:
-        super().check_successor(parent, record)
-        witnesses.check_successor(parent, record, self.config.features.vouches_for_siblings)
+        merge_limits.check_successor(parent, record, self.config)
+        witnesses.check_successor(parent, record)
 
 
 def trust_of(node: CoreState, speeds: Speeds) -> OpenTrust:
     """Returns the policy of the node's run."""
-    if node.config.by_invite:
-        return InviteTrust(node, speeds)
     if node.config.is_robust:
         return RobustTrust(node, speeds)
     return OpenTrust(node, speeds)

@@ -1,4 +1,4 @@
-"""Decides who may lead a round and when it may merge alone, in a run that counts by invite."""
+"""Decides who may lead a round and when it may merge alone, in a robust run."""
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import Heartbeat
@@ -22,7 +22,7 @@ def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
     Views of the membership differ while members come and go. We therefore also join a round whose
     leader we have not elected, unless that leader keeps taking the others' turns.
     """
-    if not node.config.by_invite or not register.chain:
+    if not node.config.is_robust or not register.chain:
         return True
     invite = node.invite_of(peer)
     elected = node.synchronizer_of(register)[0]
@@ -38,7 +38,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
     It must while another member is online, unless we have already waited long enough for that
     member. A synchronizer without a working learner need not wait, as it is the witness itself.
     """
-    if not node.config.by_invite or node.is_ending:
+    if not node.config.is_robust or node.is_ending:
         return False
     if (node.standstill.is_stalled or not node.learner_alive) and not node.local_steps(register):
         return False

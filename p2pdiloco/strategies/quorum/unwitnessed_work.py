@@ -64,10 +64,10 @@ def find(
     is_lapsed = _has_lapsed_witness(node, head)
     # The makers of these last records are proven; see `witnesses.check_proof`.
     unwitnessed = takewhile(lambda r: not r.witnesses, reversed(lineage[first:]))
-    vouched = next((r for r in unwitnessed if is_unbounded(node, r.credentials[0])), None)
+    vouched = next((r for r in unwitnessed if is_unbounded(r.credentials[0])), None)
     if vouched:
         speeds.observe(node, [vouched], lineage, head.invite)
-    flaw = speeds.validation_error(node, head, makers, duration_s, is_lapsed)
+    flaw = speeds.validation_error(head, makers, duration_s, is_lapsed)
     return UnwitnessedWork(
         head.invite, new.version, duration_s, flaw, is_lapsed and bool(head.witnesses)
     )
@@ -158,11 +158,9 @@ def _has_lapsed_witness(node: QuorumState, record: Record) -> bool:
     member. Such a key may have signed the record after it lost its membership.
     """
     shown = record.witnesses or (record.voucher.credentials if record.voucher else ())
-    if not node.config.features.witnesses_lapse:
-        return False
     now_s = node.now + node.clock_offset_s
     for each in shown:
-        is_revoked = node.orders and node.orders.revocation_of(each.peer, each.invite)
+        is_revoked = node.orders.revocation_of(each.peer, each.invite)
         is_known = node.invite_of(each.peer) == each.invite
         if is_revoked or (each.grant.expires_at < now_s and not is_known):
             return True

@@ -122,7 +122,7 @@ def tried(file: Path, named: Path | None = None) -> BootstrapPeerOptions:
 @pytest.mark.parametrize("named", [None, Path("peer")])
 def test_each_edit_of_a_started_file_is_a_run_that_is_found_again(named: Path | None) -> None:
     plain = (file := Path("a/run.toml")).read_text()
-    versions = [f"{plain}[security]\nby_invite = false\n", plain, f"seed = 1\n{plain}"]
+    versions = [f"{plain}[security]\nrobust = false\n", plain, f"seed = 1\n{plain}"]
     runs = [file.write_text(text) and tried(file, named).signed.run_id for text in versions * 2]
     assert len(set(runs)) == 3 and runs[:3] == runs[3:]
     options = f"--listen {LOCAL}" + f" --dir {named}" * bool(named)

@@ -62,7 +62,7 @@ def test_without_a_seal_it_keeps_fetching(answer: bytes | None) -> None:
 
 
 def test_a_core_without_a_model_is_stranded_once_the_sealing_peer_has_gone() -> None:
-    script = Script(make_node(takes_orders=True))
+    script = Script(make_node())
     assert not is_core_stranded(script.node)
     script.do(events.SealFound(SEALED))
     assert is_core_stranded(script.node)

@@ -77,20 +77,20 @@ def test_a_new_invite_replaces_the_certificate_even_a_damaged_one(tmp_path: Path
     start(tmp_path, invite())
 
 
-def signed_run(by_invite: bool) -> SignedSpec:
+def signed_run(is_robust: bool) -> SignedSpec:
     genesis = GenesisSpec(
         num_parameters=6,
         tensors=(TensorLayout(name="weight", shape=(2, 3)),),
         state_digests=("0" * 64,),
     )
-    security = SecuritySpec(members_only=True, robust=True, by_invite=by_invite)
+    security = SecuritySpec(robust=is_robust)
     draft = RunSpec(name="run", sync=SyncSpec(num_fragments=1), security=security)
     spec_bytes = canonical_bytes(draft.with_genesis(genesis))
     return SignedSpec(spec_bytes, OWNER.key.public_key, OWNER.key.sign(bytes_to_sign(spec_bytes)))
 
 
 @pytest.mark.parametrize(
-    ("by_invite", "later_by_s", "is_old_revoked", "is_warned"),
+    ("is_robust", "later_by_s", "is_old_revoked", "is_warned"),
     [
         (True, -60, False, True),
         (True, 0, False, True),
@@ -102,12 +102,12 @@ def signed_run(by_invite: bool) -> SignedSpec:
 def test_a_member_is_warned_if_its_peers_will_keep_its_old_invite(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
-    by_invite: bool,
+    is_robust: bool,
     later_by_s: int,
     is_old_revoked: bool,
     is_warned: bool,
 ) -> None:
-    signed = signed_run(by_invite)
+    signed = signed_run(is_robust)
     owner = Owner(signed.run_id, OWNER.key)
     expires_at = int(time.time()) + 3600
 

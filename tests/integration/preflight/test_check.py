@@ -378,13 +378,6 @@ def test_an_epoch_has_the_tokens_that_a_learner_counts_in_one_pass(task: str) ->
     assert said in checked.report.lines()
 
 
-def test_only_a_run_that_takes_orders_states_the_epoch_of_the_built_in_text() -> None:
-    model = ModelSpec(config=SIZES | {"model_type": "llama"})
-    assert check(RunSpec(name="a", model=model)).genesis.epoch_tokens is None
-    ending = check(RunSpec(name="a", model=model, end=EndSpec(epochs=1)))
-    assert 4_000_000 < ending.genesis.epoch_tokens == ending.report.end.tokens < 4_400_000
-
-
 @pytest.mark.slow
 def test_the_commands_work_from_any_directory(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -49,18 +49,18 @@ class Friends:
         self,
         seed: int = 0,
         num_present: int = 3,
-        by_invite: bool = True,
+        is_robust: bool = True,
         epochs: float | None = EPOCHS,
         owner_trains: bool = False,
         signs_at_once: bool = True,
     ) -> None:
         self.epochs = epochs
         swarm = Swarm(num_machines=3, has_observer=True, end_tokens=EPOCHS * TOKENS)
-        swarm = replace(swarm.with_defaults(100_000), deals_data=False, num_fragments=2)
-        self.world = World(seed, replace(swarm, by_invite=by_invite, shares_data=False))
+        swarm = replace(swarm.with_defaults(100_000), num_fragments=2)
+        self.world = World(seed, replace(swarm, is_robust=is_robust, shares_data=False))
         *self.members, self.observer = self.world.machines.values()
         self.members[0].is_owners = owner_trains
-        self.invited = [each.invite for each in self.members if by_invite]
+        self.invited = [each.invite for each in self.members if is_robust]
         self.downloading: list[str] = []
         self.world.start(self.observer)
         for member in self.members[:num_present]:
@@ -377,7 +377,7 @@ def test_nobody_waits_for_a_member_whose_uplink_is_too_slow(
 def test_a_slow_uplink_does_not_end_the_wait_that_all_keys_share(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    friends = Friends(by_invite=False)
+    friends = Friends(is_robust=False)
     _, bert, carl = friends.members
     monkeypatch.setattr(type(carl.node.state), "_review_help", lambda *_: None)
     carl.node.state.cannot_help = True
@@ -386,7 +386,7 @@ def test_a_slow_uplink_does_not_end_the_wait_that_all_keys_share(
 
 
 def test_a_new_key_brings_no_new_wait_where_invites_are_not_counted() -> None:
-    friends = Friends(num_present=2, by_invite=False)
+    friends = Friends(num_present=2, is_robust=False)
     _, bert, carl = friends.members
     friends.world.leave(bert)
     assert friends.rests()

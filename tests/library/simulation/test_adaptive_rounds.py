@@ -15,17 +15,14 @@ from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.trial import simulate_adaptive_rounds
 from p2pdiloco.simulation.world import World
 
-UNSCALED = {"autoscales": False, "keep_in_flight": 0.75, "by_invite": False}
-"""As in runs of 0.2.0."""
+UNSCALED = {"autoscales": False, "keep_in_flight": 0.75}
 
 
 def trained(
     millions: int, steps_s: list[float], mbit: list[float], seconds=120, most=64, **settings
 ) -> World:
     swarm = Swarm(num_machines=len(steps_s), contributors_max=most, state_bytes=1000)
-    swarm = replace(swarm.with_defaults(millions * 10**6), deals_data=False, **settings)
-    if not swarm.autoscales:
-        swarm = replace(swarm, rules="0.3")
+    swarm = replace(swarm.with_defaults(millions * 10**6), **settings)
     world = World(1, swarm)
     for machine, step_s, up in zip(world.machines.values(), steps_s, mbit, strict=True):
         machine.learner.step_s = step_s
@@ -65,12 +62,12 @@ def test_a_weak_member_contributes_and_holds_up_nobody(steps_s, mbit, settings) 
 
 @pytest.mark.exhaustive
 def test_slow_members_witness_a_fast_one_without_slowing_its_rounds() -> None:
-    ours, by_key = (
-        trained(1, [0.1, 10, 10], [50] * 3, seconds=60, by_invite=rule) for rule in (True, False)
+    ours, trusting = (
+        trained(1, [0.1, 10, 10], [50] * 3, seconds=60, is_robust=rule) for rule in (True, False)
     )
     later = [record for record in ours.records.values() if record.version > 3]
     assert any(record.bystander for record in later) and all(r.witnesses for r in later)
-    assert len(ours.records) > 0.8 * len(by_key.records)
+    assert len(ours.records) > 0.8 * len(trusting.records)
 
 
 def test_on_fast_links_a_period_is_no_longer_than_the_run_says() -> None:

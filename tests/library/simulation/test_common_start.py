@@ -49,7 +49,7 @@ def test_nobody_steps_or_times_out_until_the_last_is_ready_and_then_all_begin(ki
 
 
 def test_nobody_waits_for_a_learner_that_is_evaluating() -> None:
-    world, members = waiting(by_invite=True)
+    world, members = waiting()
     world.handle(members[0], events.EvaluatingChanged(True))
     world.start(members[2])
     assert all(steps_after(30, world, members[1:3]))

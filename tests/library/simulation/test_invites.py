@@ -15,10 +15,10 @@ from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 
-def new_world(num_machines: int, num_sharing: int = 0, by_invite: bool = True, **changes) -> World:
+def new_world(num_machines: int, num_sharing: int = 0, **changes) -> World:
     """The first `num_sharing` machines have one invite."""
     swarm = Swarm(num_machines=num_machines, step_s=1.0, step_spread=0.0).with_defaults(10**6)
-    return World(1, replace(swarm, by_invite=by_invite, invites=("one",) * num_sharing, **changes))
+    return World(1, replace(swarm, invites=("one",) * num_sharing, **changes))
 
 
 def run(world: World, seconds: float) -> list[QuorumState]:
@@ -68,8 +68,8 @@ def test_the_keys_of_another_invite_count_once_towards_the_quorum() -> None:
 
 
 def test_one_shared_invite_trains_exactly_as_a_run_that_counts_keys() -> None:
-    def merges(by_invite: bool) -> list[tuple[int, int, str, int]]:
-        run(world := new_world(4, num_sharing=4, by_invite=by_invite, quorum=2), 20)
+    def merges(is_robust: bool) -> list[tuple[int, int, str, int]]:
+        run(world := new_world(4, num_sharing=4, is_robust=is_robust, quorum=2), 20)
         return [(r.fragment, r.version, r.synchronizer, r.tokens) for r in world.records.values()]
 
     assert merges(True) == merges(False) != []

@@ -113,9 +113,7 @@ def test_in_gossip_too_a_friend_who_loads_leaves_with_the_final_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     gossip = GossipPlan(mix1=hypercube, mix2=None, seed="")
-    swarm = Swarm(
-        num_machines=2, gossip=gossip, takes_orders=True, has_observer=True, end_tokens=4000
-    )
+    swarm = Swarm(num_machines=2, gossip=gossip, has_observer=True, end_tokens=4000)
     world = World(1, swarm)
     first, *_ = world.machines.values()
     start = Training.start

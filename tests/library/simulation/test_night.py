@@ -1,7 +1,5 @@
 """Whatever happens to the members' speeds, a run trains its tokens and refuses no honest work."""
 
-from dataclasses import replace
-
 import pytest
 from cases import exhaustive
 from seeds import seeds
@@ -20,11 +18,10 @@ ONCE_BROKEN = (80009, 80024, 80033, 80046, 80235, 80450, 80456, 80470, 900097)
 
 
 def evening(
-    steps_s: tuple[float, float] = (2.0, 2.0), run_s: float = 200.0, rules: str = "0.5"
+    steps_s: tuple[float, float] = (2.0, 2.0), run_s: float = 200.0
 ) -> tuple[World, Machine, Machine]:
     """The owner's node and a friend have made their first merges."""
     world = new_night(1, steps_s, run_s)
-    world.swarm = replace(world.swarm, rules=rules)
     own, friend, _ = world.machines.values()
     world.start_all()
     world.run(until=40.0)
@@ -57,10 +54,9 @@ def test_the_owners_node_goes_on_alone_at_any_speed(factor: int) -> None:
     end_night(world, world.now + 100)
 
 
-@pytest.mark.parametrize("rules", ["0.5", exhaustive("0.4")])
 @pytest.mark.parametrize("factor", [exhaustive(3), 100])
-def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor, rules) -> None:
-    world, own, friend = evening(rules=rules)
+def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor) -> None:
+    world, own, friend = evening()
     world.leave(own)
     friend.learner.step_s /= factor
     trains_the_run(world, within_s=260)

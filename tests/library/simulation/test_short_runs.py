@@ -71,9 +71,8 @@ def test_so_do_random_ones_of_which_each_has_35_steps_or_more(seed: int) -> None
     assert steps <= finish(world, machines, within_s=1200) <= 1.2 * steps
 
 
-@pytest.mark.parametrize("rules", ["0.6", "0.7"])
-def test_a_lone_member_takes_one_step_past_the_end(rules: str) -> None:
-    world, machines = short_run([0.01], 128, rules=rules)
+def test_a_lone_member_takes_one_step_past_the_end() -> None:
+    world, machines = short_run([0.01], 128)
     world.start_all()
     assert finish(world, machines, within_s=120) == 129
 

@@ -41,8 +41,8 @@ def test_no_honest_member_ends_ruined_or_early(attack: str, seed: int) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_the_same_attacks_take_a_run_that_counts_by_key(attack: str) -> None:
-    outcome = simulate_takeover(1, attack, by_invite=False)
+def test_the_same_attacks_take_a_run_that_is_not_robust(attack: str) -> None:
+    outcome = simulate_takeover(1, attack, is_robust=False)
     assert outcome.num_ruined or outcome.shortfall > 0.05
 
 

@@ -100,14 +100,6 @@ class OwnedRun:
         """Returns what the bootstrap peer last wrote about the members, which may be nothing."""
         return read_members(self.files.directory) or MembersFile()
 
-    def require_orders(self) -> None:
-        """Raises UserError if this run's spec does not allow orders."""
-        if not self.spec.takes_orders:
-            raise UserError(
-                f"the run {self.spec.name} takes no orders: it was made by an earlier release, or "
-                "without [security] and [end]; export its model and start a new run from that"
-            )
-
     def spread(self, order: Order) -> None:
         """Gets a signed order to the members, and prints how far it has come.
 

@@ -181,8 +181,6 @@ def _warn_of_dependents(peer: BootstrapPeer) -> None:
 
 def _why_not_following(options: BootstrapPeerOptions) -> str | None:
     """Returns why this peer cannot or should not follow the merges, or None if it does."""
-    if not options.signed.spec.takes_orders:
-        return "the run is open to members of earlier releases, which know no observer"
     if options.flags.no_follow:
         return "it was started with --no-follow"
     try:
@@ -234,7 +232,7 @@ async def _bootstrap_peer(
             registry=registry,
             limiter=limiter,
             stages=MemberStages(registry),
-            orders=orders if signed.spec.takes_orders else None,
+            orders=orders,
             gate=gate,
         )
 
@@ -333,5 +331,4 @@ async def _stay_announced(peer: BootstrapPeer, host: Host) -> None:
     host.consult(discovery)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(discovery.keep_announced((BOOTSTRAP_ROLE,)), name="announcing")
-        if peer.orders:
-            tasks.create_task(carry_orders(peer, discovery, peer.orders), name="orders")
+        tasks.create_task(carry_orders(peer, discovery, peer.orders), name="orders")

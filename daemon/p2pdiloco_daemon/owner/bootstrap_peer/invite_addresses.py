@@ -134,7 +134,7 @@ class InviteAddresses:
             grant = read_invite(text).grant
             if grant is None or name == DEFAULT_INVITE or grant.invite in used:
                 continue
-            if not (orders and is_closed(orders, grant.invite)):
+            if not is_closed(orders, grant.invite):
                 unused[name] = text
         return unused
 

@@ -75,7 +75,7 @@ class MembersWriter:
             peer.registry.take_tunnels(peer.network.host.has_tunnel)
         paths = peer.network.paths()
         peer.stages.refresh({each for each in paths if paths[each].kind is not PathKind.NONE})
-        peer.registry.update_run(num_orders=len(peer.orders.orders) if peer.orders else 0)
+        peer.registry.update_run(num_orders=len(peer.orders.orders))
         with self._outage:
             await asyncio.to_thread(self._save, peer.registry.file(is_running))
 
@@ -93,14 +93,14 @@ class MembersWriter:
         stages = {
             PeerId(each.peer): "stuck" if each.is_joining and each.obstacle else each.stage
             for each in members
-            if each.stage and not (orders and orders.revocation_of(each.peer, each.invite))
+            if each.stage and not orders.revocation_of(each.peer, each.invite)
         }
         return InvitesListed(joined, tuple(each.name for each in unused), stages, names)
 
     def _expected(self, invites: Sequence[InviteEntry]) -> list[str]:
         """Returns one invite of each named person: the one that is in use, or else the newest."""
         options = self._peer.options
-        if not options.signed.spec.security.by_invite:  # The core cannot tell who has used which.
+        if not options.signed.spec.security.robust:  # The core cannot tell who has used which.
             return []
         impersonal = {"", DEFAULT_INVITE, RELAY_INVITE}
         if not options.starts_node:
@@ -127,7 +127,7 @@ class MembersWriter:
 
     def _is_usable(self, invite: InviteEntry) -> bool:
         orders = self._peer.orders
-        return invite.expires_at > time.time() and not (orders and is_closed(orders, invite.key))
+        return invite.expires_at > time.time() and not is_closed(orders, invite.key)
 
     def _save(self, members: MembersFile) -> None:
         with self._saving:  # A write whose caller was cancelled may still be running.

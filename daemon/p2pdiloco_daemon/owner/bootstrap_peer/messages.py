@@ -41,8 +41,8 @@ def welcome(
 ) -> str:
     """Returns the full start message. `duties` are the lines that say what this peer does."""
     spec = options.signed.spec
-    commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.by_invite else OWNERS_COMMANDS
-    is_shared = spec.security.by_invite and DEFAULT_INVITE in invites
+    commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.robust else OWNERS_COMMANDS
+    is_shared = spec.security.robust and DEFAULT_INVITE in invites
     inviting = _inviting(options, invites, audience, "join", [SHARED_INVITE] if is_shared else [])
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",

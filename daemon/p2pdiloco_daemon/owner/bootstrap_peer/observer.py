@@ -176,8 +176,8 @@ class Observer:
         """The merged tokens of the last result that the owner was told."""
         self._tally = Tally(options.directory)
         self._retention = None
-        # States are kept only in a run that counts members by invite and checks unwitnessed work.
-        if shell.node.config.by_invite:
+        # States are kept only in a robust run, since no other can be rolled back.
+        if shell.node.config.is_robust:
             self._retention = CheckpointRetention(options.owner_files, shell.node, shell.storage)
         self._absences = None
         if self._retention and options.signed.spec.keeps_roster:
@@ -275,7 +275,7 @@ class Observer:
         """
         read = self.shell.node.read
         log = read.orders()
-        current = (len(log.orders), log.checksum) if log else None
+        current = (len(log.orders), log.checksum)
         heartbeats = filter(None, (each.heartbeat for each in read.members()))
         # A member that lacks an order may not know that the run was extended.
         has_member_ended = any(
@@ -411,7 +411,6 @@ class Observer:
                 await asyncio.to_thread(write_general, options.directory, self._own_general)
 
     def accounts(self) -> Sequence[Account]:
-        assert self._peer.orders
         return self._peer.registry.accounts(self._peer.orders)
 
     def refused_newcomers(self) -> Sequence[str]:
@@ -575,8 +574,8 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
         node.reporter.owner_view = observer
         node.reporter.workload = observer.workload
         await observer.update_registry()  # Count the stored chains before a catch-up replaces them.
-        last_members = await storage.disk.run(read_members, directory) if peer.orders else None
-        if peer.orders and last_members:
+        last_members = await storage.disk.run(read_members, directory)
+        if last_members:
             issued_while_down = peer.orders.orders[last_members.num_orders :]
             await observer.keep_state_before(issued_while_down)
         node.start()

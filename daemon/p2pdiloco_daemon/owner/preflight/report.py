@@ -211,8 +211,6 @@ class EndFacts(BaseModel):
     tokens: int | None
     epoch_tokens: int | None
     """The target tokens in the training data, where that is known."""
-    takes_orders: bool
-    """Whether members obey the owner's orders, such as `finish`. If not, the run has no end."""
     own_epochs: float | None = None
     """The epochs over the members' own data. `tokens` then covers only the owner's sample."""
 
@@ -396,7 +394,6 @@ def end_of(spec: RunSpec) -> EndFacts:
         tokens=spec.end_tokens,
         epoch_tokens=None if spec.keeps_roster else spec.genesis.epoch_tokens,
         own_epochs=spec.end.epochs if spec.keeps_roster else None,
-        takes_orders=spec.takes_orders,
     )
 
 
@@ -418,8 +415,6 @@ def sharing_of(spec: RunSpec) -> str:
 
 
 def _end_line(end: EndFacts, unit: str) -> str:
-    if not end.takes_orders:
-        return "none: it trains until its nodes are stopped; [end] sets one"
     if end.own_epochs:
         noun = "epoch" if end.own_epochs == 1 else "epochs"
         words = f"after {end.own_epochs:,g} {noun} of all members' data, counted as they join"

@@ -124,11 +124,11 @@ def finish_files(
 def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
     """Returns the draft with its genesis, which makes it a complete spec.
 
-    Older nodes refuse `epoch_tokens`, so only runs that take orders and have epochs state it. With
-    the members' own data it is the size of the owner's sample, which the roster then replaces.
+    A run that has epochs states `epoch_tokens`. With the members' own data that is the size of the
+    owner's sample, which the roster then replaces.
     """
     has_epochs = draft.shares_data or (draft.keeps_roster and data)
-    if not (draft.takes_orders and has_epochs):
+    if not has_epochs:
         return draft.with_genesis(genesis)
     epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
     return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))

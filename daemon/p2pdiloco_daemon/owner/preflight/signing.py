@@ -119,9 +119,9 @@ def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, pat
     if existing.owner != owner.public_key:
         problems.append(f"owner: the run {existing.owner}, the key file {owner.public_key}")
     if problems:
-        amend = " (`p2pdiloco amend` sets learning rates and the end)" if run.takes_orders else ""
         raise UserError(
             f"{path} holds the run {existing.run_id}, and a run that has started cannot be "
-            f"changed; undo the change{amend}, or start a new run with `p2pdiloco train`, or with "
-            "another --dir:\n  " + "\n  ".join(problems)
+            "changed; undo the change (`p2pdiloco amend` sets learning rates and the end), or "
+            "start a new run with `p2pdiloco train`, or with another --dir:\n  "
+            + "\n  ".join(problems)
         )

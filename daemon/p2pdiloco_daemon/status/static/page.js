@@ -190,8 +190,7 @@ function drawOrders(status) {
   const when = (s) => new Date(1000 * s).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
   const rows = (status.orders || []).map((order) => el("li", "",
     el("div", "soft", `Order ${order.number} · ${when(order.issued_at)}`), el("div", "", order.words)));
-  const none = status.orders ? "The owner has given no orders." : "This run takes no orders.";
-  fill(byId("orders"), rows.length ? rows : [el("li", "soft", none)]);
+  fill(byId("orders"), rows.length ? rows : [el("li", "soft", "The owner has given no orders.")]);
 }
 
 function damageOf(fragment) {

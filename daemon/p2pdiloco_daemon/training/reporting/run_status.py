@@ -98,11 +98,9 @@ def access(
     )
 
 
-def orders(node: Node, label: Label, unit: str = "token") -> list[whole_run.Order] | None:
-    """Returns the owner's last orders, newest first, or None if the run takes no orders."""
+def orders(node: Node, label: Label, unit: str = "token") -> list[whole_run.Order]:
+    """Returns the owner's last orders, newest first."""
     log = node.read.orders()
-    if log is None:
-        return None
     return [
         view.snapshot(
             whole_run.Order, each, kind=each.body.kind, words=_describe(each.body, label, unit)
@@ -113,9 +111,8 @@ def orders(node: Node, label: Label, unit: str = "token") -> list[whole_run.Orde
 
 def learning_rates(node: Node, spec: RunSpec, is_script: bool = False) -> whole_run.LearningRates:
     """Returns the learning rates in force, and their source. A script sets its own inner rates."""
-    log = node.read.orders()
     amended = node.read.training().amendment
-    newest = log.amendment if log else Amendment()
+    newest = node.read.orders().amendment
     source = "the owner's amendment" if _rates_in(amended) else "the run spec"
     if _rates_in(newest) != _rates_in(amended):
         source += f", until version {newest.from_version}"

@@ -313,9 +313,9 @@ class CatchUpHandlers:
                 f"{short_id(record.synchronizer)}"
             )
         self._shell.merged()
-        # Only in a run that counts members by invite does the core use the cosine between a merge
-        # and our own contribution to it.
-        compares_with_own = self._shell.node.config.by_invite
+        # Only in a robust run does the core use the cosine between a merge and our own
+        # contribution to it.
+        compares_with_own = self._shell.node.config.is_robust
         cosine = await self._storage.cosine_with_own(record, payload) if compares_with_own else None
         self._shell.post(events.StateReached(p, version, state.digest, record, cosine))
 

@@ -157,8 +157,8 @@ async def _is_undelivered(shell: NodeShell) -> bool:
     """Returns whether the bootstrap peer lacks the final model, and may still want it."""
     node = shell.node
     bootstrap_peer = node.config.bootstrap_peer
-    if node.read.orders() is None or bootstrap_peer is None:
-        return False  # In a run without orders, the bootstrap peer does not follow the merges.
+    if bootstrap_peer is None:
+        return False
     if _bootstrap_peer_has_model(shell):
         return False
     try:

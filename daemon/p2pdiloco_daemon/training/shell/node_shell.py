@@ -138,11 +138,11 @@ class NodeShell:
         """Reports a jump of the wall clock to the core.
 
         One cause is a suspend, during which the monotonic clock stops. The core is told only in a
-        run that counts members by invite, because its merge records are dated.
+        robust run, because its merge records are dated.
         """
         unix_s = self.wall_clock()
         jump_s = abs(unix_s - now - self._clock_offset_s)
-        if self.node.config.by_invite and jump_s > CLOCK_JUMP_S:
+        if self.node.config.is_robust and jump_s > CLOCK_JUMP_S:
             self._clock_offset_s = unix_s - now
             for action in self.node.handle(events.ClockRead(unix_s), now):
                 self._carry_out(action)
@@ -170,7 +170,7 @@ class NodeShell:
     def _save_orders(self) -> None:
         """Saves the orders if they differ from the file, so that a failed write is tried again."""
         log = self.node.read.orders()
-        if log and log.checksum != self._orders_saved:
+        if log.checksum != self._orders_saved:
             self.storage.disk.save("orders", self._write_orders, log.orders, log.checksum)
 
     def _write_orders(self, orders: tuple[Order, ...], checksum: int) -> None:

@@ -103,7 +103,7 @@ async def discover(
             await discovery.announce(roles)
             listed = await discovery.members()
             records = [each for each in listed if {LEARNER_ROLE, OBSERVER_ROLE} & set(each.roles)]
-            if shell.node.config.by_invite:
+            if shell.node.config.is_robust:
                 credentials = tuple(filter(None, map(credential_in, records)))
             found = {PeerId(m.peer): m.addresses for m in records if m.peer != host.peer_id}
             members = tuple(found)

@@ -52,7 +52,7 @@ def restore_node(
     identity: Identity,
     node_dir: NodeDirectory,
     now: float,
-    orders: OrderLog | None = None,
+    orders: OrderLog,
     is_observer: bool = False,
     name: str | None = None,
     wants_credit: bool = False,
@@ -113,11 +113,11 @@ def _restore_ledger(
     now: float,
     chains: Sequence[Chain | None],
     core: Mapping[str, Any] | None,
-    orders: OrderLog | None,
+    orders: OrderLog,
 ) -> Node:
     """Builds the core with the saved ledger, or with a new one if that cannot be read."""
     try:
-        return Node(config, signer, random.Random(), now, chains, core, orders)
+        return Node(config, signer, random.Random(), now, chains, core, orders=orders)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as error:
         logger.warning("the saved ledger is damaged (%r), so a new one is started", error)
         return Node(config, signer, random.Random(), now, chains, orders=orders)

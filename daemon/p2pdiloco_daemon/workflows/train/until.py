@@ -183,8 +183,6 @@ def _size_of(spec: RunSpec) -> int:
 
 def _require_amendments(peer: "BootstrapPeerOptions") -> None:
     """Raises UserError unless the bootstrap peer can measure the run and move its end."""
-    if not peer.signed.spec.takes_orders:
-        raise UserError("--until cannot move the end of a run that 0.1.0 can join; leave it out")
     if peer.flags.no_follow:
         raise UserError(
             "--until needs the members' speeds, which --no-follow hides; leave one out, or take it "

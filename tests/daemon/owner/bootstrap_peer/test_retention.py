@@ -106,9 +106,7 @@ def run(
     monkeypatch.setattr(owner, "CONFIRM_S", 0.0)
     key, tensors = Identity.load_or_create(tmp_path / "key"), (TensorLayout(name="w", shape=(8,)),)
     genesis = GenesisSpec(num_parameters=8, tensors=tensors, state_digests=("0" * 64,))
-    security = SecuritySpec(
-        members_only=True, robust=True, by_invite=getattr(request, "param", True)
-    )
+    security = SecuritySpec(robust=getattr(request, "param", True))
     draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), security=security)
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, key.public_key, key.sign(bytes_to_sign(spec)))
@@ -315,5 +313,5 @@ def test_no_order_is_signed_for_a_state_that_members_could_not_get(run: Run) -> 
 
 
 @pytest.mark.parametrize("run", [False], indirect=True)
-def test_a_run_that_counts_by_key_is_refused(run: Run) -> None:
-    assert "lacks security.by_invite" in run.say("--best", code=2)
+def test_a_run_that_is_not_robust_is_refused(run: Run) -> None:
+    assert "are not robust" in run.say("--best", code=2)

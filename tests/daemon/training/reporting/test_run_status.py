@@ -52,7 +52,7 @@ class Reported(Script):
         chains = [make_chain(make_records(5, fragment=p), p) for p in range(2)]
         self.log = OrderLog(RUN, BOOT, FakeSigner(A).verify)
         super().__init__(
-            Node(config, FakeSigner(A), random.Random(1), 0.0, chains, saved, self.log)
+            Node(config, FakeSigner(A), random.Random(1), 0.0, chains, saved, orders=self.log)
         )
         replica = Stub(state=lambda _: None, fragments=[Stub(size=1)] * 2)
         self.network = FakeNetwork(lambda: None)

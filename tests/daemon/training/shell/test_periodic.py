@@ -143,5 +143,5 @@ def test_a_relay_is_no_second_member(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(OneMember, "members", members)
     monkeypatch.setattr(periodic, "credential_in", lambda record: record.peer)
     shell = DeafShell()
-    shell.node.state.config = replace(shell.node.state.config, by_invite=True)
+    shell.node.state.config = replace(shell.node.state.config, is_robust=True)
     assert set(looks_in_100_s(shell, tmp_path, monkeypatch)) == {events.PeersFound((B,), (B,))}

@@ -18,7 +18,7 @@ from benchmarks.harness.drifting_trainer import (
 from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
-from p2pdiloco.spec import EndSpec, InnerSpec, SecuritySpec
+from p2pdiloco.spec import EndSpec, InnerSpec
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
@@ -32,9 +32,7 @@ class Run:
         self, directory: Path, sync: dict[str, object] = NEW_RUN, **tables: object
     ) -> None:
         inner = InnerSpec(schedule="linear")
-        self.swarm: VirtualSwarm = drifting_swarm(
-            directory, sync, inner=inner, security=SecuritySpec(), **tables
-        )
+        self.swarm: VirtualSwarm = drifting_swarm(directory, sync, inner=inner, **tables)
         self.directory = directory / "anna"
         self.is_evaluated = False
 

@@ -8,18 +8,16 @@ import pytest
 
 from benchmarks.harness.drifting_trainer import SCALED_RUN, TOKENS_PER_STEP, drifting_swarm, member
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import EndSpec, InnerSpec, RunSpec, SecuritySpec, SyncSpec
+from p2pdiloco.spec import EndSpec, InnerSpec, RunSpec, SyncSpec
 
 STEPS = 75
 GOSSIP = with_defaults(RunSpec(name="new", sync=SyncSpec(strategy="gossip")))
-BY_INVITE = SecuritySpec(robust=True, members_only=True, by_invite=True)
 RUNS = {
-    "quorum": SCALED_RUN | {"security": BY_INVITE},
+    "quorum": SCALED_RUN,
     "gossip": {
         "sync": dict(GOSSIP.sync),
         "outer": GOSSIP.outer,
         "inner": InnerSpec(schedule="linear"),
-        "security": SecuritySpec(),
     },
 }
 

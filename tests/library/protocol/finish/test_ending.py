@@ -131,7 +131,9 @@ def ends_within(script: Script, seconds: float, beside: PeerId = B, **friend: An
 def restart(script: Script) -> None:
     state, saved = script.node.state, json.loads(json.dumps(script.node.save()))
     chains, rng = [register.chain for register in state.registers], random.Random(0)
-    script.node = Node(state.config, state.signer, rng, script.now, chains, saved, state.orders)
+    script.node = Node(
+        state.config, state.signer, rng, script.now, chains, saved, orders=state.orders
+    )
 
 
 @pytest.mark.parametrize("is_at_end", [exhaustive(False), True])

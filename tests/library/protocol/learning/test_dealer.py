@@ -5,7 +5,17 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from protocol_builders import A, B, C, FakeSigner, Script, make_chain, make_heartbeat, make_node
+from protocol_builders import (
+    A,
+    B,
+    C,
+    FakeSigner,
+    Script,
+    make_chain,
+    make_heartbeat,
+    make_log,
+    make_node,
+)
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.node import Node
@@ -25,7 +35,9 @@ class Table(Script):
     def __init__(self, saved: dict[str, Any] | None = None) -> None:
         config = replace(make_node(B).state.config, deck=DECK)
         chains = [make_chain((), p) for p in (0, 1)]
-        super().__init__(Node(config, FakeSigner(B), random.Random(1), 0.0, chains, saved))
+        super().__init__(
+            Node(config, FakeSigner(B), random.Random(1), 0.0, chains, saved, orders=make_log())
+        )
         self.hand: list[Span] = []
         self.start = self.do(events.LearnerStarted())
         self.do(*(events.FragmentInstalled(p, 0, 0) for p in (0, 1)))

@@ -12,7 +12,7 @@ from p2pdiloco.protocol.wire import Heartbeat, Speed, pack, unpack
 
 
 def learner(**config: object) -> Script:
-    script = training(takes_orders=True)
+    script = training()
     script.node.state.config = replace(script.node.state.config, **config)
     return script
 

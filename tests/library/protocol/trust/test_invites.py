@@ -20,8 +20,8 @@ def credential(peer: PeerId, invite: str, expires_at: int = 100) -> Credential:
 
 
 def new_script() -> Script:
-    plain = make_node(takes_orders=True).state
-    config = replace(plain.config, by_invite=True, credential=credential(A, "a" * 64))
+    plain = make_node().state
+    config = replace(plain.config, is_robust=True, credential=credential(A, "a" * 64))
     return Script(Node(config, plain.signer, plain.rng, 0.0, orders=plain.orders))
 
 

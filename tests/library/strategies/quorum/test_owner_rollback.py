@@ -21,9 +21,9 @@ NEW = make_record(TARGET, epoch=2)
 
 @pytest.fixture
 def node() -> QuorumState:
-    state = make_node(takes_orders=True).state
+    state = make_node().state
     assert isinstance(state, QuorumState)
-    state.config, state.orders = replace(state.config, by_invite=True), make_log(*ORDERS)
+    state.config, state.orders = replace(state.config, is_robust=True), make_log(*ORDERS)
     return state
 
 
@@ -61,6 +61,6 @@ def test_an_earlier_amendment_applies_from_the_target_on() -> None:
     assert make_log(*ORDERS).amendment_for(3) == ORDERS[0]
 
 
-def test_a_run_that_counts_by_key_ignores_the_order(node: QuorumState) -> None:
-    node.config = replace(node.config, by_invite=False)
+def test_a_run_that_is_not_robust_ignores_the_order(node: QuorumState) -> None:
+    node.config = replace(node.config, is_robust=False)
     assert ordered_part(node, 0, OLD) == OLD

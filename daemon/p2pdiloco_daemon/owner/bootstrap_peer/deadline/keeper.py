@@ -118,9 +118,7 @@ class DeadlineKeeper:
         )
 
     def _orders(self) -> OrdersView:
-        log = self._shell.node.read.orders()
-        assert log
-        return log
+        return self._shell.node.read.orders()
 
     def _planned_end(self) -> int | None:
         log = self._orders()

@@ -21,9 +21,8 @@ class OrderWatcher:
 
     async def poll(self) -> None:
         """Passes on any new orders. A failure to read them is logged, not raised."""
-        if self._peer.orders:
-            with self._outage:
-                await self._take_orders(self._peer.orders)
+        with self._outage:
+            await self._take_orders(self._peer.orders)
 
     async def _take_orders(self, log: OrderLog) -> None:
         issued = await asyncio.to_thread(self._peer.options.owner_files.issued)

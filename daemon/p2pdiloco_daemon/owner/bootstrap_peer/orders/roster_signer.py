@@ -20,7 +20,7 @@ class RosterSigner:
     def __init__(self, options: BootstrapPeerOptions, node: Node) -> None:
         spec = options.signed.spec
         orders = node.read.orders()
-        assert spec.genesis and orders
+        assert spec.genesis
         self._options = options
         self._node = node
         self._sample_tokens = spec.genesis.epoch_tokens or 0

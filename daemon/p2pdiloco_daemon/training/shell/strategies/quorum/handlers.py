@@ -282,7 +282,7 @@ class Screener:
                 findings += await compute(direction_findings, parts, sizes, deltas, SystemRandom())
             # On different data, honest directions may oppose each other. `Responses` instead
             # compares how each member's contributions change over time.
-            elif config.by_invite:
+            else:
                 compare = self._responses[action.round.fragment].findings
                 findings += await compute(compare, action.round.version, parts, sizes, deltas)
         finally:

@@ -24,7 +24,7 @@ from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, EndSpec, InnerSpec, RunSpec, SecuritySpec, SyncSpec
+from p2pdiloco.spec import DEFAULTS, EndSpec, InnerSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.network.client import IDLE_TIMEOUT_S, Unreachable
 from p2pdiloco_daemon.status.plan import Plan
 
@@ -37,7 +37,7 @@ def new_swarm(directory: Path, steps: int | None = None, **sync: Any) -> Virtual
     settings = SyncSpec(**{"strategy": "gossip", **sync})
     spec = with_defaults(RunSpec(name="new", defaults=DEFAULTS, sync=settings))
     end = EndSpec(tokens=steps and steps * TOKENS_PER_STEP)
-    tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec(), "end": end}
+    tables = {"inner": InnerSpec(schedule="linear"), "end": end}
     return drifting_swarm(directory, dict(spec.sync), outer=spec.outer, **tables)
 
 
@@ -109,7 +109,7 @@ def steps_and_disagreement(directory: Path, wait_share: float, **keys: Any) -> t
     of a round in the second half of that time."""
     spec = with_defaults(RunSpec(name="new", defaults=DEFAULTS, sync=SyncSpec(strategy="factored")))
     sync = dict(spec.sync) | keys | {"mix2_wait_share": wait_share}
-    tables = {"inner": InnerSpec(schedule="linear"), "security": SecuritySpec()}
+    tables = {"inner": InnerSpec(schedule="linear")}
     swarm = drifting_swarm(directory, sync, outer=spec.outer, **tables)
     starts = RoundStarts()
 

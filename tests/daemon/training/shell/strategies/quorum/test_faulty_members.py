@@ -21,7 +21,7 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.protocol.suspicion import DESCRIPTIONS
-from p2pdiloco.spec import DataSpec, LimitsSpec, OuterSpec, SecuritySpec
+from p2pdiloco.spec import DataSpec, LimitsSpec, OuterSpec
 from p2pdiloco.strategies.quorum import auditor
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
 from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
@@ -243,15 +243,12 @@ def test_an_amended_outer_rate_holds_on_replay_catch_up_and_export(tmp_path: Pat
     swarm.play(scenario)
 
 
-BY_INVITE = SecuritySpec(robust=True, members_only=True, by_invite=True)
-
-
-def test_by_invite_a_flipped_merge_is_audited_without_being_drawn(
+def test_a_flipped_merge_is_audited_without_being_drawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(auditor, "AUDITS_PER_MERGE", 0)
     monkeypatch.setattr(auditor, "AUDITS_PER_ODD_MERGE", 0)
-    swarm = drifting_swarm(tmp_path, SHORT_TERMS, seed=2, security=BY_INVITE)
+    swarm = drifting_swarm(tmp_path, SHORT_TERMS, seed=2)
 
     async def scenario() -> None:
         start(swarm, Fault(lies_from=3))
@@ -263,8 +260,8 @@ def test_by_invite_a_flipped_merge_is_audited_without_being_drawn(
 
 
 @pytest.mark.usefixtures("audits_of_all")
-def test_by_invite_a_merge_that_bounds_a_majority_of_keys_passes_its_audits(tmp_path: Path) -> None:
-    swarm = drifting_swarm(tmp_path, SHORT_TERMS, security=BY_INVITE)
+def test_a_merge_that_bounds_a_majority_of_keys_passes_its_audits(tmp_path: Path) -> None:
+    swarm = drifting_swarm(tmp_path, SHORT_TERMS)
     keys = [replace(member(swarm, f"f{n}", Fault(scale=10)), invite="f") for n in range(4)]
 
     async def scenario() -> None:

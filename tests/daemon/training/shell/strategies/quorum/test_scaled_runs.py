@@ -83,7 +83,7 @@ def test_the_rates_reach_zero_at_the_end_also_an_amended_one(
     "tables",
     [
         {},
-        exhaustive({"security": SecuritySpec()}),
+        exhaustive({"security": SecuritySpec(robust=False)}),
         exhaustive({"outer": OuterSpec(learning_rate=0.7, momentum=0.3)}),
     ],
     ids=["defaults", "not robust", "momentum"],

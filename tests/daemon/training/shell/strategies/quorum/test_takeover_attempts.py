@@ -43,7 +43,6 @@ class Run(Swarm):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, new_run(security={"members_only": True}))
-        assert self.spec.security.by_invite
         self._switch = directory / "attack"
         self._losses: list[float] = []
         """The losses that the bootstrap peer's model has had."""

@@ -4,18 +4,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from cases import exhaustive
 
 from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, member
 from benchmarks.harness.virtual_swarm import Member
 from p2pdiloco.protocol.signed.lineage import Record
-from p2pdiloco.spec import SecuritySpec
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner.messages import Alive, HeldOutScore
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
-
-BY_INVITE = SecuritySpec(robust=True, members_only=True, by_invite=True)
 
 
 def records_of(shell: NodeShell) -> list[Record]:
@@ -41,7 +37,7 @@ def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bytes_per_day: int
 ) -> None:
     monkeypatch.setattr(write_budget, "BYTES_PER_DAY", bytes_per_day)
-    swarm = drifting_swarm(tmp_path, **SCALED_RUN, security=BY_INVITE)
+    swarm = drifting_swarm(tmp_path, **SCALED_RUN)
 
     def witnessed(name: str) -> set[Record]:
         return {record for record in records_of(swarm.shells[name]) if record.witnesses}
@@ -63,10 +59,8 @@ def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
     swarm.play(scenario)
 
 
-@pytest.mark.parametrize("rules", [exhaustive("0.4"), "0.5"])
-def test_the_others_hear_that_a_learner_scores_in_a_new_run(tmp_path: Path, rules: str) -> None:
-    run = SCALED_RUN | {"sync": SCALED_RUN["sync"] | {"rules": rules}}
-    swarm = drifting_swarm(tmp_path, **run, security=BY_INVITE)
+def test_the_others_hear_that_a_learner_scores(tmp_path: Path) -> None:
+    swarm = drifting_swarm(tmp_path, **SCALED_RUN)
 
     async def is_heard_scoring(activity: Activity) -> bool:
         swarm.shells["anna"].strategy.on_learner(Alive(activity.name))
@@ -77,7 +71,7 @@ def test_the_others_hear_that_a_learner_scores_in_a_new_run(tmp_path: Path, rule
     async def scenario() -> None:
         swarm.start(member(swarm, "anna"), member(swarm, "bert"))
         await swarm.train(5)
-        assert await is_heard_scoring(Activity.SCORING) == (rules == "0.5")
+        assert await is_heard_scoring(Activity.SCORING)
         await is_heard_scoring(Activity.TRAINING)
         assert not await is_heard_scoring(Activity.TRAINING)
 
