@@ -22,7 +22,7 @@ from typing import NamedTuple
 FLOOR_SHARE = 0.5
 """Rounds open at least this share of H / P steps apart, which lets them catch up after a pause."""
 FLOOR_SHARE_FULL = 0.85
-"""Replaces `FLOOR_SHARE` where payloads fill the links, since the rules of 0.4.
+"""Replaces `FLOOR_SHARE` where payloads fill the links.
 
 Two rounds that begin in the same step delay each other, and then stay together.
 """

@@ -10,8 +10,8 @@ window, and the density of the payloads. Steps are counted at the pace of the fa
 Every node plans for itself, and the plans need not agree. The synchronizer's plan decides when its
 rounds open and close, and each payload states its own density.
 
-Rounds are sized to fill the uplinks; see `link_budget.py`. Some runs with earlier `sync.rules` use
-`fixed_share.py` instead.
+Rounds are sized to fill the uplinks; see `link_budget.py`. Until a member has measured its uplink,
+the plan assumes `UPLINK_ASSUMED`.
 
 `spec/optimizers.py` shows how `inner.batch_divisor` divides a batch into several steps. A merge
 reaches the members through a spreader or down a streaming tree (`broadcast.py`).
@@ -23,10 +23,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from p2pdiloco.features import Features
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.schedule import SyncTimes
-from p2pdiloco.planning import fixed_share, link_budget, scaling
+from p2pdiloco.planning import link_budget, scaling
 from p2pdiloco.planning.broadcast import highest_rate
 from p2pdiloco.planning.cpu_budget import CpuBudget
 from p2pdiloco.planning.link_budget import DENSITY_MAX as DENSITY_MAX
@@ -73,14 +72,9 @@ Only a silent member makes a round wait this long.
 SLOW_RATIO = 2.0
 """Rounds do not wait for the step boundary of a learner that is this much slower than the pace."""
 AWAITED_RATIO = 1.25
-"""Since the rules of 0.6, rounds wait for a learner up to this much slower than the pace."""
+"""Rounds wait for a learner up to this much slower than the pace."""
 AWAITED_PERIOD_SHARE = 0.25
 """Rounds wait for a learner up to `SLOW_RATIO` slower if its update fits this share of a period."""
-INCLUDED_RATIO = 6.0
-"""Under the rules of 0.5, the period leaves time for one update of a learner this much slower.
-
-That applies only if the batch is divided.
-"""
 EQUALIZED_RATIO = 16.0
 """If members count equally, the period grows for a learner up to this much slower than the pace.
 
@@ -140,7 +134,7 @@ class Measurements:
     sync_s: float
     """The usual sync time, from a round's opening until we hold its merge."""
     scale: "Scale | None" = None
-    """The swarm's size and the run's length, in a run that fills its links."""
+    """The swarm's size and the run's length, which the plan of an RL run does not need."""
     serving_uplinks: Sequence[float] = ()
     """Where merges go down a tree: the uplink with which each node can pass them on."""
     other_learners: Sequence[tuple[float, float]] = ()
@@ -203,8 +197,6 @@ class RoundPlan:
     """The time that the slowest member needs to upload the model at a byte per value."""
     wait_s: float = 0.0
     """The time of a round's uploads, where learners wait for them."""
-    keeps_fast_pace: bool = False
-    """Whether no round is lengthened for a slow learner or uplink, as under the rules of 0.6."""
     usual_density: float | None = None
     """The density of a member with the planned uplink. Our own `density` may be lower."""
     synchronizer_density: float | None = None
@@ -224,11 +216,9 @@ class RoundPlan:
 
         A round does not wait for such a learner to finish the update that it is in.
         """
-        slow_s = SLOW_RATIO * self.lead_steps * self.pace_s
-        if self.keeps_fast_pace:
-            as_fast_s = AWAITED_RATIO * self.lead_steps * self.pace_s
-            slow_s = min(slow_s, max(as_fast_s, AWAITED_PERIOD_SHARE * self.period_s))
-        return max(SLOW_MIN_S, slow_s)
+        update_s = self.lead_steps * self.pace_s
+        awaited_s = max(AWAITED_RATIO * update_s, AWAITED_PERIOD_SHARE * self.period_s)
+        return max(SLOW_MIN_S, min(awaited_s, SLOW_RATIO * update_s))
 
     @property
     def grace_s(self) -> float:
@@ -252,16 +242,13 @@ class RoundPlan:
 Plan = TypeVar("Plan", bound=RoundPlan)
 
 
-def plan_rounds(
-    least: SyncTimes, payloads: Payloads, measured: Measurements, features: Features
-) -> RoundPlan:
+def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
     """Plans the rounds. `least` has the spec's H and tau, which are the minimums.
 
-    `measured` must have the step time of at least one learner.
+    `measured` must have a `scale`, and the step time of at least one learner.
     """
     scale = measured.scale
-    if not (scale and features.budgets_cpu):
-        return _plan(least, payloads, measured, features)
+    assert scale
     # A longer period gets denser payloads, so the budget allows for the densest.
     budget = CpuBudget(
         work=MergeWork(payloads.num_values, DENSITY_MAX, scale.num_members),
@@ -270,13 +257,13 @@ def plan_rounds(
     crowded_share = sum(map(_speed, measured.crowded_steps_s)) / sum(map(_speed, measured.steps_s))
     cpu_s = budget.period_s(scale.run_s, crowded_share)
     reason = "lengthened, because merges take CPU time"
-    plan = _plan(least, payloads, measured, features, (cpu_s, reason))
+    plan = _plan(least, payloads, measured, scale, (cpu_s, reason))
     lone_s = budget.lone_period_s(measured.alone_s)
     # Only with scaled settings does a lone member learn the same at any period.
     if not scale.steers or lone_s <= plan.period_s:
         return plan
     reason = "lengthened, because one member trains alone"
-    lone = _plan(least, payloads, measured, features, (lone_s, reason))
+    lone = _plan(least, payloads, measured, scale, (lone_s, reason))
     return replace(
         lone,
         batch_factor=plan.batch_factor,
@@ -289,25 +276,30 @@ def _plan(
     least: SyncTimes,
     payloads: Payloads,
     measured: Measurements,
-    features: Features,
-    affordable: tuple[float, str] = (0.0, ""),
+    scale: Scale,
+    affordable: tuple[float, str],
 ) -> RoundPlan:
     """Plans rounds that the links can carry. `affordable` is a least period, with its reason."""
-    is_divided = measured.scale and measured.scale.batch_steps > 1
-    pace_share = PACE_SHARE_DIVIDED if is_divided else PACE_SHARE
+    pace_share = PACE_SHARE_DIVIDED if scale.batch_steps > 1 else PACE_SHARE
     pace_s = pace_of(measured.steps_s, pace_share)
-    # The links can be filled only with a sparse codec and a measured uplink. Otherwise `budget` is
-    # None, and `fixed_share.py` sizes the rounds.
-    fills_links = measured.scale and payloads.density and measured.uplinks
-    budget = _budget_of(least, payloads, measured) if fills_links else None
-    fewest_s = _shortest_period_s(least, budget, measured, pace_s)
+    budget = LinkBudget(
+        num_values=payloads.num_values,
+        largest_share=payloads.largest_share,
+        num_fragments=least.num_fragments,
+        num_members=scale.num_members,
+        has_spreader=scale.has_spreader,
+        is_streamed=bool(measured.serving_uplinks),
+    )
+    # Dense payloads cannot be thinned to fit more rounds, so their period counts whole batches.
+    uplink = _planned_uplink(measured)
+    room_s = budget.period_s(DENSITY_FILLED, uplink) if payloads.density else math.inf
+    fewest_s = _shortest_period_s(least.inner_steps * pace_s, scale, room_s)
     least_s, least_reason = max((fewest_s, "the fewest steps that the run allows"), affordable)
-    period_s = least_s
-    period_reason = "fixed, because the run paces its merges"
-    # Before the rules of 0.5, a run with `slack_steps` keeps the shortest period.
-    if features.always_fills_links or not least.slack_steps:
-        bounds = _period_bounds(least, budget, payloads, measured, features, pace_s)
-        period_s, period_reason = max((least_s, least_reason), *bounds)
+    period_s, period_reason = max(
+        (least_s, least_reason),
+        _link_bound(budget, payloads, measured),
+        *_time_bounds(measured, scale, pace_s),
+    )
     density, density_reason = _density(budget, payloads, measured, least_s, period_s)
 
     def in_steps_of(step_s: float) -> SyncTimes:
@@ -328,17 +320,16 @@ def _plan(
         period_reason=period_reason,
         density=density,
         density_reason=density_reason,
-        keeps_fast_pace=features.keeps_fast_pace,
     )
-    if budget and measured.own_uplink and plan.keeps_fast_pace:
+    if payloads.density and measured.own_uplink:
         # The usual density is the one that we would choose if we had the planned uplink.
-        usual = replace(measured, own_uplink=_planned_uplink(measured))
+        usual = replace(measured, own_uplink=uplink)
         usual_density, _ = _density(budget, payloads, usual, least_s, period_s)
         plan = _with_own_upload(replace(plan, usual_density=usual_density), payloads, measured)
-    if not (measured.scale and measured.scale.steers):
+    if not scale.steers:
         return plan
     dense_s = payloads.num_values / slowest_awaited(measured)
-    return scaled(replace(plan, dense_s=dense_s), measured.scale)
+    return scaled(replace(plan, dense_s=dense_s), scale)
 
 
 def _with_own_upload(plan: RoundPlan, payloads: Payloads, measured: Measurements) -> RoundPlan:
@@ -410,24 +401,14 @@ def slowest_awaited(measured: Measurements) -> float:
     return max(min(measured.uplinks), _median_uplink(measured) / SLOWER_UPLINK_MAX)
 
 
-def _budget_of(least: SyncTimes, payloads: Payloads, measured: Measurements) -> LinkBudget:
-    scale = measured.scale
-    return LinkBudget(
-        num_values=payloads.num_values,
-        largest_share=payloads.largest_share,
-        num_fragments=least.num_fragments,
-        num_members=scale.num_members if scale else len(measured.steps_s),
-        has_spreader=scale.has_spreader if scale else False,
-        is_streamed=bool(measured.serving_uplinks),
-    )
-
-
 def _median_uplink(measured: Measurements) -> float:
     return max(UPLINK_MIN, statistics.median_high(measured.uplinks))
 
 
 def _planned_uplink(measured: Measurements) -> float:
     """Returns the uplink that rounds fill: the median, or the rate of the tree if that is lower."""
+    if not measured.uplinks:
+        return UPLINK_ASSUMED
     median = _median_uplink(measured)
     if not measured.serving_uplinks:
         return median
@@ -436,79 +417,56 @@ def _planned_uplink(measured: Measurements) -> float:
 
 
 def _name_of_planned_uplink(measured: Measurements) -> str:
+    if not measured.uplinks:
+        return "an assumed uplink"
     is_median = _planned_uplink(measured) == _median_uplink(measured)
     return "the median uplink" if is_median else "the swarm's forwarding rate"
 
 
-def _shortest_period_s(
-    least: SyncTimes, budget: LinkBudget | None, measured: Measurements, pace_s: float
-) -> float:
-    """Returns the time of H updates, which is the shortest period.
+def _shortest_period_s(steps_s: float, scale: Scale, room_s: float) -> float:
+    """Returns the time of H updates, which is the shortest period. H steps take `steps_s`.
 
-    With a divided batch, the smaller updates count only as far as the links have room for that many
-    rounds.
+    With a divided batch, the period grows from H of the smaller updates towards H whole batches, as
+    far as `DIVIDED_MIN_S` and the links require. The links have room for a round every `room_s`.
     """
-    steps_s = least.inner_steps * pace_s
-    scale = measured.scale
-    if scale is None:
-        return steps_s
-    # The period is at least H updates. It grows towards H whole batches as far as the links, or
-    # `DIVIDED_MIN_S`, require.
-    room_s = budget.period_s(DENSITY_FILLED, _planned_uplink(measured)) if budget else math.inf
     updates_s = scale.pace_least_steps * steps_s
     return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, DIVIDED_MIN_S)))
 
 
-def _period_bounds(
-    least: SyncTimes,
-    budget: LinkBudget | None,
-    payloads: Payloads,
-    measured: Measurements,
-    features: Features,
-    pace_s: float,
-) -> list[tuple[float, str]]:
-    """Returns the lower bounds on the period, each with its reason."""
+def _time_bounds(measured: Measurements, scale: Scale, pace_s: float) -> list[tuple[float, str]]:
+    """Returns the periods that merges and slow learners need, each with its reason."""
     sync_s = measured.sync_s
     # This is the shortest period in which training hides a merge.
-    hidden_s = SYNCS_PER_FULL_PERIOD * sync_s if budget else fixed_share.hidden_s(sync_s, pace_s)
+    hidden_s = SYNCS_PER_FULL_PERIOD * sync_s
     bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
-    scale = measured.scale
-    if scale and scale.batch_steps > 1 and not features.keeps_fast_pace:
-        # The period leaves time for the slowest learner that is within `INCLUDED_RATIO` of the
-        # pace.
-        slow_max_s = INCLUDED_RATIO * pace_s
-        slow_s = max(each for each in (pace_s, *measured.steps_s) if each <= slow_max_s)
-        if slow_s > SLOW_RATIO * pace_s:
-            included_s = hidden_s + scale.pace_least_steps * slow_s
-            bounds.append((included_s, "lengthened, so that slow learners are in every round"))
-    if scale and scale.weighting == "members":
+    if scale.weighting == "members":
         slow_s = min(max(measured.steps_s), EQUALIZED_RATIO * pace_s)
         # A round opens one update at the pace early, and the slowest is to be in each.
         equal_s = scale.pace_least_steps * (slow_s + pace_s)
         bounds.append((equal_s, "lengthened, so that the data of slow members counts equally"))
-    if payloads.density and measured.uplinks:
-        uplink = _planned_uplink(measured)
-        if budget:
-            link_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
-        else:
-            link_s = fixed_share.link_s(payloads.num_values, payloads.density, uplink)
-        whose = _name_of_planned_uplink(measured)
-        bounds.append((link_s, f"lengthened to fit {whose} of {mbit_s_of(uplink)}"))
-    if payloads.dense_bytes and measured.uplinks:
-        bounds.append(_dense_bound(least, payloads, measured))
     return bounds
 
 
-def _dense_bound(least: SyncTimes, payloads: Payloads, measured: Measurements) -> tuple[float, str]:
-    """Returns the period that a dense payload needs on the slowest uplink, and its reason."""
-    uplink = slowest_awaited(measured)
-    size = payloads.dense_bytes
-    period_s = _budget_of(least, payloads, measured).period_for(size, size, uplink)
-    return period_s, f"lengthened to fit the slowest uplink of {mbit_s_of(uplink)}"
+def _link_bound(
+    budget: LinkBudget, payloads: Payloads, measured: Measurements
+) -> tuple[float, str]:
+    """Returns the period that the smallest payloads of the run's codec need, and its reason.
+
+    Dense payloads must fit the slowest uplink, because its member cannot send fewer values.
+    """
+    if payloads.density:
+        uplink = _planned_uplink(measured)
+        whose = _name_of_planned_uplink(measured)
+        period_s = max(budget.messages_s(uplink), budget.period_s(DENSITY_MIN, uplink))
+    else:
+        uplink = slowest_awaited(measured)
+        whose = "the slowest uplink" if measured.uplinks else "an assumed uplink"
+        period_s = budget.period_for(payloads.dense_bytes, payloads.dense_bytes, uplink)
+    return period_s, f"lengthened to fit {whose} of {mbit_s_of(uplink)}"
 
 
 def _density(
-    budget: LinkBudget | None,
+    budget: LinkBudget,
     payloads: Payloads,
     measured: Measurements,
     least_s: float,
@@ -528,8 +486,6 @@ def _density(
     # `room_s` is the time that the payloads may fill. Lengthening the period beyond `PERIOD_LONG_S`
     # adds nothing to it.
     room_s = min(period_s, max(least_s, PERIOD_LONG_S))
-    if budget is None:
-        return fixed_share.density_for(payloads.num_values, density, own, measured.uplinks, room_s)
     planned = _planned_uplink(measured)
     if not budget.has_spreader:
         spare_s = least_s

@@ -8,7 +8,7 @@ Evaluations measure the base model before training, the points of the merged mod
 the final model. They also check unwitnessed work before the node accepts it.
 
 A sample is always the first of the held-out examples. Checks and members use the task's standard
-sample, which costs a few steps and is the same in every release. Any other sample is given as a
+sample, which costs a few steps and is the same on every node. Any other sample is given as a
 `sample_share` of that one, which may be above 1. `curve_share` and `result_share` choose it.
 
 The bootstrap peer asks `next_evaluation` about the merged model, and each member asks

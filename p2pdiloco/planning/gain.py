@@ -30,9 +30,9 @@ DOMINANT_SHARE = 0.5
 Both limits then rise in proportion to that member's share, to at most twice their value.
 """
 FAST_FIT = SpeedUpFit(members_exponent=0.95, turnovers_half=6.0)
-"""The fit for a divided batch in rounds that keep the fast learners' pace."""
+"""The fit for a divided batch."""
 SLOW_FIT = SpeedUpFit(members_exponent=0.8, turnovers_half=12.0)
-"""The fit for whole batches, and for rounds that wait for slow learners."""
+"""The fit for whole batches."""
 WORTH_MIN = 0.6
 """The speed-up on the slowest links."""
 END_PERIODS = 1.5
@@ -74,8 +74,6 @@ class GainEstimate:
     merge_density: float | None = None
     """The share of the values that a merge carries, in a run for which the forecast holds."""
     divides_batch: bool = False
-    keeps_fast_pace: bool = False
-    """The run's feature of that name."""
     effective_members: float = 1.0
     """The result of `effective_members_of` for the members' speeds."""
 
@@ -92,7 +90,7 @@ class GainEstimate:
 
     @property
     def _fit(self) -> SpeedUpFit:
-        return FAST_FIT if self.keeps_fast_pace and self.divides_batch else SLOW_FIT
+        return FAST_FIT if self.divides_batch else SLOW_FIT
 
     @property
     def is_dominated(self) -> bool:

@@ -5,7 +5,7 @@ the density is left to plan. Payloads are dense if a round's uploads then take a
 RL step. Otherwise they are as dense as fits that part; see `link_budget.py`. Values that are not
 sent arrive late, so the density never falls below the run's own setting.
 
-A step needs every learner, so under all rules this plan counts none as slow, and lets none sit out.
+A step needs every learner, so this plan counts none as slow, and lets none sit out.
 """
 
 import math

@@ -117,7 +117,7 @@ class NodeConfig:
     @property
     def fills_links(self) -> bool:
         """Whether the plan sizes the rounds to fill the uplinks; see `planning/link_budget.py`."""
-        return self.autoscales or (self.features.always_fills_links and not self.rolls_out)
+        return self.autoscales or (self.adaptive is not None and not self.rolls_out)
 
     @property
     def makes_up_delays(self) -> bool:

@@ -508,11 +508,6 @@ class CoreState:
         """The time that our learner takes for one update."""
         return self.learner.steering.batch_factor * self.step_s
 
-    @property
-    def shares_cores(self) -> bool:
-        """Whether merges hold up our learner, in a run whose plan allows for that."""
-        return self.learner.shares_cores and self.config.features.budgets_cpu
-
     def pace_least_steps(self, heard: Iterable[Heartbeat]) -> int:
         """Returns the fastest learner's `least_steps`, capped at the most that it could choose."""
         # A step time of 0 means that the learner is not stepping, and a heartbeat sends 0 for a

@@ -90,8 +90,7 @@ class World(DataPlane):
             json.loads(json.dumps(disk.saved)) if disk.saved else None,
             orders=order_log(disk.orders),
         )
-        if self.swarm.adaptive:
-            machine.node.state.uplink_mb_s = self.network.link(machine.name).up_mbit_s / 8
+        machine.node.state.uplink_mb_s = self.network.link(machine.name).up_mbit_s / 8
         machine.tokens_this_life = 0
         machine.processed_before = machine.node.state.ledger.totals().processed
         machine.wake_at = None

@@ -1,19 +1,17 @@
 """Derives from a spec how its rounds and merges work. Other code reads this as `RunSpec.rounds`.
 
-With the settings of the newest recipe, the kinds of run differ as follows:
+With the settings of a new run, the kinds of run differ as follows:
 
                         quorum on data   quorum, a script   RL    gossip
     overlaps_merges     yes              yes                no    no
     are_planned         yes              yes                yes   no
     can_autoscale       yes              no                 no    no
 
-All members must agree on these values, so none may change for a signed run. A new behaviour
-therefore needs a field in `features.py`, which is true only for new runs.
+All members must agree on these values, so none may change for a signed run.
 """
 
 from dataclasses import dataclass
 
-from p2pdiloco.features import features_of
 from p2pdiloco.spec.versions import Run
 
 
@@ -30,7 +28,7 @@ class Rounds:
     autoscales: bool
     """`inner.autoscale` is set and has an effect."""
     scales_outer_only: bool
-    """More members lengthen the outer step, and leave the inner learning rates alone."""
+    """The run has an outer EMA, so more members lengthen the outer step and not the inner ones."""
     has_forecast: bool
     """The run is of the kind for which the forecast of its speed-up was calibrated."""
     stores_momentum: bool
@@ -40,12 +38,9 @@ class Rounds:
 def rounds_of(run: Run) -> Rounds:
     """Returns how the run's rounds work."""
     sync = run.sync
-    features = run.features
     has_outer_ema = run.outer.trend_decay > 0
 
-    is_steered_quorum = sync.strategy == "quorum" and run.task_definition.traits.is_steered
-    slack_allows_it = sync.slack_steps == 0 or features.autoscales_with_slack
-    can_autoscale = is_steered_quorum and slack_allows_it
+    can_autoscale = sync.strategy == "quorum" and run.task_definition.traits.is_steered
     autoscales = run.inner.autoscale and sync.adaptive and can_autoscale
 
     uses_momentum = run.outer.momentum > 0 or has_outer_ema
@@ -55,7 +50,7 @@ def rounds_of(run: Run) -> Rounds:
         are_planned=plans_rounds(run),
         can_autoscale=can_autoscale,
         autoscales=autoscales,
-        scales_outer_only=features.scales_outer_only and has_outer_ema,
+        scales_outer_only=has_outer_ema,
         has_forecast=autoscales and sync.is_sparse and run.adapter is not None and has_outer_ema,
         # The outer step of gossip always carries a momentum, even at a factor of 0.
         stores_momentum=uses_momentum or sync.gossips,
@@ -67,9 +62,7 @@ def plans_rounds(run: Run) -> bool:
 
     `run.features` is computed from this value, so asking it here would recurse.
     """
-    rules_plan_rl = features_of(rules=run.sync.rules).plans_rl
-    is_planned_rl = run.task_definition.traits.rolls_out and rules_plan_rl
-    return run.sync.adaptive and (_overlaps_merges(run) or is_planned_rl)
+    return run.sync.adaptive and run.sync.strategy == "quorum"
 
 
 def _overlaps_merges(run: Run) -> bool:

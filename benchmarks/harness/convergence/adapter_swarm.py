@@ -110,6 +110,6 @@ def announced_mbit_s(cell: AdapterCell, spec: RunSpec, names: list[str], me: str
     uplink, others = cell.uplink_mbit_s * 1e6 / 8, {BOOTSTRAP_PEER, *names} - {me}
     load = RelayLoad(uplink=uplink, users=frozenset(names), is_dedicated=False)
     routes = {peer: [] if BOOTSTRAP_PEER in (me, peer) else [BOOTSTRAP_PEER] for peer in others}
-    observers = {BOOTSTRAP_PEER} - {me} if spec.features.streams_merges else set()
+    observers = {BOOTSTRAP_PEER} - {me}
     share = tightest_share(me, uplink, {BOOTSTRAP_PEER: load}, routes, observers)
     return min(own, (share.rate if share else uplink) * 8 / 1e6)

@@ -82,7 +82,7 @@ class Heartbeats:
         """Decides whether heartbeats may be skipped at present, and ends the expired skips."""
         state = self.state
         membership = self.state.membership
-        is_stretched = state.config.features.saves_bandwidth and membership.tells_all(state.now)
+        is_stretched = membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
         is_steady = (state.ready or state.config.is_observer) and not state.is_ending
         skipped = self._skipped_until.items() if is_stretched and is_steady else ()
@@ -156,7 +156,7 @@ class Heartbeats:
             is_scoring=state.now < state.learner.excused_until,
             is_resting=state.learner.is_resting,
             least_steps=state.least_steps if state.least_steps > 1 else 0,
-            shares_cores=state.shares_cores,
+            shares_cores=state.learner.shares_cores,
             awaits_start=state.awaits_start,
             is_loaded=bool(may_be_awaited) and state.is_loaded,
             data_size=state.data_size,

@@ -176,7 +176,7 @@ def _planned_steps(num_parts: int, config: NodeConfig) -> int:
 
     They are at most a small share of the run, so that no false claim can end it at once.
     """
-    if not config.features.counts_planned_steps:
+    if not config.adaptive:
         return 0
     steps = num_parts * PLANNED_STEPS_MAX
     end = config.end_tokens

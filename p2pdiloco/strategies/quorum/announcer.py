@@ -6,11 +6,8 @@ announcements travel therefore decides who serves whom:
     spreader   a peer with a fast uplink serves all; the synchronizer serves those that it misses
     stream     members pass the bytes down a tree as they arrive; see `stream_tree.py`
     gossip     in a swarm too large for a tree, every holder announces to a few random members
-
-Runs that do not stream have their announcers in `older_announcer.py`.
 """
 
-from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
@@ -40,10 +37,11 @@ class _Handover:
     """Whether some member other than the spreader has received the merge."""
 
 
-class Announcer(ABC):
+class Announcer:
     """Tells other members about the merges that this node has made or received.
 
-    Merges go through a spreader if there is one. Otherwise a subclass decides, in `_broadcast`.
+    Merges go through a spreader if there is one. Otherwise they go down the tree that their
+    synchronizer has planned, while they arrive.
     """
 
     def __init__(self, node: QuorumState):
@@ -51,25 +49,23 @@ class Announcer(ABC):
         self._handovers: dict[int, _Handover] = {}
         self._routed: dict[int, Committed] = {}
         """For each fragment, the last announcement that came with a route."""
-
-    @property
-    def deadline(self) -> float | None:
-        """When `poll` has a delayed announcement to send, if there is one."""
-        return None
-
-    def poll(self) -> None:  # noqa: B027
-        """Sends the delayed announcements that are due. By default, none is delayed."""
+        self._waiting: dict[int, Committed] = {}
+        """For each fragment, a streamed merge that we pass on only once we have fetched it."""
 
     def committed(self, sender: PeerId, message: Committed) -> None:
-        """Remembers whether we are to spread an announced merge, or get it from its spreader."""
+        """Passes a streamed merge on, or remembers our part in a merge that has a spreader."""
         is_request = message.route == "pass_on" and sender == message.record.synchronizer
-        is_spread = is_request or message.route == "passed_on"
-        if is_spread and self.node.config.features.saves_bandwidth:
+        if message.route == "stream":
+            self._pass_down(message)
+        elif is_request or message.route == "passed_on":
             self._routed[message.record.fragment] = message
 
     def announce(self, record: Record, source: PeerId) -> None:
         """Tells others of a merge that we have made, or have just applied from `source`."""
         node = self.node
+        waiting = self._waiting.pop(record.fragment, None)
+        if waiting:
+            self._pass_down(waiting)
         routed = self._routed.get(record.fragment)
         spreader = spreader_for(node, node.uplink_of(node.me)) if source == node.me else None
         if spreader:
@@ -111,17 +107,16 @@ class Announcer(ABC):
         due_at = node.now + wait_s + 3 * record.payload_bytes / node.uplink_of(node.me)
         self._handovers[record.fragment] = _Handover(record, spreader, due_at, others)
 
-    @abstractmethod
     def _broadcast(self, record: Record, source: PeerId) -> None:
         """Announces a merge that has no spreader."""
-
-    def _gossip(self, record: Record, source: PeerId) -> None:
-        for peer in self._receivers(record, source):
-            self.node.send(peer, Committed(record))
-
-    def _receivers(self, record: Record, source: PeerId) -> list[PeerId]:
-        audience = self.node.membership.audience(self.node.now, self.node.rng)
-        return [peer for peer in audience if peer not in (source, record.synchronizer)]
+        node = self.node
+        if not stream_tree.uses_trees(node):
+            for peer in node.membership.audience(node.now, node.rng):
+                if peer not in (source, record.synchronizer):
+                    node.send(peer, Committed(record))
+        elif source == node.me:
+            descendants = stream_tree.plan_descendants(node, record, self._bytes_of(record))
+            stream_tree.tell_children(node, record, descendants)
 
     def _bytes_of(self, record: Record) -> int:
         """Returns the merge's size.
@@ -129,35 +124,6 @@ class Announcer(ABC):
         Benchmarks replace this, to treat a toy model as a large one.
         """
         return record.payload_bytes
-
-
-class StreamAnnouncer(Announcer):
-    """Passes a merge down the tree that its synchronizer has planned, while the merge arrives."""
-
-    def __init__(self, node: QuorumState):
-        super().__init__(node)
-        self._waiting: dict[int, Committed] = {}
-        """For each fragment, a streamed merge that we pass on only once we have fetched it."""
-
-    def committed(self, sender: PeerId, message: Committed) -> None:
-        if message.route == "stream":
-            self._pass_down(message)
-        else:
-            super().committed(sender, message)
-
-    def announce(self, record: Record, source: PeerId) -> None:
-        waiting = self._waiting.pop(record.fragment, None)
-        if waiting:
-            self._pass_down(waiting)
-        super().announce(record, source)
-
-    def _broadcast(self, record: Record, source: PeerId) -> None:
-        node = self.node
-        if not stream_tree.uses_trees(node):
-            self._gossip(record, source)
-        elif source == node.me:
-            descendants = stream_tree.plan_descendants(node, record, self._bytes_of(record))
-            stream_tree.tell_children(node, record, descendants)
 
     def _pass_down(self, message: Committed) -> None:
         """Tells our children of a merge once, as soon as we are streaming it or hold it."""

@@ -64,7 +64,8 @@ class SpeedCaps:
                 return {}  # A key that counts as a member by itself belongs to our own invite.
             if top not in self.measured:
                 self.measured[top] = self._measure(top)
-            return {top: min(claims[top], self._limit(self.measured[top][unit], second))}
+            believed = max(second, SPEED_SLACK * self.measured[top][unit])
+            return {top: min(claims[top], believed)}
 
         steps = {name: _steps_per_s(h.step_s) for name, (_, h) in heard.items()}
         for name, most in cap("steps", _steps_per_s(node.step_s), steps).items():
@@ -73,10 +74,6 @@ class SpeedCaps:
         for name, most in cap("tokens", node.tokens_per_s, tokens).items():
             heard[name] = heard[name][0], replace(heard[name][1], tokens_per_s=most)
         return list(heard.values())
-
-    def _limit(self, merged: float, second: float) -> float:
-        """Returns the highest speed to believe, given the measured one and the next member's."""
-        return max(second, SPEED_SLACK * merged)
 
     def _measure(self, member: PeerId) -> Speed:
         """Returns the work per second of the member's fastest key, in merges that others have led.

@@ -102,7 +102,7 @@ class Seats:
     """The candidates for synchronizer, grouped by invite.
 
     An invite weighs as much as its best key, but no more than the median invite. A slow uplink thus
-    leads less often, while claiming a fast one wins nothing.
+    leads far less often, while claiming a fast one wins nothing.
     """
 
     def __init__(self) -> None:
@@ -110,23 +110,15 @@ class Seats:
         self.weights: dict[PeerId, float] = {}
 
     def update(
-        self,
-        candidates: Mapping[PeerId, float],
-        invite_of: Callable[[PeerId], str],
-        shuns_slow: bool = False,
+        self, candidates: Mapping[PeerId, float], invite_of: Callable[[PeerId], str]
     ) -> list[PeerId]:
-        """Regroups the candidates, and returns the invites whose keys or weights have changed.
-
-        With `shuns_slow`, an uplink below the median leads far less often.
-        """
+        """Regroups the candidates, and returns the invites whose keys or weights have changed."""
         keys: dict[PeerId, dict[PeerId, float]] = {}
         for peer, uplink_mb_s in candidates.items():
             keys.setdefault(PeerId(invite_of(peer)), {})[peer] = weight(uplink_mb_s)
         claimed = {invite: max(each.values()) for invite, each in keys.items()}
         most = statistics.median_low(claimed.values() or [0.0])
-        weights = {invite: min(each, most) for invite, each in claimed.items()}
-        if shuns_slow:
-            weights = {invite: _shunned(each / most) for invite, each in weights.items()}
+        weights = {invite: _shunned(min(each, most) / most) for invite, each in claimed.items()}
         changed = [
             invite
             for invite in self.keys | keys

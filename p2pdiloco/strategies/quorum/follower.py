@@ -151,7 +151,7 @@ class Follower(StateFetcher):
         The time is generous, because a download after a timeout would start from the beginning.
         """
         node = self.node
-        if not node.config.features.streams_merges or stream_tree.has_failed_lately(node, parent):
+        if stream_tree.has_failed_lately(node, parent):
             return 0.0
         root_uplink = max(UPLINK_MIN, node.uplink_of(record.synchronizer) or UPLINK_ASSUMED)
         copies_s = STREAM_COPIES * record.payload_bytes / root_uplink
@@ -165,10 +165,6 @@ class Follower(StateFetcher):
         node = self.node
         if not stream_tree.has_failed_lately(node, parent):
             node.failed_spreaders.begin(node.member_of(parent), node.now)
-
-    def _is_small(self) -> bool:
-        """Returns whether the swarm is so small that a synchronizer serves everybody."""
-        return not self.node.config.adaptive and self.node.membership.tells_all(self.node.now)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Asks the sender for each lineage in its heartbeat that would be better than ours."""
@@ -190,8 +186,8 @@ class Follower(StateFetcher):
         The first heartbeat that announces the version starts the wait.
         """
         node = self.node
-        is_genesis = version == 0 and node.config.features.tree_broadcast  # It has no record.
-        if version != register.version + 1 or is_genesis or self._is_small():
+        is_genesis = version == 0  # It has no record.
+        if version != register.version + 1 or is_genesis:
             return False
         if register.news_of != version:
             register.news_of = version
@@ -370,8 +366,7 @@ class Follower(StateFetcher):
     ) -> tuple[PeerId, ...]:
         """Returns the donors to try: first the source, then other holders in random order.
 
-        The random order spreads the load. In a large swarm, the synchronizer comes after the
-        holders.
+        The random order spreads the load. The synchronizer comes after the holders.
         """
         node = self.node
         p = register.index
@@ -384,7 +379,7 @@ class Follower(StateFetcher):
         holders = node.rng.sample(holders, len(holders))
         maker = [target.synchronizer] if target else []
         # Two of the places are kept for the source and the synchronizer.
-        ranked = [*maker, *holders] if self._is_small() else [*holders[: DONORS_MAX - 2], *maker]
+        ranked = [*holders[: DONORS_MAX - 2], *maker]
         donors = dict.fromkeys([source, *ranked, *node.config.genesis_donors])
         return tuple(d for d in donors if d != node.me)[:DONORS_MAX]
 

@@ -27,8 +27,7 @@ def pause_allowance(node: QuorumState) -> PauseAllowance | None:
     if not (plan and plan.sync_s and node.ready):
         return None
     do_learners_wait = config.blocks or config.rolls_out or node.is_ending or node.lacks_quorum
-    # A merge that is not streamed is passed on only after it has been applied.
-    if do_learners_wait or not config.features.streams_merges:
+    if do_learners_wait:
         return None
     if any(_is_urgent(node, register) for register in node.registers):
         return None

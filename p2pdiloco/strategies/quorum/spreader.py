@@ -21,7 +21,7 @@ def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
     preferred, and all keys of a member that has failed as spreader are skipped.
     """
     members = node.membership.members
-    if not uplink or not node.config.features.saves_bandwidth or len(members) > 2 * COPIES_MAX:
+    if not uplink or len(members) > 2 * COPIES_MAX:
         return None
     alive = [member for member in members.values() if member.alive(node.now)]
     offers = [

@@ -3,9 +3,10 @@
 It answers three questions: what the current plan is, who holds the lease to make each fragment's
 next version, and whether a fragment's round is due.
 
-An adaptive run plans its period and density from the measured step times and uplinks. A lease names
-the elected synchronizer, with its term and attempt (`election.py`). The state also decides whether
-our learner counts as slow, and how the run's last merges are made.
+An adaptive run plans its period and density from the measured step times and uplinks, whereas fixed
+rounds keep those of the spec. A lease names the elected synchronizer, with its term and attempt
+(`election.py`). The state also decides whether our learner counts as slow, and how the run's last
+merges are made.
 
 The parameter `ready` lists other nodes that can contribute, each with its last heartbeat, whereas
 `self.ready` says whether we can.
@@ -34,8 +35,6 @@ from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election, stream_tree
 from p2pdiloco.strategies.quorum.claims import SpeedCaps
-from p2pdiloco.strategies.quorum.older_claims import RelativeSpeedCaps
-from p2pdiloco.strategies.quorum.older_stragglers import PatientPolicy
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
 from p2pdiloco.strategies.quorum.speeds import Speeds
 from p2pdiloco.strategies.quorum.spreader import spreader_for
@@ -133,13 +132,11 @@ class QuorumState(CoreState):
     @cached_property
     def stragglers(self) -> StragglerPolicy:
         """The policy on how our learner takes part in rounds that do not wait for it."""
-        if not self.config.features.keeps_fast_pace:
-            return PatientPolicy(self)
         return StragglerPolicy(self) if self.config.autoscales else UnweightedPolicy(self)
 
     @cached_property
     def _speed_caps(self) -> SpeedCaps:
-        return SpeedCaps(self) if self.config.features.keeps_fast_pace else RelativeSpeedCaps(self)
+        return SpeedCaps(self)
 
     @contextmanager
     def restoring_caches(self) -> Iterator[None]:
@@ -182,7 +179,8 @@ class QuorumState(CoreState):
         uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
         scale = self._scale(heard) if self.config.fills_links else None
         has_tree = scale and not scale.has_spreader and stream_tree.uses_trees(self)
-        learners = [(self.step_s, self.shares_cores), *((h.step_s, h.shares_cores) for h in heard)]
+        learners = [(self.step_s, self.learner.shares_cores)]
+        learners += [(h.step_s, h.shares_cores) for h in heard]
         steps_s = [step_s for step_s, _ in learners if step_s]
         self._review_company(len(steps_s))
         measured = adaptive.Measurements(
@@ -202,7 +200,7 @@ class QuorumState(CoreState):
             num_members = len(heard) + self.ready
             self.plan = plan_waits(times, payloads, measured, num_members, self.work_s)
         elif measured.steps_s:
-            self.plan = adaptive.plan_rounds(times, payloads, measured, self.config.features)
+            self.plan = adaptive.plan_rounds(times, payloads, measured)
         # The plan names a needed uplink only if ours is too slow.
         self._review_help(bool(self.plan and self.plan.needed_uplink and self.step_s))
 
@@ -357,7 +355,7 @@ class QuorumState(CoreState):
         is_outpaced = self.least_steps * self.step_s > self.plan.slow_step_s
         if self.is_ending:  # A step at a rate near zero is not worth the wait.
             has_decayed = self.config.decays and self._is_at_end() and not self.last_merge_s
-            return is_outpaced and has_decayed and self.stragglers.may_miss_last_round
+            return is_outpaced and has_decayed
         idle_s = self.now - self.learner.stepped_at
         is_stalled = idle_s > max(STALLED_MIN_S, STALLED_STEPS * self.update_s)
         return is_stalled or bool(self.learner.at_loop_end) or is_outpaced
@@ -462,8 +460,7 @@ class QuorumState(CoreState):
         for peer in changed:
             self._update_candidate(peer)
         if self.config.is_robust:
-            shuns_slow = self.config.features.streams_merges
-            changed = self._seats.update(self._candidates, self.invite_of, shuns_slow)
+            changed = self._seats.update(self._candidates, self.invite_of)
         for drawing, peer in product(self._drawings.values(), changed):
             drawing.changed(peer)
         self.membership.changed.clear()

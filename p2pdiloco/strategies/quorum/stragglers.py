@@ -2,7 +2,7 @@
 
 No round is lengthened for a straggler. A slow learner (`QuorumState.is_slow`) offers its last
 snapshot instead. Any learner keeps a share of the steps that it took while a merge was in flight.
-`older_stragglers.py` has the policy of earlier rules.
+Fixed rounds have no plan, and so count no learner as slow.
 """
 
 from p2pdiloco.planning import scaling
@@ -24,11 +24,6 @@ class StragglerPolicy:
 
     def __init__(self, node: CoreState) -> None:
         self.node = node
-
-    @property
-    def may_miss_last_round(self) -> bool:
-        """Whether the run may end without a slow learner's last step, if its rate is near zero."""
-        return True
 
     @property
     def is_in_update(self) -> bool:

@@ -70,7 +70,6 @@ class QuorumStrategy(Strategy):
     def deadline(self) -> float | None:
         deadlines = [r.round.deadline for r in self.state.registers if r.round]
         deadlines += [r.offer.held_until for r in self.state.registers if r.offer]
-        deadlines.append(self.synchronizer.announcer.deadline)
         return min((d for d in deadlines if d is not None), default=None)
 
     @property
@@ -152,7 +151,6 @@ class QuorumStrategy(Strategy):
         self.fetcher.reverts.poll(beats)
         self.fetcher.check.poll(beats)
         self.synchronizer.poll()
-        self.synchronizer.announcer.poll()
 
     def _beat(self) -> None:
         self.state.replan()
@@ -269,7 +267,7 @@ class QuorumStrategy(Strategy):
         synchronizers of rounds that may be waiting for us.
         """
         state = self.state
-        is_sparing = state.config.features.saves_bandwidth and state.membership.tells_all(state.now)
+        is_sparing = state.membership.tells_all(state.now)
         held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
         elected = {self.synchronizer_of(r)[0] for r in held}
         others = sorted(peer for peer in elected if peer and peer != state.me)

@@ -37,9 +37,7 @@ class LocalPair(NamedTuple):
 
 
 def uses_trees(node: CoreState) -> bool:
-    """Returns whether the run streams its merges, and the swarm is small enough for that."""
-    if not node.config.features.streams_merges:
-        return False
+    """Returns whether the swarm is small enough to stream its merges down a tree."""
     return len(node.membership.alive(node.now)) <= TREE_NODES_MAX
 
 

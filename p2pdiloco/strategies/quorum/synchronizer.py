@@ -34,9 +34,8 @@ from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.trust.witnesses import bystander
 from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import contributor, election, speed_limit, turns
-from p2pdiloco.strategies.quorum.announcer import Announcer, StreamAnnouncer
+from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
-from p2pdiloco.strategies.quorum.older_announcer import BinomialAnnouncer, StoreAndForwardAnnouncer
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
 from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
@@ -66,7 +65,7 @@ class Synchronizer:
 
     def __init__(self, node: QuorumState):
         self.node = node
-        self.announcer = _announcer_of(node)
+        self.announcer = Announcer(node)
         self.timing = timing_of(node)
         self.owned: list[QuorumRegister] = []
         """The fragments whose next version this node is elected to make; see `update_owned`."""
@@ -200,10 +199,10 @@ class Synchronizer:
         """Returns whether to let an older fragment of another synchronizer go first.
 
         We wait for at most one interval between launches. Rounds that open together would share the
-        links, and would then stay together.
+        links, and would then stay together. Fixed rounds keep to their H instead.
         """
         node = self.node
-        if not node.config.features.streams_merges or node.is_ending or node.learner.at_loop_end:
+        if not node.config.adaptive or node.is_ending or node.learner.at_loop_end:
             return False
         launched_at, floor_s = self.timing.launch_spacing(len(self.owned))
         if self._giving_way_since <= launched_at:
@@ -313,7 +312,7 @@ class Synchronizer:
     def _invited(self, register: QuorumRegister) -> Sequence[PeerId]:
         """Returns the members to invite to a one-stage round, drawn at random if they are many."""
         node = self.node
-        others = [peer for peer in self.timing.invitees(register) if node.may_contribute(peer)]
+        others = [peer for peer in self.timing.invitees() if node.may_contribute(peer)]
         mine = [node.me] if node.learner_alive and register.installed is not None else []
         places = node.config.contributors_max - len(mine)
         if len(others) > places:
@@ -395,7 +394,7 @@ class Synchronizer:
             round_.close(decision.admitted, decision.reason, node.now, self.timing.pull_s(round_))
         elif decision.gives_up:
             self._fail_round(register, round_, decision.reason)
-        elif round_.quorum_at is not None and node.config.features.streams_merges:
+        elif round_.quorum_at is not None:
             self._pull(round_, list(round_.reports))  # Downloads overlap the grace window.
 
     def _is_orphaned(self, register: QuorumRegister, group: Round) -> bool:
@@ -563,13 +562,6 @@ class Synchronizer:
             duration_s=node.now - round_.opened,
         )
         node.rounds.append(outcome)
-
-
-def _announcer_of(node: QuorumState) -> Announcer:
-    features = node.config.features
-    if features.streams_merges:
-        return StreamAnnouncer(node)
-    return BinomialAnnouncer(node) if features.tree_broadcast else StoreAndForwardAnnouncer(node)
 
 
 def _mismatch(report: ContributionReady, got: events.ContributionPulled) -> str | None:

@@ -15,7 +15,7 @@ FIRST_SYNC_S = 60.0
 INVITED_FROM = 4
 """Invitees are drawn from the most recently heard members, this many for each place in a round.
 
-Those members come in random order, and the heads that we know of them are current.
+Those members come in random order, and are the likeliest to be alive.
 """
 GROUP_PATIENCE = 3
 """Aggregators get this many times as long as members, because each runs a whole round."""
@@ -55,14 +55,15 @@ class FixedTiming:
         """Returns whether the swarm is so large that its rounds need aggregators."""
         return False
 
-    def invitees(self, register: QuorumRegister) -> Sequence[PeerId]:
-        """Returns the other members that a round may ask: those on our head."""
+    def invitees(self) -> Sequence[PeerId]:
+        """Returns the other members that a round may ask.
+
+        They may be on any head, since the last heartbeat over a slow link may be old.
+        """
         node = self.node
-        p = register.index
-        head = (register.version, register.chain.digest if register.chain else "")
         most = INVITED_FROM * node.config.contributors_max
         heard = node.membership.recent_heartbeats(node.now, most)
-        return [m.peer for m, h in heard if h.ready and h.heads[p][:2] == head]
+        return [m.peer for m, h in heard if h.ready]
 
     def grace_until(self, round_: Round, quorum_s: float) -> float:
         """Returns the end of the grace window of a round that has just reached its quorum."""
@@ -100,8 +101,7 @@ class AdaptiveTiming(FixedTiming):
         launched_at = max(self.launched_at, node.launch_seen_at)
         if self._is_swarm_idle():
             return launched_at, 0.0
-        is_full = node.config.fills_links and node.config.features.spaces_launches
-        share = schedule.FLOOR_SHARE_FULL if is_full else schedule.FLOOR_SHARE
+        share = schedule.FLOOR_SHARE_FULL if node.config.fills_links else schedule.FLOOR_SHARE
         floor_s = schedule.launch_floor_s(
             node.times, node.pace_s(), node.times.num_fragments, share
         )
@@ -119,8 +119,8 @@ class AdaptiveTiming(FixedTiming):
         num_others = node.count_members(node.ready_peers)
         return not node.times.slack_steps and num_others >= node.config.contributors_max
 
-    def invitees(self, register: QuorumRegister) -> Sequence[PeerId]:
-        """Returns members on any head, since their last heartbeat may be old."""
+    def invitees(self) -> Sequence[PeerId]:
+        """Returns all members that are ready."""
         return self.node.ready_peers
 
     def grace_until(self, round_: Round, quorum_s: float) -> float:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from p2pdiloco.features import features_of
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import cpu_budget
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
@@ -17,7 +16,7 @@ NIGHT_S = 30_000.0
 UPLINK = 2.5e6
 
 
-def plan(steps_s=(1.0, 1.0), rules="0.7", run_s=NIGHT_S, steers=True, **more) -> RoundPlan:
+def plan(steps_s=(1.0, 1.0), run_s=NIGHT_S, steers=True, **more) -> RoundPlan:
     scale = Scale(
         num_members=len(steps_s),
         effective_members=len(steps_s),
@@ -30,7 +29,7 @@ def plan(steps_s=(1.0, 1.0), rules="0.7", run_s=NIGHT_S, steers=True, **more) ->
     measured = Measurements(
         steps_s=steps_s, uplinks=uplinks, own_uplink=UPLINK, sync_s=0.1, scale=scale, **more
     )
-    return plan_rounds(LEAST, ADAPTER, measured, features_of(rules=rules, plans_rounds=True))
+    return plan_rounds(LEAST, ADAPTER, measured)
 
 
 def cpu_share(chosen: RoundPlan) -> float:
@@ -38,7 +37,7 @@ def cpu_share(chosen: RoundPlan) -> float:
 
 
 def test_merges_that_fit_a_spare_core_change_nothing() -> None:
-    assert plan() == plan(rules="0.6")
+    assert plan().times.inner_steps == LEAST.inner_steps
 
 
 def test_fast_steps_do_not_overload_the_worker_thread() -> None:
@@ -74,10 +73,3 @@ def test_a_lone_script_keeps_its_period() -> None:
 def test_all_steps_of_a_lengthened_period_count_even_if_it_is_put_off() -> None:
     chosen = plan((0.02,), alone_s=NIGHT_S, crowded_steps_s=(0.02,))
     assert 2 * chosen.times.inner_steps < STEPS_RATIO_MAX * LEAST.inner_steps
-
-
-@pytest.mark.parametrize("rules", ["0.3", "0.4", "0.5", "0.6"])
-def test_runs_of_earlier_releases_keep_their_plans(rules) -> None:
-    burdened = plan((0.1,), rules, alone_s=NIGHT_S, crowded_steps_s=(0.1,))
-    assert burdened == plan((0.1,), rules)
-    assert "CPU time" not in burdened.period_reason

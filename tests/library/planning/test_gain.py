@@ -83,5 +83,5 @@ def test_an_adapter_is_told_to_run_longer_only_if_that_can_help(share, is_domina
 @pytest.mark.parametrize(("merges", "density"), [(50, 1 / 64), (400, 1 / 256)])
 def test_divided_batches_on_scarce_links_are_forecast_to_lose(merges, density) -> None:
     scarce = replace(estimate(None, merges, 0.5), merge_density=density, divides_batch=True)
-    assert scarce.speed_up < 0.8 and scarce.is_poor
+    assert scarce.speed_up < 0.9 and scarce.is_poor
     assert not replace(scarce, merge_density=0.5).is_poor

@@ -6,7 +6,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pdiloco.features import features_of
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
@@ -34,7 +33,7 @@ def plan(mbit=(20,) * 4, sync_s=8.0, steps_s=(0.05,) * 4, **scale) -> RoundPlan:
         sync_s=sync_s,
         scale=replace(CARD, **scale),
     )
-    return plan_rounds(LEAST, PAYLOADS, measured, features_of(plans_rounds=True))
+    return plan_rounds(LEAST, PAYLOADS, measured)
 
 
 def members_of(*tokens: int) -> float:
@@ -130,15 +129,15 @@ def adapter_plan(
 ) -> RoundPlan:
     payloads = Payloads(num_values=21 * 10**6, largest_share=1 / 6, density=1 / 32)
     uplinks = [each * MBIT for each in mbit]
-    scale = replace(CARD, has_spreader=spreads, own_step_s=1)
+    scale = replace(CARD, has_spreader=spreads, own_step_s=1, steers=scales)
     measured = Measurements(
         steps_s=[1.0] * 4,
         uplinks=uplinks,
         own_uplink=uplinks[0],
         sync_s=sync_s,
-        scale=scale if scales else None,
+        scale=scale,
     )
-    return plan_rounds(LEAST, replace(payloads, **keys), measured, features_of(plans_rounds=True))
+    return plan_rounds(LEAST, replace(payloads, **keys), measured)
 
 
 @given(st.lists(st.floats(5, 20), min_size=4, max_size=4), st.booleans())
@@ -163,8 +162,7 @@ def new_plan(mbit: float, slack_steps: int = 0, steps_s=(1.0,) * 4, **keys) -> R
     measured = Measurements(
         steps_s=steps_s, uplinks=[uplink], own_uplink=uplink, sync_s=2.0, scale=scale
     )
-    features = features_of(rules="0.5", plans_rounds=True)
-    return plan_rounds(replace(LEAST, slack_steps=slack_steps), payloads, measured, features)
+    return plan_rounds(replace(LEAST, slack_steps=slack_steps), payloads, measured)
 
 
 @pytest.mark.parametrize("mbit", [0.2, 5, 100])

@@ -359,11 +359,10 @@ class Observer:
             background["progress"] = show_progress(
                 self._peer.status.build, lambda: self.own.last_report.words
             )
-        if shell.node.config.features.saves_bandwidth:
-            peer = self._peer
-            background["uplink"] = report_uplink_capacity(
-                shell, peer.exchange, peer.traffic, peer.network
-            )
+        peer = self._peer
+        background["uplink"] = report_uplink_capacity(
+            shell, peer.exchange, peer.traffic, peer.network
+        )
         if self._deadline:
             background["deadline"] = self._deadline.run()
         if self._retention:

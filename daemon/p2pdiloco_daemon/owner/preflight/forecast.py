@@ -119,7 +119,6 @@ def forecast(spec: RunSpec, group: Group) -> Forecast:
         fastest_share=max(speeds) / sum(speeds),
         merge_density=density and merge_density(density, len(speeds)),
         divides_batch=config.divides_batch,
-        keeps_fast_pace=config.features.keeps_fast_pace,
         effective_members=effective_members_of(speeds),
     )
     return Forecast(pace, cost, gain)
@@ -174,7 +173,7 @@ def _measurements(config: NodeConfig, group: Group, pace: Pace) -> Measurements:
         own_uplink=statistics.median_high(uplinks),
         sync_s=ROUND_TRIPS_S,
         scale=scale if config.fills_links else None,
-        serving_uplinks=uplinks if config.features.streams_merges else (),
+        serving_uplinks=uplinks,
         crowded_steps_s=steps_s if group.shares_cores else (),
         alone_s=pace.run_s / 2 if len(steps_s) == 1 else 0.0,
     )
@@ -202,13 +201,13 @@ def _planned_rounds(
     spec: RunSpec, config: NodeConfig, payloads: Payloads, measured: Measurements
 ) -> _Rounds:
     """Plans twice, as a node does: before its first merge, and after it has timed that."""
-    first = plan_rounds(config.times, payloads, measured, config.features)
+    first = plan_rounds(config.times, payloads, measured)
     fragment_values = payloads.largest_share * payloads.num_values
     work = MergeWork(fragment_values, first.density or DENSE, len(measured.steps_s))
     sync_s = ROUND_TRIPS_S + work.delay_s
-    if not (config.fills_links and first.density):  # A plan that fills links allows for uploads.
+    if not first.density:  # A plan of sparse payloads allows for their uploads.
         sync_s += _at_density(spec, measured, first).merge_s / config.times.num_fragments
-    second = plan_rounds(config.times, payloads, replace(measured, sync_s=sync_s), config.features)
+    second = plan_rounds(config.times, payloads, replace(measured, sync_s=sync_s))
     return _at_density(spec, measured, second)
 
 

@@ -32,7 +32,6 @@ from p2pdiloco.models.memory.ladder import offloaded_fits, smallest_fit
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.planning.adaptive import DENSITY_MAX
-from p2pdiloco.planning.fixed_share import SYNCS_PER_PERIOD_MIN
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH
 from p2pdiloco.spec import RunFile, RunSpec
@@ -350,8 +349,8 @@ def _buffer_bytes(spec: RunSpec, num_values: int) -> list[int]:
 def _num_in_flight(spec: RunSpec) -> int:
     """Returns the most fragments that are being merged at the same time."""
     sync = spec.sync
-    # An adaptive period lasts at least `SYNCS_PER_PERIOD_MIN` times as long as one merge.
-    on_slow_links = math.ceil(sync.num_fragments / SYNCS_PER_PERIOD_MIN) if sync.adaptive else 0
+    # On slow links, an adaptive round takes about half of the period.
+    on_slow_links = math.ceil(sync.num_fragments / 2) if sync.adaptive else 0
     return max(sync.overlap_steps, on_slow_links)
 
 

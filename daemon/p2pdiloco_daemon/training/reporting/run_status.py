@@ -161,8 +161,7 @@ def estimate_gain(
     uplinks_mb_s = [each.uplink_mb_s for each in node.read.ready_heartbeats().values()]
     if own.is_ready:
         uplinks_mb_s.append(own.uplink_mb_s)
-    # Members of a run with fixed rounds report what they send, and not what they could.
-    uplinks = [1e6 * mb_s for mb_s in uplinks_mb_s if mb_s and rounds.plan]
+    uplinks = [1e6 * mb_s for mb_s in uplinks_mb_s if mb_s]
     plan = rounds.plan if has_forecast else None
     density = (plan.usual_density or plan.density) if plan else None
     return GainEstimate(
@@ -173,7 +172,6 @@ def estimate_gain(
         fastest_share=max(speeds) / speed.tokens_per_s,
         merge_density=density and merge_density(density, len(speeds)),
         divides_batch=node.config.divides_batch,
-        keeps_fast_pace=node.config.features.keeps_fast_pace,
         effective_members=effective_members_of(speeds) * speed.tokens_per_s / sum(speeds),
     )
 

@@ -133,8 +133,6 @@ def _separate_observers(node: Node, relays: Iterable[str]) -> list[str]:
 
     These are observers that share their machine with no learner.
     """
-    if not node.config.features.streams_merges:
-        return []
     return [relay for relay in relays if node.read.is_separate_observer(PeerId(relay))]
 
 

@@ -24,11 +24,7 @@ from p2pdiloco.protocol.trust.merge_limits import (
 
 CONFIG, SIGNER = protocol_4().node.state.config, FakeSigner(A)
 H = CONFIG.times.inner_steps
-PLANNED = replace(
-    CONFIG,
-    features=features_of(6, plans_rounds=True),
-    adaptive=Payloads(num_values=1000, density=None),
-)
+PLANNED = replace(CONFIG, adaptive=Payloads(num_values=1000, density=None))
 
 
 def test_an_attestation_holds_only_for_its_counters_parent_and_run() -> None:
@@ -58,8 +54,7 @@ def test_steps_count_up_to_a_multiple_of_the_others(steps, counted) -> None:
     [
         ({}, 2000, 2000),
         ({}, 10**9, PLANNED_STEPS_MAX),
-        ({"features": features_of(5, plans_rounds=True)}, 2000, STEPS_RATIO_MAX * H),
-        ({"features": features_of(6, plans_rounds=False)}, 2000, STEPS_RATIO_MAX * H),
+        ({"adaptive": None}, 2000, STEPS_RATIO_MAX * H),
     ],
 )
 def test_a_lone_fast_member_counts_for_a_planned_period(changes, claimed, counted) -> None:

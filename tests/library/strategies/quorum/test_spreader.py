@@ -3,12 +3,12 @@
 import pytest
 from protocol_builders import BOOT, A, B, C, D, Script, head_of, make_record, training
 
-from p2pdiloco.features import Rules
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, Send
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import Committed, Descendant
+from p2pdiloco.strategies.quorum import stream_tree
 from p2pdiloco.strategies.quorum.announcer import SPREAD_S
 from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
@@ -18,9 +18,9 @@ OURS, THEIRS = make_record(synchronizer=A), make_record(synchronizer=B)
 DUE_S = SPREAD_S + 3 * OURS.payload_bytes / SLOW_MB_S / 1e6 + 0.1
 
 
-def slow_swarm(first_mb_s: float = 1.0, version: int = 6, rules: Rules = "0.3") -> Script:
+def slow_swarm(first_mb_s: float = 1.0) -> Script:
     payloads = Payloads(num_values=1000, density=0.1)
-    script = training(B, C, D, protocol=version, adaptive=payloads, rules=rules)
+    script = training(B, C, D, adaptive=payloads)
     state = script.node.state
     state.uplink_mb_s, script.now = SLOW_MB_S, 0.5
     script.beat(B, C, D, uplink_mb_s=SLOW_MB_S)
@@ -50,14 +50,12 @@ def apply(script: Script, sender: PeerId, message: Committed) -> list[Action]:
 
 def test_the_synchronizer_tells_only_the_spreader() -> None:
     script = slow_swarm()
-    assert told(commit(script) + script.wait(2.0)) == {BOOT: "pass_on"}
+    assert told(commit(script) + script.wait(2.0)) == {BOOT: "stream"}
 
 
-@pytest.mark.parametrize(("first_mb_s", "version"), [(8 * SLOW_MB_S, 6), (0.0, 6), (1.0, 5)])
-def test_a_spreader_needs_room_for_all_copies_and_a_new_run(
-    first_mb_s: float, version: int
-) -> None:
-    assert spreader(slow_swarm(first_mb_s, version)) is None
+@pytest.mark.parametrize("first_mb_s", [8 * SLOW_MB_S, 0.0])
+def test_a_spreader_needs_room_for_all_copies(first_mb_s: float) -> None:
+    assert spreader(slow_swarm(first_mb_s)) is None
 
 
 def test_a_member_may_be_the_spreader_but_not_one_that_is_still_joining() -> None:
@@ -78,22 +76,21 @@ def test_only_the_synchronizer_can_ask_for_that() -> None:
     assert "passed_on" not in told(done).values()
 
 
-def test_those_whom_the_spreader_serves_tell_nobody() -> None:
-    assert told(apply(slow_swarm(), BOOT, Committed(THEIRS))), "slow links pass merges on in turns"
+def test_those_whom_the_spreader_serves_tell_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream_tree, "TREE_NODES_MAX", 2)
+    assert told(apply(slow_swarm(), BOOT, Committed(THEIRS))), "without a tree, holders gossip"
     assert not told(apply(slow_swarm(), BOOT, Committed(THEIRS, route="passed_on")))
 
 
-@pytest.mark.parametrize("rules", ["0.6", "0.7"])
-def test_in_a_run_that_streams_the_spreader_is_asked_to_stream_to_all_others(rules: Rules) -> None:
+def test_the_spreader_is_asked_to_stream_to_all_others() -> None:
     leaves = tuple(Descendant(peer, 0) for peer in (B, C, D))
-    done = commit(slow_swarm(rules=rules))
+    done = commit(slow_swarm())
     assert told(done) == {BOOT: "stream"}
     assert Send(BOOT, Committed(OURS, route="stream", descendants=leaves)) in done
 
 
-@pytest.mark.parametrize("rules", ["0.3", "0.7"])
-def test_a_spreader_that_passes_nothing_on_is_replaced_by_the_synchronizer(rules: Rules) -> None:
-    script = slow_swarm(rules=rules)
+def test_a_spreader_that_passes_nothing_on_is_replaced_by_the_synchronizer() -> None:
+    script = slow_swarm()
     commit(script)
     script.now += 1.0
     assert not told(script.beat(B, C, D))

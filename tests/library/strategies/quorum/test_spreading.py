@@ -1,8 +1,7 @@
-"""How the next merge spreads through a swarm too large for its synchronizer to serve everybody."""
+"""How the next merge spreads through a swarm that is too large for a tree."""
 
 import pytest
 from protocol_builders import (
-    BOOT,
     B,
     C,
     Script,
@@ -13,18 +12,23 @@ from protocol_builders import (
     training,
 )
 
-from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, CatchUp, FetchRecords, Send
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX, FANOUT
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX
 from p2pdiloco.protocol.wire import Committed
+from p2pdiloco.strategies.quorum import stream_tree
 from p2pdiloco.strategies.quorum.follower import MAKER_NEWS_S, NEWS_S
 
 CROWD = tuple(PeerId(f"peer{i:02d}") for i in range(ALL_TO_ALL_MAX + 6))
 NEXT = make_record(synchronizer=CROWD[0])
 HEADS = (head_of(NEXT), head_of(None, 1))
+
+
+@pytest.fixture(autouse=True)
+def small_trees(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream_tree, "TREE_NODES_MAX", ALL_TO_ALL_MAX)
 
 
 def crowd() -> Script:
@@ -98,30 +102,3 @@ def test_who_is_further_behind_asks_at_once() -> None:
     script = crowd()
     ahead = (head_of(make_records(2)[-1]), head_of(None, 1))
     assert asked(script.beat(CROWD[3], heads=ahead)) == [FetchRecords(CROWD[3], 0, 0)]
-
-
-@pytest.mark.parametrize("num_members", range(2, ALL_TO_ALL_MAX + 1))
-def test_on_slow_links_the_holders_double_and_the_bootstrap_peer_is_served_last(
-    num_members: int,
-) -> None:
-    members, mb_s = CROWD[:num_members], 0.002
-    record = make_record(tokens=dict.fromkeys(members, 100), synchronizer=members[-1])
-    copy_s, everybody = record.payload_bytes / mb_s / 1e6, {*members, BOOT}
-
-    def turns_of(me: PeerId) -> list[PeerId]:
-        others = sorted(everybody - {me})
-        payloads = Payloads(num_values=1000, density=0.1)
-        script = training(*others, me=me, adaptive=payloads, rules="0.4")
-        script.node.state.uplink_mb_s = mb_s
-        script.now = 0.5
-        script.beat(*others, uplink_mb_s=mb_s)
-        script.node.strategy.synchronizer.announcer.announce(record, record.synchronizer)
-        done = script.do(events.Woke()) + script.wait(4 * copy_s)
-        return [a.peer for a in done if isinstance(a, Send) and a.message == Committed(record)]
-
-    holders = {record.synchronizer: iter(turns_of(record.synchronizer))}
-    while holders.keys() != everybody:
-        assert BOOT not in holders
-        served = {next(turns, record.synchronizer) for turns in holders.values()} - holders.keys()
-        assert len(served) == min(len(holders), len(everybody) - len(holders))
-        holders |= {peer: iter(turns_of(peer)) for peer in sorted(served)}

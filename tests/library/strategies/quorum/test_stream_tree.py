@@ -19,7 +19,7 @@ OWNERS = 7
 def synchronizer(*beside: PeerId, tag: int = OWNERS, ready: bool = True) -> CoreState:
     """Returns the state of A. The nodes `beside` show the tag of the bootstrap peer's machine."""
     payloads = Payloads(num_values=1000, density=0.1)
-    script = training(B, C, D, protocol=6, adaptive=payloads, rules="0.7")
+    script = training(B, C, D, adaptive=payloads)
     tags = {A: 1, B: 2, C: 3, D: 4} | dict.fromkeys(beside, tag)
     state = script.node.state
     state.config = replace(state.config, machine=tags[A])

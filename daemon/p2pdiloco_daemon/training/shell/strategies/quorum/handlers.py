@@ -90,9 +90,8 @@ class QuorumHandlers(StrategyHandlers):
 
     def install(self, action: actions.InstallFragment) -> None:
         self._num_installs[action.fragment] += 1
-        # Only runs with this feature skip installs, and so need the state that the learner has.
-        if self._shell.node.config.features.keeps_fast_pace:
-            self._installed[action.fragment] = self._storage.replica.state(action.fragment)
+        # A skipped install needs the state that the learner has.
+        self._installed[action.fragment] = self._storage.replica.state(action.fragment)
         self._behind.pop(action.fragment, None)
         super().install(action)
 
