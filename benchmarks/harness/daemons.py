@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakSet
 
 import psutil
 
@@ -47,17 +48,37 @@ LEAVE_S = 60.0
 PORT_BLOCKS = range(20_000, 29_000, 100)
 """The kernel may give a port from 32,768 on to any socket, before a daemon has bound it."""
 
+LOG_LINES_SHOWN = 40
+"""A failed wait shows this many of the last lines of each daemon's log."""
+
+_UNENDED: "WeakSet[Daemon]" = WeakSet()
+"""The daemons that this process has started and not yet cleared away, living or not."""
+
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = PATIENCE_S) -> T:
-    """Returns the first true value of `condition`, which is asked five times a second."""
+    """Returns the first true value of `condition`, which is asked five times a second.
+
+    A timeout shows the ends of the daemons' logs, because their directories may not be kept.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         if value := condition():
             return value
-        assert time.monotonic() < deadline, f"not within {timeout_s:.0f} s: {what}"
+        if time.monotonic() >= deadline:
+            error = AssertionError(f"not within {timeout_s:.0f} s: {what}")
+            for tail in _log_tails():
+                error.add_note(tail)
+            raise error
         time.sleep(0.2)
+
+
+def _log_tails() -> Iterator[str]:
+    for log in sorted({daemon.log for daemon in _UNENDED}):
+        with contextlib.suppress(OSError):
+            lines = log.read_text(errors="replace").splitlines()
+            yield "\n".join([f"--- the end of {log}", *lines[-LOG_LINES_SHOWN:]])
 
 
 def free_port(count: int = 1) -> int:
@@ -117,6 +138,7 @@ class Daemon:
         with self.log.open("ab") as log:
             self.process = launcher.start(arguments, machine, log.fileno(), environment)
         self._children: list[psutil.Process] = []
+        _UNENDED.add(self)
 
     @property
     def name(self) -> str:
@@ -197,6 +219,7 @@ class Daemon:
             with contextlib.suppress(psutil.NoSuchProcess):
                 child.kill()
         wait_until(f"the processes of {self.name} to end", self.left_nothing, LEAVE_S)
+        _UNENDED.discard(self)
         # `train` uses default directories, which a running daemon may have taken over.
         defaults = (Path(folder) for folder, _, files in os.walk(self._home) if "lock" in files)
         for directory in (self.directory, *filterfalse(is_in_use, defaults)):

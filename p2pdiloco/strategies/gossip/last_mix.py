@@ -7,6 +7,9 @@ exchanges get the same bits. If they complete different ones, `adoption.py` choo
 Members end in different rounds. The exchange is therefore always round 0 of the part `local`, and
 each report names its sender's last round. The mean's version is the latest of those rounds, plus
 the number of partners. So the mean of the most members has the highest version, and is adopted.
+
+There is only one last mix, and a member that is left out of it loses its newest work. So unlike a
+round, it waits for a member that is silent for a moment, or whose last step is slow.
 """
 
 from dataclasses import dataclass, field
@@ -14,13 +17,14 @@ from dataclasses import dataclass, field
 from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import FetchMix, FinishRound, OpenMix
+from p2pdiloco.protocol.finish.ending import ABSENT_S
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
 from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Link, Mixing
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
-from p2pdiloco.strategies.gossip.rounds import PATIENCE_S, has_valid_state
+from p2pdiloco.strategies.gossip.rounds import LAST_ROUND_S, PATIENCE_S, has_valid_state
 from p2pdiloco.strategies.gossip.topology import Groups
 from p2pdiloco.strategies.gossip.transfer import LEAP_MAX
 
@@ -63,13 +67,18 @@ class LastMix:
         learner has stalled, or if it lacks a valid state."""
         node = self.node
         self._swaps = []
-        if node.is_agreed or node.end.sealed_by or node.standstill.is_stalled:
+        if node.is_agreed or node.end.sealed_by or node.config.is_observer:
+            return
+        if node.standstill.is_stalled:
+            node.note("no last mix, because this node's learner stands still")
             return
         if not node.ready or not all(map(has_valid_state, node.registers)):
+            node.note("no last mix, because this node has no model of its own to offer")
             return
-        topology = Groups(self._sizes.group_max)
-        row = topology(node.me, [node.me, *node.ready_peers], 0, self._seed)
+        members = sorted(filter(self._may_take_part, node.membership.members))
+        row = Groups(self._sizes.group_max)(node.me, [node.me, *members], 0, self._seed)
         if not row.partners:
+            node.note("no last mix, because no other member has a model to offer")
             return
         for register in node.registers:
             links = PairExchanges(MixId(register.index, 0, "local"), row, node.now)
@@ -146,17 +155,35 @@ class LastMix:
         report = swap.links.link(peer)._replace(round=swap.round)
         self.node.send(peer, Mixing((report,)))
 
+    def _may_take_part(self, peer: PeerId) -> bool:
+        """Returns whether the member is not gone, and was last known to hold the whole model."""
+        member = self.node.membership.members[peer]
+        if member.heartbeat and not member.alive(self.node.now):
+            # The membership stops calling a silent member ready.
+            return member.heartbeat.ready and not self._is_gone(peer)
+        return member.ready and not self._is_gone(peer)
+
+    def _is_gone(self, peer: PeerId) -> bool:
+        """Returns whether the peer has left, or has been silent for as long as the end of the run
+        waits for it in any case."""
+        return not self.node.membership.is_alive(peer, self.node.now - ABSENT_S)
+
     def _time_out_partners(self, swap: _Swap) -> None:
-        """Gives up on partners that are gone or late. A vector in transit is always awaited."""
+        """Gives up on partners that are gone or late. A vector in transit is always awaited.
+
+        A partner may need `LAST_ROUND_S` and a period for its last round. One that takes no part
+        says so, and is not waited for.
+        """
         node = self.node
         links = swap.links
-        uploads_s = node.last_merge_s
         period_s = node.plan.period_s if node.plan else 0.0
+        all_have_begun_at = links.begun + LAST_ROUND_S + period_s
+        all_have_fetched_at = links.arrived + node.last_merge_s
+        is_late = node.now > max(all_have_begun_at, all_have_fetched_at) + PATIENCE_S
         for peer in links.waiting_for():
-            timeout_s = PATIENCE_S + (uploads_s if links.has_offered(peer) else period_s)
-            if not node.is_alive(peer):
+            if self._is_gone(peer):
                 links.give_up(peer, "it is gone")
-            elif not links.is_arriving(peer) and node.now > links.arrived + timeout_s:
+            elif is_late and not links.is_arriving(peer):
                 links.give_up(peer, "it did not take part in time")
 
     def _close(self, swap: _Swap) -> None:
@@ -165,8 +192,10 @@ class LastMix:
         row = swap.links.whole()
         fragment = swap.links.mix.fragment
         swap.is_open = False
-        counts = f"{len(row.partners)} of {len(swap.links.partners)}"
-        node.note(f"fragment {fragment}, last mix: averaged with {counts} partners")
+        outcome = f"averaged with {len(row.partners)} of {len(swap.links.partners)} partners"
+        if swap.links.failures():
+            outcome += f"; {swap.links.describe_failures()}"
+        node.note(f"fragment {fragment}, last mix: {outcome}")
         register = node.registers[fragment]
         if row.partners and has_valid_state(register) and register.version == swap.round:
             latest = max(swap.round, *(swap.rounds[peer] for peer in row.partners))

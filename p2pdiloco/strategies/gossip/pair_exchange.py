@@ -24,6 +24,7 @@ If the last report is lost, the end that still waits repeats its own, and is tol
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.protocol.mixing_plan import Row
 from p2pdiloco.protocol.wire import Link, LinkStage
@@ -190,6 +191,11 @@ class PairExchanges:
     def failures(self) -> dict[PeerId, str]:
         """Returns the reason for each void or one-sided exchange."""
         return {peer: end.problem for peer, end in self._ends.items() if end.problem}
+
+    def describe_failures(self) -> str:
+        """Returns `failures` as a text for the log."""
+        failures = sorted(self.failures().items())
+        return "; ".join(f"{short_id(peer)}: {reason}" for peer, reason in failures)
 
     def _row(self, counts: Callable[[_End], bool]) -> Row:
         """Returns the row of some exchanges. The weight of all others goes to this node."""

@@ -33,7 +33,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from p2pdiloco.display import short_id
 from p2pdiloco.pacing.schedule import grace_s
 from p2pdiloco.planning.gossip import MixPlan
 from p2pdiloco.protocol import events
@@ -702,16 +701,11 @@ def _describe_mixes(round_: GossipRound) -> str:
     if round_.outers:
         text += f", then {_describe_count(round_.outers)}"
         if round_.outers.failures():
-            text += f" ({_describe_failures(round_.outers)})"
+            text += f" ({round_.outers.describe_failures()})"
     if round_.starts.failures():
-        text += f"; {_describe_failures(round_.starts)}"
+        text += f"; {round_.starts.describe_failures()}"
     return text
 
 
 def _describe_count(links: PairExchanges) -> str:
     return f"{len(links.received().partners)} of {len(links.partners)}"
-
-
-def _describe_failures(links: PairExchanges) -> str:
-    failures = sorted(links.failures().items())
-    return "; ".join(f"{short_id(peer)}: {reason}" for peer, reason in failures)

@@ -111,6 +111,8 @@ def test_nodes_that_wait_for_a_quorum_tell_how_far_their_predictions_are_apart(
 @with_spec(ADAPTIVE)
 def test_a_new_run_measures_its_uplinks_and_ends_with_the_mean_of_its_members(swarm: Swarm) -> None:
     nodes = [swarm.join(name) for name in ("anna", "bert")]
+    # A node has a plan as soon as any learner steps, even if it is still fetching the model.
+    swarm.wait_until_together()
     for node in nodes:
         wait_until("a plan for the measured uplink", partial(_has_measured_plan, node))
     assert main(["finish", "--dir", str(swarm.root / "boot")]) == 0

@@ -22,7 +22,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.signed.orders import Amendment
+from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DEFAULTS, EndSpec, InnerSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.network.client import IDLE_TIMEOUT_S, Unreachable
@@ -194,6 +194,43 @@ def test_after_few_rounds_all_end_with_the_mean_of_the_learners(
         for shell in swarm.shells.values():
             assert shell.node.state.ledger.totals().pending == 0
             assert not any(isinstance(e, events.StateReached) for _, e in shell.node.history)
+
+    swarm.play(scenario)
+
+
+def order_the_end(swarm: VirtualSwarm) -> None:
+    """Gives the order `finish` to anna, from whom the others hear of it."""
+    order = swarm.order_log().issue(Finish(), 0, swarm.owner.sign)
+    swarm.shells["anna"].post(events.OrdersFound((order,)))
+
+
+@pytest.mark.parametrize(
+    ("silence_s", "order_after_s", "last_step_s"),
+    [
+        pytest.param(8, 0, STEP_S, id="silent from the order on"),
+        pytest.param(8, 5, STEP_S, id="silent since before the order"),
+        pytest.param(22, 18, STEP_S, id="silent for long"),
+        pytest.param(0, 1, 45, id="in a slow step"),
+        pytest.param(10, 1, 40, id="silent and slow"),
+    ],
+)
+def test_a_member_that_is_held_up_at_the_end_is_part_of_everybodys_mean(
+    tmp_path: Path, silence_s: float, order_after_s: float, last_step_s: float
+) -> None:
+    swarm = new_swarm(tmp_path, num_fragments=2)
+
+    async def scenario() -> None:
+        start(swarm, 10, 3 * (STEP_S,))
+        await swarm.train(3.25)
+        swarm.nodes["cleo"].learner.step_s = last_step_s
+        swarm.network.hung.add(swarm.peer("cleo"))
+        loop = asyncio.get_running_loop()
+        loop.call_later(silence_s, swarm.network.hung.clear)
+        loop.call_later(order_after_s, order_the_end, swarm)
+        await until_finished(swarm)
+        for shell in swarm.shells.values():
+            outcomes = [text.partition("last mix: ")[2] for _, text in shell.notes]
+            assert outcomes.count("averaged with 2 of 2 partners") == 2
 
     swarm.play(scenario)
 
