@@ -77,7 +77,7 @@ class CoreReader:
         state = self._state
         if state.end.sealed_by != state.me:
             return None
-        return Seal(state.heads, len(state.orders.orders))
+        return Seal(state.heads, state.orders.last_number)
 
     def speed(self) -> views.SpeedView:
         """Returns the sum of the members' speeds, and the time left that follows from it."""

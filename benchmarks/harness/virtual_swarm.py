@@ -204,7 +204,9 @@ class VirtualSwarm:
         return Identity(key, peer_id_of(public), public.hex())
 
     def order_log(self) -> OrderLog:
-        return OrderLog(self.signed.run_id, PeerId(self.owner.peer_id), verify)
+        return OrderLog(
+            self.signed.membership_id, self.signed.run_id, PeerId(self.owner.peer_id), verify
+        )
 
     def start(self, *members: Member) -> None:
         for member in members:
@@ -268,11 +270,11 @@ class VirtualSwarm:
         no_bootstrap_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
         orders, is_observer = self.order_log(), member.trainer is None
         invite = self.owner if is_observer else self.identity(f"{member.invite or member.name}'s")
-        run_id, peer = self.signed.run_id, identity.peer_id
+        membership_id, peer = self.signed.membership_id, identity.peer_id
         grant = make_grant(
-            self.owner, run_id, invite.public_key, NEVER if is_observer else NEVER - 1
+            self.owner, membership_id, invite.public_key, NEVER if is_observer else NEVER - 1
         )
-        self._credentials[peer] = make_certificate(run_id, grant, invite, peer).credential
+        self._credentials[peer] = make_certificate(membership_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
         node = restore(storage, self.signed, identity, no_bootstrap_peer, now, orders, is_observer)
         if self.network.payload_scale != 1 and node.state.config.adaptive:

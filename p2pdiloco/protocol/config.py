@@ -24,6 +24,8 @@ class NodeConfig:
     """
 
     run_id: str
+    membership_id: str
+    """The id for which the members' credentials are signed."""
     me: PeerId
     name: str
     incarnation: int

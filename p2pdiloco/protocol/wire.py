@@ -108,12 +108,12 @@ class Seal(NamedTuple):
     """The bootstrap peer's word that the run has ended with a model; see `finish/seal.py`."""
 
     heads: Annotated[tuple[Head, ...], Field(max_length=FRAGMENTS_MAX)]
-    num_orders: Count
-    """The number of orders that the owner had given by then."""
+    last_order: Count
+    """The number of the newest order that the owner had given by then, or 0."""
 
     def holds_under(self, log: OrderLog) -> bool:
         """Returns whether the log has no later order that may have resumed the run."""
-        later = takewhile(lambda order: order.number > self.num_orders, reversed(log.orders))
+        later = takewhile(lambda order: order.number > self.last_order, reversed(log.orders))
         return not any(isinstance(order.body, Amendment | Rollback) for order in later)
 
 
@@ -206,6 +206,8 @@ class Heartbeat:
     """Whether the sender has stopped its learner for the end of the run."""
     is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is a bootstrap peer whose heads are the final model."""
+    last_order: Annotated[Count, OMITTED_IF_EMPTY] = 0
+    """The number of the sender's newest order, if it `is_sealed`."""
     is_drained: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is ready to end with its heads."""
     is_confirmed: Annotated[bool, OMITTED_IF_EMPTY] = False

@@ -14,7 +14,7 @@ COURIER_S = 5.0
 
 def order_log(orders: Iterable[Order] = ()) -> OrderLog:
     """Returns a log of the simulated owner's orders that starts with `orders`."""
-    log = OrderLog(RUN_ID, OWNER, KeyedSigner(OWNER).verify)
+    log = OrderLog(RUN_ID, RUN_ID, OWNER, KeyedSigner(OWNER).verify)
     for order in orders:
         log.add(order)
     return log

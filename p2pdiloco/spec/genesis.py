@@ -167,6 +167,11 @@ class GenesisSpec(Section):
     the text and the tokenizer by themselves."""
     epoch_tokens: int | None = added(None, ge=1)
     """The tokens that learners count in one pass over the training data, where that is known."""
+    membership_id: str | None = added(None, pattern=r"^[0-9a-f]{32}$")
+    """The membership whose invites, certificates and revocations hold in this run. Without one, the
+    run founds a membership, whose id is the run's."""
+    generation: int = added(0, ge=0, lt=2**31)
+    """The number of the membership's earlier runs."""
 
     @property
     def tensor_names(self) -> list[str]:
@@ -181,4 +186,10 @@ class GenesisSpec(Section):
         counted = sum(math.prod(tensor.shape) for tensor in self.tensors)
         if counted != self.num_parameters:
             raise ValueError(f"num_parameters must be {counted}, got {self.num_parameters}")
+        return self
+
+    @model_validator(mode="after")
+    def _founder_comes_first(self) -> Self:
+        if (self.membership_id is None) != (self.generation == 0):
+            raise ValueError("a run names a membership_id exactly if its generation is above 0")
         return self

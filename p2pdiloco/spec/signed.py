@@ -4,6 +4,10 @@
 `canonical_bytes`. The run id is the digest of those bytes and the owner's public key. A node takes
 part in a run only after it has verified the signed spec with `SignedSpec.unpack`.
 
+A run's members form a *membership*, which can outlive the run. Its id is that of the run that
+founded it, and each later run names that id in its genesis. Only the owner's signature ties such a
+run to the membership, so a spec must be checked against the owner's key from the invite.
+
 A run outlives a release, so the signed bytes must keep their meaning. A missing key has its
 default, which never changes. No key is ever removed, and an unknown key is refused by name.
 
@@ -23,7 +27,7 @@ from pydantic import JsonValue, ValidationError
 
 from p2pdiloco.errors import PeerError, UnsupportedRunError
 from p2pdiloco.registry import NotInstalledError
-from p2pdiloco.run_id import run_id
+from p2pdiloco.run_id import named_membership_id, run_id
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.toml import describe_errors, protocol_problem
 
@@ -56,6 +60,17 @@ class SignedSpec:
         return run_id(self.spec_bytes, self.owner)
 
     @cached_property
+    def membership_id(self) -> str:
+        """The id for which the run's invites, certificates and revocations are signed."""
+        return named_membership_id(self.spec_bytes) or self.run_id
+
+    @property
+    def generation(self) -> int:
+        """The number of the membership's earlier runs."""
+        assert self.spec.genesis
+        return self.spec.genesis.generation
+
+    @cached_property
     def spec(self) -> RunSpec:
         """The parsed spec. Raises PeerError unless the bytes are a complete, canonical spec."""
         return spec_from_bytes(self.spec_bytes)
@@ -66,20 +81,28 @@ class SignedSpec:
         return bytes(msgpack.packb(fields))
 
     @classmethod
-    def unpack(cls, buffer: bytes, verify: Verify, expected_run_id: str | None = None) -> Self:
+    def unpack(
+        cls,
+        buffer: bytes,
+        verify: Verify,
+        owner: str | None = None,
+        membership_id: str | None = None,
+    ) -> Self:
         """Decodes and verifies the result of `pack`.
 
-        Raises PeerError if the size, form, signature or content is invalid, or if the run id
-        differs from a given `expected_run_id`.
+        Raises PeerError if the size, form, signature or content is invalid, or if the spec is not
+        of a given `owner` and `membership_id`.
         """
         signed = cls._parse(buffer)
-        if expected_run_id is not None and signed.run_id != expected_run_id:
-            raise PeerError(
-                f"this is the spec of another run: expected run {expected_run_id}, "
-                f"got run {signed.run_id}; ask the run's owner for a new invite"
-            )
+        if owner not in (None, signed.owner):
+            raise PeerError(f"the spec is signed by {signed.owner}, the invite by {owner}")
         if not verify(signed.owner, bytes_to_sign(signed.spec_bytes), signed.signature):
             raise PeerError(f"the spec is not signed by its owner {signed.owner}; do not use it")
+        if membership_id not in (None, signed.membership_id):
+            raise PeerError(
+                f"this is the spec of another run: expected run {membership_id}, "
+                f"got run {signed.membership_id}; ask the run's owner for a new invite"
+            )
         try:
             spec_from_bytes(signed.spec_bytes)
         except PeerError as error:

@@ -17,6 +17,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
     assert spec.genesis
     return NodeConfig(
         run_id=run_id,
+        membership_id=spec.genesis.membership_id or run_id,
         me=me,
         name=short_id(me),
         incarnation=1,

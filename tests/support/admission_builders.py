@@ -21,7 +21,7 @@ DAY_S = 86400
 
 @dataclass
 class Owner:
-    run_id: str = "ab" * 16
+    membership_id: str = "ab" * 16
     key: Identity = field(default_factory=Identity.generate)
     clock: Callable[[], float] = time.time
 
@@ -29,14 +29,14 @@ class Owner:
         self.log = self.empty_log()
 
     def empty_log(self) -> OrderLog:
-        return empty_log(self.run_id, self.key.public_key)
+        return empty_log(self.membership_id, self.key.public_key, self.membership_id)
 
     def certificate(
         self, peer: str, invite: Identity | None = None, lifetime_s: int = DAY_S
     ) -> Certificate:
         invite, expires_at = invite or Identity.generate(), int(self.clock()) + lifetime_s
-        grant = make_grant(self.key, self.run_id, invite.public_key, expires_at)
-        return make_certificate(self.run_id, grant, invite, peer)
+        grant = make_grant(self.key, self.membership_id, invite.public_key, expires_at)
+        return make_certificate(self.membership_id, grant, invite, peer)
 
     def gate(self, identity: Identity, certificate: Certificate | None = None) -> Gate:
         certificate = certificate or self.certificate(identity.peer_id)
@@ -44,7 +44,7 @@ class Owner:
 
     def bootstrap_peer(self, identity: Identity) -> Gate:
         """Its gate reads the owner's own log."""
-        certificate = bootstrap_peer_certificate(self.key, self.run_id, identity.peer_id)
+        certificate = bootstrap_peer_certificate(self.key, self.membership_id, identity.peer_id)
         return Gate(identity, self.key.public_key, certificate, self.log, self.clock)
 
     def revoke(self, body: Revocation) -> Order:

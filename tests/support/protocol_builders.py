@@ -148,7 +148,7 @@ def make_heartbeat(sequence: int = 1, **changes: Any) -> Heartbeat:
 
 
 def make_log(*orders: Order) -> OrderLog:
-    log = OrderLog(RUN, OWNER, FakeSigner(A).verify)
+    log = OrderLog(RUN, RUN, OWNER, FakeSigner(A).verify)
     for order in orders:
         log.add(order)
     return log
@@ -183,6 +183,7 @@ def make_node(
 ) -> Node:
     config = NodeConfig(
         run_id=RUN,
+        membership_id=RUN,
         me=me,
         name=me,
         incarnation=1,

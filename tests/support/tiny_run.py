@@ -124,6 +124,7 @@ async def open_node(
         now = asyncio.get_running_loop().time()
         config = NodeConfig(
             run_id=RUN,
+            membership_id=RUN,
             me=me,
             name=me,
             incarnation=1 + int(now),

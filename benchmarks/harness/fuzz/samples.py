@@ -41,7 +41,7 @@ class MemberSigner:
 
 
 def empty_log() -> orders.OrderLog:
-    return orders.OrderLog(RUN, PeerId(OWNER.peer_id), verify)
+    return orders.OrderLog(RUN, RUN, PeerId(OWNER.peer_id), verify)
 
 
 LOG = empty_log()

@@ -155,9 +155,9 @@ class DiscoveryWarnings:
 class Discovery:
     """Writes this host's record to the DHT, and reads those of the run's other members."""
 
-    def __init__(self, host: Host, run_id: str) -> None:
+    def __init__(self, host: Host, membership_id: str) -> None:
         self._host = host
-        self._run_id = run_id
+        self._membership_id = membership_id
         self._roles: Sequence[str] | None = None
         """The roles that were last announced."""
         self._known: dict[str, Announcement] = {}
@@ -288,7 +288,7 @@ class Discovery:
         return ClockOffset(statistics.median(offsets), len(offsets)) if offsets else None
 
     def _key(self, shard: int) -> str:
-        return f"p2pdiloco/{self._run_id}/members/{shard}"
+        return f"p2pdiloco/{self._membership_id}/members/{shard}"
 
 
 def _relay_loads(members: Collection[Announcement]) -> dict[str, RelayLoad]:

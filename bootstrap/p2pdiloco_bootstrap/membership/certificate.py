@@ -1,8 +1,8 @@
 """Membership certificates: Ed25519 signature chains from owner to peer.
 
-    the owner signs    a grant:             run, the invite's public key, expiry
-    the invite signs   a credential:        run, the joiner's peer id
-    a member signs     a countersignature:  run, that credential, the time of admission
+    the owner signs    a grant:             membership, the invite's public key, expiry
+    the invite signs   a credential:        membership, the joiner's peer id
+    a member signs     a countersignature:  membership, that credential, the time of admission
 
 A certificate is public. Only the peer that it names can use it, since libp2p's handshake proves a
 peer's id. The countersignature lets a membership outlive the invite. It counts only if its signer,
@@ -85,7 +85,8 @@ class Certificate:
     Only a chain of one link may lack its countersignature.
     """
 
-    run_id: Annotated[str, Field(max_length=64)]
+    membership_id: Annotated[str, Field(max_length=64, alias="run_id")]
+    """It is packed as `run_id`, being the id of the run that founded the membership."""
     links: Annotated[tuple[ChainLink, ...], Field(min_length=1, max_length=LINKS_MAX)]
 
     @property
@@ -103,36 +104,38 @@ class Certificate:
         return countersignature.admitted_at if countersignature else None
 
     def pack(self) -> bytes:
-        return bytes(msgpack.packb(_CERTIFICATE.dump_python(self)))
+        return bytes(msgpack.packb(_CERTIFICATE.dump_python(self, by_alias=True)))
 
     def countersign(self, sponsor: Identity, admitted_at: int) -> Countersignature:
-        signed = _admission_bytes(self.run_id, self.credential, admitted_at)
+        signed = _admission_bytes(self.membership_id, self.credential, admitted_at)
         return Countersignature(admitted_at, sponsor.sign(signed))
 
     def extended(self, countersignature: Countersignature, sponsor: "Certificate") -> "Certificate":
         """Returns this certificate with the countersignature, chained to its sponsor's."""
         return Certificate(
-            self.run_id, (ChainLink(self.credential, countersignature), *sponsor.links)
+            self.membership_id, (ChainLink(self.credential, countersignature), *sponsor.links)
         )
 
 
 _CERTIFICATE = TypeAdapter(Certificate)
 
 
-def make_grant(owner: Identity, run_id: str, invite: str, expires_at: int) -> Grant:
-    return Grant(invite, expires_at, owner.sign(grant_bytes(run_id, invite, expires_at)))
+def make_grant(owner: Identity, membership_id: str, invite: str, expires_at: int) -> Grant:
+    return Grant(invite, expires_at, owner.sign(grant_bytes(membership_id, invite, expires_at)))
 
 
-def make_certificate(run_id: str, grant: Grant, invite: Identity, peer: str) -> Certificate:
+def make_certificate(membership_id: str, grant: Grant, invite: Identity, peer: str) -> Certificate:
     """Returns a newcomer's certificate, which nobody has countersigned yet."""
-    signature = invite.sign(credential_bytes(run_id, peer, grant))
-    return Certificate(run_id, (ChainLink(Credential(PeerId(peer), grant, signature)),))
+    signature = invite.sign(credential_bytes(membership_id, peer, grant))
+    return Certificate(membership_id, (ChainLink(Credential(PeerId(peer), grant, signature)),))
 
 
-def bootstrap_peer_certificate(owner: Identity, run_id: str, peer: str) -> Certificate:
+def bootstrap_peer_certificate(owner: Identity, membership_id: str, peer: str) -> Certificate:
     """Returns the bootstrap peer's certificate, in which the owner is both invite and sponsor."""
-    own = make_certificate(run_id, make_grant(owner, run_id, owner.public_key, NEVER), owner, peer)
-    return Certificate(run_id, (ChainLink(own.credential, own.countersign(owner, 0)),))
+    own = make_certificate(
+        membership_id, make_grant(owner, membership_id, owner.public_key, NEVER), owner, peer
+    )
+    return Certificate(membership_id, (ChainLink(own.credential, own.countersign(owner, 0)),))
 
 
 def unpack_certificate(data: bytes) -> Certificate:
@@ -146,27 +149,27 @@ def unpack_certificate(data: bytes) -> Certificate:
         raise CertificateError(Refusal.MALFORMED) from error
 
 
-def check_certificate(certificate: Certificate, run_id: str, owner: str, peer: str) -> None:
-    """Raises CertificateError unless the certificate is `peer`'s, for this run, and validly signed.
+def check_certificate(certificate: Certificate, membership_id: str, owner: str, peer: str) -> None:
+    """Raises CertificateError unless the certificate is `peer`'s, of this membership, and genuine.
 
     `owner` is the owner's public key in hex.
     """
-    if certificate.run_id != run_id:
+    if certificate.membership_id != membership_id:
         raise CertificateError(Refusal.OTHER_RUN)
     if certificate.credential.peer != peer:
         raise CertificateError(Refusal.COPIED)
     links = certificate.links
-    if not all(is_signed(link.credential, run_id, owner, verify_with_key) for link in links):
+    if not all(is_signed(link.credential, membership_id, owner, verify_with_key) for link in links):
         raise CertificateError(Refusal.FORGED)
     if len(links) == 1 and certificate.admitted_at is None:
         return
     sponsors = [*(link.credential.peer for link in links[1:]), None]
     for link, sponsor in zip(links, sponsors, strict=True):
-        if not _is_countersigned(link, run_id, owner, sponsor):
+        if not _is_countersigned(link, membership_id, owner, sponsor):
             raise CertificateError(Refusal.FORGED)
 
 
-def _is_countersigned(link: ChainLink, run_id: str, owner: str, sponsor: str | None) -> bool:
+def _is_countersigned(link: ChainLink, membership_id: str, owner: str, sponsor: str | None) -> bool:
     """Whether `sponsor`, or the owner if that is None, signed the link before its invite
     expired."""
     if link.countersignature is None:
@@ -174,11 +177,13 @@ def _is_countersigned(link: ChainLink, run_id: str, owner: str, sponsor: str | N
     admitted_at, signature = link.countersignature
     if admitted_at >= link.credential.grant.expires_at:
         return False
-    signed = _admission_bytes(run_id, link.credential, admitted_at)
+    signed = _admission_bytes(membership_id, link.credential, admitted_at)
     if sponsor is None:
         return verify_with_key(owner, signed, signature)
     return verify(sponsor, signed, signature)
 
 
-def _admission_bytes(run_id: str, credential: Credential, admitted_at: int) -> bytes:
-    return signed_bytes("admission", run_id, credential.peer, credential.signature, admitted_at)
+def _admission_bytes(membership_id: str, credential: Credential, admitted_at: int) -> bytes:
+    return signed_bytes(
+        "admission", membership_id, credential.peer, credential.signature, admitted_at
+    )

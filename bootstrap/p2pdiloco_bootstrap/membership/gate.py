@@ -190,7 +190,7 @@ class Gate:
     def record_proof(self) -> bytes:
         """Returns our certificate without its chain, which is small enough for a DHT record."""
         return Certificate(
-            self.certificate.run_id, (ChainLink(self.certificate.credential),)
+            self.certificate.membership_id, (ChainLink(self.certificate.credential),)
         ).pack()
 
     def accepts_record(self, peer: str, proof: object) -> bool:
@@ -246,7 +246,7 @@ class Gate:
 
     def _verify(self, peer: str, packed: bytes) -> Certificate:
         certificate = unpack_certificate(packed)
-        check_certificate(certificate, self.certificate.run_id, self._owner, peer)
+        check_certificate(certificate, self.certificate.membership_id, self._owner, peer)
         return certificate
 
     def _is_sponsored(self, certificate: Certificate) -> bool:
@@ -288,6 +288,6 @@ class Gate:
         return tuple(o for o, size in zip(missing, sizes, strict=True) if size <= ORDERS_BYTES_MAX)
 
     def _add_orders(self, orders: Sequence[Order]) -> None:
-        with suppress(PeerError):  # A forged order is ignored, along with those after it.
-            for order in orders:
+        for order in orders:
+            with suppress(PeerError):  # An order that is not signed for us is ignored.
                 self._orders.add(order)

@@ -55,7 +55,7 @@ _SIGNED_PREFIX = b"p2pdiloco invite\0"
 class Invite:
     """The contents of a verified invite."""
 
-    run_id: str
+    membership_id: str
     owner: str
     """The owner's public key, 64 hex digits; the run spec must be signed with it."""
     bootstraps: tuple[str, ...]
@@ -76,7 +76,9 @@ class Invite:
         """Returns a newcomer's certificate for `peer`, or None if the run is open to anybody."""
         if self.grant is None:
             return None
-        return make_certificate(self.run_id, self.grant, Identity.from_secret(self.secret), peer)
+        return make_certificate(
+            self.membership_id, self.grant, Identity.from_secret(self.secret), peer
+        )
 
     def require_unexpired(self, now: float) -> None:
         if self.expires_at <= now:
@@ -88,7 +90,7 @@ class Invite:
 
 def make_invite(
     owner: Identity,
-    run_id: str,
+    membership_id: str,
     bootstraps: Sequence[str],
     expires_at: float,
     key: Identity | None = None,
@@ -96,7 +98,7 @@ def make_invite(
     invitee: str | None = None,
     contacts: Sequence[Contact] = (),
 ) -> str:
-    """Returns an invite to `run_id`, signed by its owner. A members-only run needs a `key`.
+    """Returns an invite to a membership, signed by its owner. A members-only run needs a `key`.
 
     `key` is the invite's own key pair. Its private half is written into the invite.
     """
@@ -104,7 +106,7 @@ def make_invite(
         raise ValueError(f"an invite names 1 to {BOOTSTRAPS_MAX} addresses, got {len(bootstraps)}")
     fields = {
         "version": _KEYED_VERSION if key else _OPEN_VERSION,
-        "run": run_id,
+        "run": membership_id,
         "owner": bytes.fromhex(owner.public_key),
         "bootstraps": list(bootstraps),
         "expires": int(expires_at),
@@ -116,7 +118,7 @@ def make_invite(
     if contacts:
         fields["contacts"] = list(contacts)
     if key:
-        grant = make_grant(owner, run_id, key.public_key, int(expires_at))
+        grant = make_grant(owner, membership_id, key.public_key, int(expires_at))
         fields |= {"secret": key.secret, "grant": grant.signature}
     body = msgpack.packb(fields)
     packed = msgpack.packb([body, owner.sign(_SIGNED_PREFIX + body)])
@@ -192,14 +194,14 @@ def _invite_of(body: bytes) -> Invite:
                 f"has version {version}, this program reads up to {_KEYED_VERSION}"
             )
         case {
-            "run": str(run_id),
+            "run": str(membership_id),
             "owner": bytes(owner),
             "bootstraps": [*bootstraps],
             "expires": int(expires_at),
             **rest,
         } if 1 <= len(bootstraps) <= BOOTSTRAPS_MAX and len(owner) == 32:
             invite = Invite(
-                run_id=run_id,
+                membership_id=membership_id,
                 owner=owner.hex(),
                 bootstraps=tuple(str(address) for address in bootstraps),
                 expires_at=expires_at,

@@ -47,7 +47,9 @@ def run(arguments: argparse.Namespace) -> int:
         # Imported late, because asking a running node needs neither pydantic nor the storage.
         from p2pdiloco_daemon.limits.bootstrap_limits import store_limits
 
-        control = store_limits(limits_directory(target.directory, target.run_id), arguments.limits)
+        control = store_limits(
+            limits_directory(target.directory, target.membership_id), arguments.limits
+        )
         print(f"Limits of the bootstrap peer in {target}:")
         print("\n".join(_rows(control, BOOTSTRAP_PEER_NAMES)))
     else:
@@ -92,9 +94,9 @@ def _find_limited(
             peer = LocalPeer.read(directory)
         elif wanted_run or isinstance(error, NoRunError):
             peer = _lone_bootstrap_peer(wanted_run)
-        if peer is None or peer.is_node or not peer.run_id:
+        if peer is None or peer.is_node or not peer.membership_id:
             raise
-    shared = limits_directory(peer.directory, peer.run_id)
+    shared = limits_directory(peer.directory, peer.membership_id)
     return in_directory(shared) if (shared / JOIN_FILE).exists() else peer
 
 

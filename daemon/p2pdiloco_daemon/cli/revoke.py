@@ -83,7 +83,7 @@ def _find(
     """
     if text.startswith(PREFIX):
         invite = read_invite(text)
-        if invite.run_id != owned.files.signed.run_id or invite.grant is None:
+        if invite.membership_id != owned.files.signed.membership_id or invite.grant is None:
             raise UserError(f"this is not an invite to the run {owned.spec.name}")
         return {invite.grant.invite}
     is_id = len(text) >= ID_CHARS

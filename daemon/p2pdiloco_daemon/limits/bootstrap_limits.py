@@ -43,9 +43,9 @@ def store_limits(directory: Path, texts: Mapping[str, str]) -> Control:
     return apply_to_files(directory, "limits", texts)
 
 
-def prepare_limits(peer_directory: Path, run_id: str, given: Mapping[str, str]) -> None:
+def prepare_limits(peer_directory: Path, membership_id: str, given: Mapping[str, str]) -> None:
     """Stores the limits that `bootstrap` or `train` was given, before any peer starts."""
-    directory = limits_directory(peer_directory, run_id)
+    directory = limits_directory(peer_directory, membership_id)
     with disk_access(directory):
         # Otherwise the node would take the peer's traffic count for a user's file.
         claim_directory(directory)

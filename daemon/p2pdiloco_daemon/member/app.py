@@ -168,8 +168,8 @@ async def _provision(
     provisioner."""
     status = context.status
     network = context.network
-    run_id = context.node_dir.run_id
-    members = partial(find_members, network, run_id, storage)
+    membership_id = context.node_dir.membership_id
+    members = partial(find_members, network, membership_id, storage)
     donors = Donors(
         context.exchange, bootstrap_peers(context.node_dir), members, network.may_send_bulk
     )
@@ -185,7 +185,7 @@ async def _provision(
     # The manifest lists the run's files. A run of protocol 1 has none.
     if spec.manifest:
         status.sentence = "Getting the files that the first step needs."
-        await prepare_while_serving(provisioner, network, run_id, context.traffic, storage)
+        await prepare_while_serving(provisioner, network, membership_id, context.traffic, storage)
     return provisioner
 
 
@@ -281,7 +281,9 @@ async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> 
     add_files(server, run.provisioner.store.served, context.traffic)
     run.workload.add_routes(server)
     async with host.serving(server):
-        await discover(host, context.node_dir.run_id, run.shell, run.storage, run.node.rediscover)
+        await discover(
+            host, context.node_dir.membership_id, run.shell, run.storage, run.node.rediscover
+        )
 
 
 def _background_tasks(

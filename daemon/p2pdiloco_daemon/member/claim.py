@@ -55,7 +55,7 @@ from p2pdiloco_daemon.storage.node_directory import (
     joined_run,
     open_directory,
 )
-from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.order_file import load_revocations
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import note_page, noted_page
 from p2pdiloco_daemon.system.log import configure_logging
@@ -212,7 +212,7 @@ def _claim_directory(
     with ExitStack() as stack:
         lock = stack.enter_context(lock_directory(directory))
         node_dir = open_directory(directory, options.invite)
-        orders = load_orders(directory, node_dir.run_id, node_dir.owner)
+        orders = load_revocations(directory, node_dir.membership_id, node_dir.owner)
         if options.new_key:
             discard_key(directory, options.invite, orders)
         identity = Identity.load_or_create(node_dir.identity_path)
@@ -243,13 +243,13 @@ def _check_before_takeover(options: JoinOptions, machine: Machine) -> None:
     that process still owns the directory.
     """
     directory = options.directory
-    invited_run_id = read_invite(options.invite).run_id if options.invite else None
-    node_dir = joined_run(directory, invited_run_id)
+    membership_id = read_invite(options.invite).membership_id if options.invite else None
+    node_dir = joined_run(directory, membership_id)
     if node_dir is None:
         return
     _require_ports(options, _ports_of_running_node(node_dir))
     if options.new_key:
-        orders = load_orders(directory, node_dir.run_id, node_dir.owner)
+        orders = load_revocations(directory, node_dir.membership_id, node_dir.owner)
         require_new_key_admitted(directory, options.invite, orders)
     _record_at_join(load_kept(directory).record, options, machine)  # It refuses invalid limits.
 

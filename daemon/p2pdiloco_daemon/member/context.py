@@ -32,7 +32,7 @@ from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
-from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.order_file import add_saved_orders, empty_log
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import PeerContext
 from p2pdiloco_daemon.training.learner.supervision.lending import Lender, lending
@@ -99,7 +99,9 @@ async def node_context(
         lender = await stack.enter_async_context(opening)
         node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.flags.via))
         identity = Identity.load_or_create(node_dir.identity_path)
-        orders = load_orders(node_dir.directory, node_dir.run_id, node_dir.owner)
+        saved = await asyncio.to_thread(node_dir.spec)
+        orders = empty_log(node_dir.membership_id, node_dir.owner, saved.run_id if saved else None)
+        await asyncio.to_thread(add_saved_orders, orders, node_dir.directory)
         gate = open_gate(node_dir, identity, None, orders)
         if gate:
             await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
@@ -173,7 +175,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
         host = context.network.host
         if host:
             with suppress(*Expected):
-                members = await Discovery(host, node_dir.run_id).members()
+                members = await Discovery(host, node_dir.membership_id).members()
                 peers |= dict.fromkeys(member.peer for member in members)
         connected = await context.network.routes()
         for peer in sorted(peers, key=lambda peer: peer not in connected):
@@ -185,6 +187,10 @@ async def find_spec(context: NodeContext) -> SignedSpec:
                 node_dir.keep_spec(signed)
                 status.no_spec = None
                 status.spec = signed.spec
+                status.run_id = signed.run_id
+                assert context.orders
+                context.orders.run_id = signed.run_id
+                add_saved_orders(context.orders, node_dir.directory)
                 return signed
         if not has_warned:
             logger.warning(_NO_SPEC, status.no_spec, HOW_TO_GET_IN)

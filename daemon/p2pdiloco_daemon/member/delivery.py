@@ -105,4 +105,4 @@ async def _on_the_network(
     async with host.serving(
         node.application(NodeContent(signed.pack(), shell.node, shell.storage))
     ):
-        await discover(host, signed.run_id, shell, shell.storage, node.rediscover)
+        await discover(host, signed.membership_id, shell, shell.storage, node.rediscover)

@@ -104,4 +104,5 @@ def _is_owners_node(directory: Path) -> bool:
     run = run_of(directory)
     if not run.peer(Need.BOOTSTRAP_PEER):
         return False
-    return (owners_node(run.id) or node_directory(run.id)).resolve() == directory.resolve()
+    own_node = owners_node(run.membership_id) or node_directory(run.membership_id)
+    return own_node.resolve() == directory.resolve()

@@ -29,26 +29,28 @@ def place_for_member(invite: Invite) -> Path:
     over no node. The invites of a run that is open to anybody are all alike, and share one
     directory.
     """
-    candidates = (path for path in node_directories(invite.run_id) if not is_owners(path))
+    candidates = (path for path in node_directories(invite.membership_id) if not is_owners(path))
     if invite.grant is None:
         return next(candidates)
-    for path in used_node_directories(invite.run_id):
+    for path in used_node_directories(invite.membership_id):
         if _invite_in(path) == invite.grant.invite and not is_owners(path):
             return path
-    if owners_node(invite.run_id):
+    if owners_node(invite.membership_id):
         candidates = (path for path in candidates if _invite_in(path) is None)
     return next(path for path in candidates if is_undelivered(path) or not is_in_use(path))
 
 
-def reserve_for_owner(run_id: str, friends: Collection[str]) -> Path:
+def reserve_for_owner(membership_id: str, friends: Collection[str]) -> Path:
     """Reserves and returns the directory of `train`'s node, so that no `join INVITE` takes it.
 
     `friends` holds the keys of other people's invites, whose nodes are skipped. Raises StoreError.
     """
-    reserved = owners_node(run_id)
+    reserved = owners_node(membership_id)
     if reserved:
         return reserved
-    directory = next(path for path in node_directories(run_id) if _invite_in(path) not in friends)
+    directory = next(
+        path for path in node_directories(membership_id) if _invite_in(path) not in friends
+    )
     with disk_access(directory):
         make_private(directory)
         (directory / OWNERS_MARKER).touch()

@@ -69,7 +69,7 @@ def node_progress(directory: Path) -> SavedProgress:
     signed = open_directory(directory, None).spec()
     if signed is None:
         return SavedProgress(peer=peer)
-    log = load_orders(directory, signed.run_id, signed.owner)
+    log = load_orders(directory, signed)
     return read_progress(peer, signed.spec, log, has_node_finished(directory))
 
 

@@ -92,7 +92,7 @@ def run_bootstrap(path: Path, options: BootstrapOptions) -> None:
     file = SpecFile(path, read_spec_file(path), read_owner(path))
     options = settled(replace(options, dir=_directory_of(file, options.dir)))
     with opened_run(file, options) as peer:
-        prepare_limits(peer.directory, peer.signed.run_id, options.limits)
+        prepare_limits(peer.directory, peer.signed.membership_id, options.limits)
         serve(peer)
 
 
@@ -314,7 +314,7 @@ def _prepare_peer(
     files = served_files(signed.spec, directory)
     own_node = None
     with suppress(UserError):  # The error means that the user has no home directory.
-        own_node = owners_node(signed.run_id) or node_directory(signed.run_id)
+        own_node = owners_node(signed.membership_id) or node_directory(signed.membership_id)
     # Imported late, because hivemind takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 

@@ -117,7 +117,7 @@ async def _wait_for_claim(directory: Path, say: Say, done: asyncio.Event, host: 
 async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
     """Serves the run. Claims are still answered, since the bootstrap peer repeats them."""
     await answer_claims(host, partial(join_run, run.directory))
-    discovery = Discovery(host, run.run_id)
+    discovery = Discovery(host, run.membership_id)
     host.consult(discovery)
     connected: list[str] = []
     async with asyncio.TaskGroup() as tasks:
@@ -125,7 +125,7 @@ async def _relay(run: NodeDirectory, say: Say, host: Host) -> None:
         tasks.create_task(_watch_members(host, discovery, connected), name="members")
         tasks.create_task(_measure_uplink(host, connected), name="uplink")
         audience = await wait_for_audience(host, say, direct_only=True)
-        serving = f"relaying for the run {run.run_id[:16]}; Ctrl-C stops it"
+        serving = f"relaying for the run {run.membership_id[:16]}; Ctrl-C stops it"
         say("\n".join([f"reached at {', '.join(audience.addresses)}", *_reach(audience), serving]))
 
 

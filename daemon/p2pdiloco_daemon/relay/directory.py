@@ -92,13 +92,15 @@ def _join_run(directory: Path, text: str) -> None:
     served = joined_run(directory)
     if served is None:
         invite.require_unexpired(time.time())
-    elif served.run_id != invite.run_id:
+    elif served.membership_id != invite.membership_id:
         raise UserError(
-            f"this relay serves another run, {served.run_id[:16]}; start one for this run with "
-            "`p2pdiloco relay --dir FOLDER`, and another --port if both are to run"
+            f"this relay serves another run, {served.membership_id[:16]}; start one for this run "
+            "with `p2pdiloco relay --dir FOLDER`, and another --port if both are to run"
         )
     # The certificate comes first: a run without one would be taken to be open to anybody.
-    relay_gate(NodeDirectory(directory, invite.run_id, invite.owner, invite.bootstraps), text)
+    relay_gate(
+        NodeDirectory(directory, invite.membership_id, invite.owner, invite.bootstraps), text
+    )
     open_directory(directory, text)
 
 
@@ -111,4 +113,6 @@ def relay_gate(run: NodeDirectory, invite: str | None = None) -> Gate | None:
 
     The gate begins with an empty log of orders, and learns them from the members.
     """
-    return open_gate(run, relay_identity(run.directory), invite, empty_log(run.run_id, run.owner))
+    return open_gate(
+        run, relay_identity(run.directory), invite, empty_log(run.membership_id, run.owner)
+    )

@@ -73,8 +73,10 @@ class Run:
     """The run's identity, and the words in which its task counts and evaluates."""
 
     id: str
-    """Hex digest of the signed run spec."""
+    """Hex digest of the signed run spec. Until the node has the spec, it is `membership_id`."""
     name: str
+    membership_id: str = ""
+    """The id for which invites are made: that of the first run of these members."""
     task: str | None = None
     is_script: bool = False
     """Whether the members train the model in scripts of their own."""

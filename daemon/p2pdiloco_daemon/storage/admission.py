@@ -124,7 +124,7 @@ def _read_certificate(path: Path, node_dir: NodeDirectory, peer: str) -> Certifi
     if content is None:
         return None
     certificate = unpack_certificate(content)
-    check_certificate(certificate, node_dir.run_id, node_dir.owner, peer)
+    check_certificate(certificate, node_dir.membership_id, node_dir.owner, peer)
     return certificate
 
 

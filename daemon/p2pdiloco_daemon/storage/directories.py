@@ -98,21 +98,21 @@ def data_directory() -> Path:
     raise UserError("this user has no home directory; set HOME or XDG_DATA_HOME to a full path")
 
 
-def node_directory(run_id: str) -> Path:
-    """Returns a node's default directory. It is named after the run id, as names are not unique."""
-    return data_directory() / "nodes" / run_id[:16]
+def node_directory(membership_id: str) -> Path:
+    """Returns a node's default directory, which serves all runs of its membership."""
+    return data_directory() / "nodes" / membership_id[:16]
 
 
-def node_directories(run_id: str) -> Iterator[Path]:
+def node_directories(membership_id: str) -> Iterator[Path]:
     """Yields the directories for a run's first node, its second, and so on without end."""
-    first = node_directory(run_id)
+    first = node_directory(membership_id)
     yield first
     yield from (first.with_name(f"{first.name}-{number}") for number in count(2))
 
 
-def used_node_directories(run_id: str) -> list[Path]:
+def used_node_directories(membership_id: str) -> list[Path]:
     """Returns those of the run's `node_directories` that exist."""
-    first = node_directory(run_id)
+    first = node_directory(membership_id)
     with suppress(OSError):
         return sorted([*first.parent.glob(first.name), *first.parent.glob(f"{first.name}-[0-9]*")])
     return []
@@ -123,15 +123,15 @@ def is_owners(directory: Path) -> bool:
     return os.path.exists(directory / OWNERS_MARKER)
 
 
-def owners_node(run_id: str) -> Path | None:
+def owners_node(membership_id: str) -> Path | None:
     """Returns the directory that `train` has reserved for this run, if it has run here."""
-    return next(filter(is_owners, used_node_directories(run_id)), None)
+    return next(filter(is_owners, used_node_directories(membership_id)), None)
 
 
-def limits_directory(peer_directory: Path, run_id: str) -> Path:
+def limits_directory(peer_directory: Path, membership_id: str) -> Path:
     """Returns the directory that has a bootstrap peer's limits and its traffic count."""
     with suppress(UserError):  # The user has no home directory.
-        return owners_node(run_id) or peer_directory
+        return owners_node(membership_id) or peer_directory
     return peer_directory
 
 

@@ -23,6 +23,7 @@ import msgpack
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
+from p2pdiloco.run_id import named_membership_id
 from p2pdiloco.run_id import run_id as id_of_run
 from p2pdiloco_daemon.storage.directories import (
     is_owners,
@@ -82,11 +83,13 @@ class NoRunError(UserError):
 class LocalPeer:
     """A node or a bootstrap peer on this machine.
 
-    `run_id` and `name` are those of its run, and are empty if the directory does not have them yet.
+    The ids and `name` are those of its run, and are empty if the directory does not have them yet.
+    A node that has no spec yet is taken to be in the run that founded its membership.
     """
 
     directory: Path
     is_node: bool
+    membership_id: str
     run_id: str
     name: str
     started_at: float
@@ -101,6 +104,7 @@ class LocalPeer:
 
         The directory is closed to other accounts, as releases up to 0.8.0 have left it open.
         """
+        membership_id = ""
         run_id = ""
         name = ""
         with suppress(*DAMAGE):
@@ -108,12 +112,14 @@ class LocalPeer:
             spec = signed["spec"]
             signed_run_id = id_of_run(spec, signed["owner"])
             name = str(json.loads(spec)["name"])
+            membership_id = named_membership_id(spec) or signed_run_id
             run_id = signed_run_id  # The id of a spec without a readable name is not used.
         with suppress(*DAMAGE):
-            run_id = str(json.loads((directory / JOIN_FILE).read_bytes())["run_id"])
-        if run_id:
+            membership_id = str(json.loads((directory / JOIN_FILE).read_bytes())["run_id"])
+        if membership_id:
             keep_private(directory)
-        return cls(directory, (directory / JOIN_FILE).exists(), run_id, name, started_at)
+        is_node = (directory / JOIN_FILE).exists()
+        return cls(directory, is_node, membership_id, run_id or membership_id, name, started_at)
 
     @cached_property
     def is_running(self) -> bool:
@@ -142,6 +148,10 @@ class LocalRun:
         return self.peers[0].run_id
 
     @property
+    def membership_id(self) -> str:
+        return self.peers[0].membership_id
+
+    @property
     def name(self) -> str:
         # The peers have the same name or an empty one, so this finds any that is known.
         return max(peer.name for peer in self.peers)
@@ -154,6 +164,10 @@ class LocalRun:
             with suppress(*DAMAGE):
                 return name_of_spec_file(owners.directory)
         return self.name
+
+    def has_id(self, start: str) -> bool:
+        """Returns whether the id of the run, or that of its membership, has this start."""
+        return self.id.startswith(start) or self.membership_id.startswith(start)
 
     def peer(self, need: Need) -> LocalPeer | None:
         """Returns the run's peer of the needed kind, or None if it has none here.
@@ -225,7 +239,9 @@ def run_of(directory: Path) -> LocalRun:
     """Returns the run to which a directory belongs, with that directory's peer first."""
     own = LocalPeer.read(directory)
     with suppress(UserError):  # This user has no data directory.
-        same = [peer for peer in local_peers() if own.run_id and peer.run_id == own.run_id]
+        peers = local_peers()
+        own = _in_likely_run(own, peers)
+        same = [peer for peer in peers if own.run_id and peer.run_id == own.run_id]
         others = [peer for peer in same if peer.directory != directory.resolve()]
         return LocalRun((own, *others))
     return LocalRun((own,))
@@ -234,7 +250,15 @@ def run_of(directory: Path) -> LocalRun:
 def local_peers() -> list[LocalPeer]:
     """Returns this user's nodes and bootstrap peers, the one started last first."""
     peers = (LocalPeer.read(path, started_at) for path, started_at in known_directories().items())
-    return sorted(peers, key=lambda peer: peer.started_at, reverse=True)
+    newest_first = sorted(peers, key=lambda peer: peer.started_at, reverse=True)
+    return [_in_likely_run(peer, newest_first) for peer in newest_first]
+
+
+def _in_likely_run(peer: LocalPeer, newest_first: Sequence[LocalPeer]) -> LocalPeer:
+    """Counts a node that has no spec yet to its membership's run that was started last here."""
+    known = (each for each in (peer, *newest_first) if each.name)
+    like = next((each for each in known if each.membership_id == peer.membership_id), peer)
+    return replace(peer, run_id=like.run_id)
 
 
 def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
@@ -251,7 +275,7 @@ def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
         if not runs:
             raise NoRunError(_why_none(need))
         return runs
-    by_id = [run for run in runs if wanted and run.id.startswith(wanted.lower())]
+    by_id = [run for run in runs if wanted and run.has_id(wanted.lower())]
     by_name = [run for run in runs if wanted and wanted in (run.name, run.local_name)]
     if by_name or by_id:
         return by_name or by_id

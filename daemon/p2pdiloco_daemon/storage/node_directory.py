@@ -1,11 +1,13 @@
 """The files that keep a node's identity and run across restarts.
 
 DIR/identity.key    the node's key
-DIR/join.json       run id, owner, bootstrap addresses, relays and contacts of the newest invite
+DIR/join.json       membership id, owner, addresses, relays and contacts of the newest invite
 DIR/listen.json     the listening port, reused because other nodes know it
 DIR/run.spec        the signed spec, once it was fetched
 DIR/certificate.bin its membership; see `p2pdiloco_daemon.storage.admission`
 DIR/orders.log      the owner's orders; see `order_file.py`
+
+`join.json` has the membership's id under `run_id`, as it is the id of the run that founded it.
 """
 
 import json
@@ -36,10 +38,10 @@ SIBLING_SOCKET = "sibling"
 
 @dataclass(frozen=True, slots=True)
 class NodeDirectory:
-    """A node's directory, with what the invite has said about its run."""
+    """A node's directory, with what the invite has said about its membership."""
 
     directory: Path
-    run_id: str
+    membership_id: str
     owner: str
     bootstraps: tuple[str, ...]
     relays: tuple[str, ...] = ()
@@ -65,19 +67,16 @@ class NodeDirectory:
     def checked(self, packed: bytes) -> SignedSpec:
         """Verifies and returns a packed spec.
 
-        Raises PeerError if it is not this run's spec, and OutdatedError if this installation cannot
-        run it.
+        Raises PeerError unless the owner has signed it for this membership, and OutdatedError if
+        this installation cannot run it.
         """
         try:
-            signed = SignedSpec.unpack(packed, verify_with_key, self.run_id)
+            return SignedSpec.unpack(packed, verify_with_key, self.owner, self.membership_id)
         except UnsupportedRunError as error:
             raise OutdatedError(
                 f"this installation cannot take part; the run may need a newer p2pdiloco, "
                 f"or an extension that its owner has: {error}"
             ) from error
-        if signed.owner != self.owner:
-            raise PeerError(f"the spec is signed by {signed.owner}, the invite by {self.owner}")
-        return signed
 
     def keep_spec(self, signed: SignedSpec) -> None:
         _write(self.directory / SPEC_FILE, signed.pack())
@@ -129,10 +128,10 @@ def open_directory(
         return before
     parsed = read_invite(invite)
     # A member may reuse its old command line, so only a new node's invite must be unexpired.
-    if joined_run(directory, parsed.run_id) is None:
+    if joined_run(directory, parsed.membership_id) is None:
         parsed.require_unexpired(now())
     fields: dict[str, object] = {
-        "run_id": parsed.run_id,
+        "run_id": parsed.membership_id,
         "owner": parsed.owner,
         "bootstraps": parsed.bootstraps,
     }
@@ -142,7 +141,12 @@ def open_directory(
         fields["contacts"] = parsed.contacts
     _write(directory / JOIN_FILE, json.dumps(fields, indent=1).encode())
     return NodeDirectory(
-        directory, parsed.run_id, parsed.owner, parsed.bootstraps, parsed.relays, parsed.contacts
+        directory,
+        parsed.membership_id,
+        parsed.owner,
+        parsed.bootstraps,
+        parsed.relays,
+        parsed.contacts,
     )
 
 
@@ -158,16 +162,16 @@ def export_command(directory: Path) -> str:
     return f"p2pdiloco export model --from {shlex.quote(str(directory.absolute()))}"
 
 
-def joined_run(directory: Path, run_id: str | None = None) -> NodeDirectory | None:
+def joined_run(directory: Path, membership_id: str | None = None) -> NodeDirectory | None:
     """Returns the run that the directory has joined, or None.
 
-    Raises UserError if `run_id` is given and names another run.
+    Raises UserError if `membership_id` is given and differs from the directory's.
     """
     before = _read(directory / JOIN_FILE)
-    if before and run_id not in (None, before.run_id):
+    if before and membership_id not in (None, before.membership_id):
         raise UserError(
-            f"{directory} belongs to run {before.run_id}, the invite is to run {run_id}; "
-            "choose another directory with --dir"
+            f"{directory} belongs to run {before.membership_id}, the invite is to run "
+            f"{membership_id}; choose another directory with --dir"
         )
     return before
 
@@ -175,11 +179,16 @@ def joined_run(directory: Path, run_id: str | None = None) -> NodeDirectory | No
 def _read(path: Path) -> NodeDirectory | None:
     try:
         match json.loads(path.read_bytes()):
-            case {"run_id": str(run_id), "owner": str(owner), "bootstraps": [*bootstraps], **rest}:
+            case {
+                "run_id": str(membership_id),
+                "owner": str(owner),
+                "bootstraps": [*bootstraps],
+                **rest,
+            }:
                 addresses = tuple(map(str, bootstraps))
                 relays = known_relay_names(rest.get("relays"))
                 contacts = valid_contacts(rest.get("contacts"))
-                return NodeDirectory(path.parent, run_id, owner, addresses, relays, contacts)
+                return NodeDirectory(path.parent, membership_id, owner, addresses, relays, contacts)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError, RecursionError) as error:

@@ -161,8 +161,7 @@ class Ending:
         if member and member.heartbeat and heartbeat.number <= member.heartbeat.number:
             return  # A newer heartbeat has overtaken this one.
         if heartbeat.is_sealed:
-            num_orders, _ = heartbeat.orders or (0, 0)
-            self.take_seal(Seal(heartbeat.heads, num_orders))
+            self.take_seal(Seal(heartbeat.heads, heartbeat.last_order))
         elif not heartbeat.is_ending:
             node.end.seal = None
             node.end.was_here_before = True

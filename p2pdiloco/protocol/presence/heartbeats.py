@@ -122,6 +122,7 @@ class Heartbeats:
         log = self.state.orders
         self._sequence += 1
         may_be_awaited = state.awaits_start or state.data_size or log.roster.entries
+        is_sealed = state.end.sealed_by == state.me
         return Heartbeat(
             run_id=state.config.run_id,
             protocol_version=self.state.config.protocol_version,
@@ -145,7 +146,8 @@ class Heartbeats:
             suspicions=state.evidence.suspicions,
             proofs=tuple(map(tag_of_peer, state.proofs)),
             is_ending=state.is_ending,
-            is_sealed=state.end.sealed_by == state.me,
+            is_sealed=is_sealed,
+            last_order=log.last_number if log and is_sealed else 0,
             is_drained=state.end.is_drained,
             is_confirmed=state.is_confirmed,
             machine=state.config.machine,

@@ -1,10 +1,11 @@
 """Ties a node's key to the invite with which it joined.
 
-    the owner signs    a grant:        run, the invite's public key, expiry
-    the invite signs   a credential:   run, the joiner's peer id
+    the owner signs    a grant:        membership, the invite's public key, expiry
+    the invite signs   a credential:   membership, the joiner's peer id
 
-Both are public, and anybody can check their signatures. Expiry and revocation are checked by the
-gate, which admits peers before their requests reach the core.
+They name the membership, so they hold in each of its runs. Both are public, and anybody can check
+their signatures. Expiry and revocation are checked by the gate, which admits peers before their
+requests reach the core.
 """
 
 from collections.abc import Callable
@@ -51,16 +52,18 @@ class Credential(NamedTuple):
         return self.grant.expires_at == NEVER
 
 
-def is_signed(credential: Credential, run_id: str, owner: str, verify: VerifyWithKey) -> bool:
+def is_signed(
+    credential: Credential, membership_id: str, owner: str, verify: VerifyWithKey
+) -> bool:
     """Returns whether the owner has signed the grant, and the invite has signed the credential.
 
     `owner` is the owner's public key in hex.
     """
     peer, grant, signature = credential
-    granted = grant_bytes(run_id, grant.invite, grant.expires_at)
+    granted = grant_bytes(membership_id, grant.invite, grant.expires_at)
     if not verify(owner, granted, grant.signature):
         return False
-    return verify(grant.invite, credential_bytes(run_id, peer, grant), signature)
+    return verify(grant.invite, credential_bytes(membership_id, peer, grant), signature)
 
 
 def supersedes(new: Credential, known: Credential, orders: OrderLog) -> bool:
@@ -75,12 +78,12 @@ def supersedes(new: Credential, known: Credential, orders: OrderLog) -> bool:
     return new.grant.expires_at > known.grant.expires_at
 
 
-def grant_bytes(run_id: str, invite: str, expires_at: int) -> bytes:
-    return signed_bytes("grant", run_id, invite, expires_at)
+def grant_bytes(membership_id: str, invite: str, expires_at: int) -> bytes:
+    return signed_bytes("grant", membership_id, invite, expires_at)
 
 
-def credential_bytes(run_id: str, peer: str, grant: Grant) -> bytes:
-    return signed_bytes("credential", run_id, peer, grant.invite, grant.expires_at)
+def credential_bytes(membership_id: str, peer: str, grant: Grant) -> bytes:
+    return signed_bytes("credential", membership_id, peer, grant.invite, grant.expires_at)
 
 
 def signed_bytes(domain: str, *fields: object) -> bytes:

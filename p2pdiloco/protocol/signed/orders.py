@@ -7,6 +7,10 @@ lists its members. `OrderLog` verifies orders, and answers which of them are in 
 
 Each order has its own signature, and the log is simply the sorted set of all orders. If an owner
 restores a backup and uses a number twice, both orders count, and every node sorts them alike.
+
+A revocation is signed for the membership, and so holds in all of its runs. Every other order is
+signed for one run. A log may therefore begin with the revocations of earlier runs, whose numbers
+have gaps, and an order's number says nothing about its place in the log.
 """
 
 import hashlib
@@ -160,7 +164,7 @@ OrderBody = Revocation | Amendment | Finish | Rollback | Start | Roster
 class Order:
     """One signed order. `issued_at` is in seconds since 1970, and is only displayed."""
 
-    number: Annotated[int, Field(ge=1, le=ORDERS_MAX)]
+    number: Annotated[int, Field(ge=1, lt=2**31)]
     issued_at: Annotated[int, Field(ge=0, lt=2**36)]
     body: Annotated[OrderBody, Field(discriminator="kind")]
     signature: Annotated[bytes, Field(max_length=64)] = b""
@@ -170,8 +174,13 @@ class Order:
         """The key by which the log is sorted."""
         return self.number, self.signature
 
-    def bytes_to_sign(self, run_id: str) -> bytes:
-        return _DOMAIN + run_id.encode() + b"\0" + replace(self, signature=b"").pack()
+    @property
+    def is_revocation(self) -> bool:
+        return isinstance(self.body, Revocation)
+
+    def bytes_to_sign(self, scope_id: str) -> bytes:
+        """`scope_id` is the id of the membership for a revocation, and else that of the run."""
+        return _DOMAIN + scope_id.encode() + b"\0" + replace(self, signature=b"").pack()
 
     def pack(self) -> bytes:
         return bytes(msgpack.packb(_ORDER.dump_python(self)))
@@ -220,7 +229,11 @@ def applies_to(order: Order, version: int, epoch: int) -> bool:
 class OrderLog:
     """The verified orders of one run. `owner` is the peer id of the owner's key."""
 
-    def __init__(self, run_id: str, owner: PeerId, verify: Verify) -> None:
+    def __init__(
+        self, membership_id: str, run_id: str | None, owner: PeerId, verify: Verify
+    ) -> None:
+        self.run_id = run_id
+        """It is None while the peer holds no spec. Until then the log takes only revocations."""
         self.orders: list[Order] = []
         self.checksum = 0
         """A hash of the whole log, by which two nodes see whether their logs differ."""
@@ -231,7 +244,7 @@ class OrderLog:
         """The newest roster, or an empty one."""
         self.rollback: Order | None = None
         """The owner's newest rollback."""
-        self._run_id = run_id
+        self._membership_id = membership_id
         self._owner = owner
         self._verify = verify
         self._known: set[Order] = set()
@@ -242,14 +255,19 @@ class OrderLog:
         """For each revoked invite, its revocations, each with the fingerprints that it exempts."""
 
     @property
+    def last_number(self) -> int:
+        """The number of the newest order; 0 before any."""
+        return self.orders[-1].number if self.orders else 0
+
+    @property
     def next_number(self) -> int:
-        return self.orders[-1].number + 1 if self.orders else 1
+        return self.last_number + 1
 
     def issue(self, body: OrderBody, now: float, sign: Callable[[bytes], bytes]) -> Order:
         """Numbers, signs and adds an order. Raises PeerError for a wrong key or value."""
         # Packing and unpacking checks the bounds of the fields, as every receiver will.
         order = unpack_order(Order(self.next_number, int(now), body).pack())
-        order = replace(order, signature=sign(order.bytes_to_sign(self._run_id)))
+        order = replace(order, signature=sign(self._bytes_to_sign(order)))
         self.add(order)
         return order
 
@@ -260,7 +278,7 @@ class OrderLog:
         """
         if order in self._known:
             return False
-        if not self._verify(self._owner, order.bytes_to_sign(self._run_id), order.signature):
+        if not self._verify(self._owner, self._bytes_to_sign(order), order.signature):
             raise PeerError("an order that the owner has not signed for this run")
         if len(self.orders) >= ORDERS_MAX:
             raise PeerError(f"a run has at most {ORDERS_MAX} orders")
@@ -318,6 +336,13 @@ class OrderLog:
         """
         rest = self.orders[length:]
         return rest if checksum ^ _checksum(rest) == self.checksum else None
+
+    def _bytes_to_sign(self, order: Order) -> bytes:
+        if order.is_revocation:
+            return order.bytes_to_sign(self._membership_id)
+        if self.run_id is None:
+            raise PeerError("an order for a run whose spec is not here yet")
+        return order.bytes_to_sign(self.run_id)
 
     def _apply(self, order: Order) -> None:
         match order.body:

@@ -45,7 +45,7 @@ def learn_maker(node: CoreState, record: Record) -> None:
     config = node.config
     verify = node.signer.verify_with_key
     shown = (each for each in record.credentials[:1] if each.peer == record.synchronizer)
-    discovered(node, [c for c in shown if is_signed(c, config.run_id, config.owner, verify)])
+    discovered(node, [c for c in shown if is_signed(c, config.membership_id, config.owner, verify)])
 
 
 def _keep(node: CoreState, credential: Credential) -> None:

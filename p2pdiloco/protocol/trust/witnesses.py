@@ -157,7 +157,9 @@ def _check_voucher(record: Record, voucher: Voucher, config: NodeConfig, signer:
 def _check_credentials(shown: Sequence[Credential], config: NodeConfig, signer: Signer) -> None:
     if len({each.peer for each in shown}) < len(shown):
         raise PeerError("a merge record that shows two invites for one key")
-    if not all(_is_signed(c, config.run_id, config.owner, signer.verify_with_key) for c in shown):
+    if not all(
+        _is_signed(c, config.membership_id, config.owner, signer.verify_with_key) for c in shown
+    ):
         raise PeerError("a merge record with a false credential")
 
 

@@ -64,14 +64,14 @@ def test_a_copied_certificate_is_of_no_use(run: Run) -> None:
 def test_a_certificate_of_another_run_is_refused_even_from_the_same_owner(run: Run) -> None:
     other = Owner("cd" * 16, run.key, run.clock).certificate(Identity.generate().peer_id)
     assert run.judge(other) is Refusal.OTHER_RUN
-    assert run.judge(replace(other, run_id=run.run_id)) is Refusal.FORGED
+    assert run.judge(replace(other, membership_id=run.membership_id)) is Refusal.FORGED
 
 
 def test_only_the_owner_can_grant_an_invite_or_prolong_it(run: Run) -> None:
     peer, invite = Identity.generate().peer_id, Identity.generate()
     assert run.judge(Owner(clock=run.clock).certificate(peer)) is Refusal.FORGED
     grant = run.certificate(peer, invite).credential.grant._replace(expires_at=2**35)
-    assert run.judge(make_certificate(run.run_id, grant, invite, peer)) is Refusal.FORGED
+    assert run.judge(make_certificate(run.membership_id, grant, invite, peer)) is Refusal.FORGED
 
 
 @pytest.mark.parametrize("certificate", [b"", b"\xc1", b"\x90", bytes(CERTIFICATE_BYTES_MAX + 1)])

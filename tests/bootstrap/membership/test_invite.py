@@ -26,7 +26,7 @@ def packed_text(value: object) -> str:
 
 def test_an_invite_carries_run_owner_addresses_and_expiry() -> None:
     invite = parse_invite(TEXT, NOW)
-    assert invite.run_id == RUN
+    assert invite.membership_id == RUN
     assert invite.owner == OWNER.public_key
     assert invite.bootstraps == ADDRESSES
     assert invite.expires_at == EXPIRES

@@ -47,7 +47,7 @@ def test_a_visitor_needs_what_a_member_needs(why: str) -> None:
         "malformed": "xy",
         "another peer": owner.certificate(OTHER).pack().hex(),
         "expired": owner.certificate(GUEST, lifetime_s=-1).pack().hex(),
-        "run": Owner(run_id="cd" * 16).certificate(GUEST).pack().hex(),
+        "run": Owner(membership_id="cd" * 16).certificate(GUEST).pack().hex(),
     }[why]
     refusal = answer(gate, GUEST, header)
     assert refusal.startswith("members only; refused: ") and why in refusal

@@ -25,7 +25,8 @@ EXPIRY = int(time.time()) + 86400
 @pytest.fixture
 def files(tmp_path: Path) -> OwnerFiles:
     spec = RunSpec(name="run", security=SecuritySpec(members_only=True))
-    return OwnerFiles(tmp_path, SimpleNamespace(spec=spec, run_id=RUN_ID, owner=OWNER.public_key))
+    signed = SimpleNamespace(spec=spec, run_id=RUN_ID, membership_id=RUN_ID, owner=OWNER.public_key)
+    return OwnerFiles(tmp_path, signed)
 
 
 def invites_for(name: str, files: OwnerFiles) -> list[str]:

@@ -85,7 +85,8 @@ rollouts.restarts rollouts.running rollouts.served rollouts.state rollouts.token
 rollouts.tokens_per_s rollouts.waiting rollouts.is_merge_paused rollouts.merges_paused_s
 rounds[].attempt rounds[].contributors[] rounds[].duration_s rounds[].fragment rounds[].outcome
 rounds[].reason rounds[].seconds_ago rounds[].synchronizer rounds[].term rounds[].version
-run.id run.name run.scored_on run.task run.unit run.accuracy_name run.accuracy_meaning run.loss_per
+run.id run.membership_id
+run.name run.scored_on run.task run.unit run.accuracy_name run.accuracy_meaning run.loss_per
 run.is_script run.generates_text
 sentence state directory traffic.upload_capacity_bytes_per_s
 findings[].advice findings[].cause findings[].detail findings[].headline findings[].label

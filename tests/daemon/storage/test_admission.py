@@ -27,7 +27,7 @@ ME, OWNER = Identity.generate(), Owner()
 def invite(lifetime_s: float = 3600) -> str:
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.key.peer_id}"
     expires_at = time.time() + lifetime_s
-    return make_invite(OWNER.key, OWNER.run_id, [address], expires_at, Identity.generate())
+    return make_invite(OWNER.key, OWNER.membership_id, [address], expires_at, Identity.generate())
 
 
 def start(directory: Path, text: str | None) -> Gate:
@@ -113,7 +113,7 @@ def test_a_member_is_warned_if_its_peers_will_keep_its_old_invite(
 
     def join_with_invite_until(expiry: int) -> Certificate:
         address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.key.peer_id}"
-        text = make_invite(owner.key, owner.run_id, [address], expiry, Identity.generate())
+        text = make_invite(owner.key, owner.membership_id, [address], expiry, Identity.generate())
         node_dir = open_directory(tmp_path, text)
         gate = open_gate(node_dir, ME, text, owner.log)
         assert gate

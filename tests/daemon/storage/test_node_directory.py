@@ -54,7 +54,7 @@ def test_only_the_runs_own_spec_can_end_a_join_as_unsupported(tmp_path: Path, kn
 
 def test_an_invite_is_remembered(tmp_path: Path) -> None:
     node_dir = join(tmp_path / "node", invite())
-    assert (node_dir.run_id, node_dir.owner) == (RUN.run_id, OWNER.public_key)
+    assert (node_dir.membership_id, node_dir.owner) == (RUN.run_id, OWNER.public_key)
     assert node_dir.bootstraps == (ADDRESS,)
     assert join(tmp_path / "node", None) == node_dir
 

@@ -121,7 +121,7 @@ def test_another_peer_is_answered_over_the_network(
             parse_invite(boot.invite, time.time()),
             Identity.load_or_create(directory / "key"),
         )
-        orders = empty_log(invite.run_id, invite.owner)
+        orders = empty_log(invite.membership_id, invite.owner)
         options = HostOptions(
             identity_path=directory / "key",
             listen=("127.0.0.1", 0),

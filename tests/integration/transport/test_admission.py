@@ -130,8 +130,11 @@ def test_every_route_and_the_dht_refuse_an_outsider_and_count_it(
             member = await hosts.start(
                 "member", Gate(identity, owner.key.public_key, own, owner.log)
             )
-            run_id, certificate = hosts.owner.run_id, certificate_for(refusal, hosts, member)
-            await Discovery(member, run_id).announce(["learner"])
+            membership_id, certificate = (
+                hosts.owner.membership_id,
+                certificate_for(refusal, hosts, member),
+            )
+            await Discovery(member, membership_id).announce(["learner"])
             gate = certificate and hosts.owner.gate(hosts.key("outsider"), certificate)
             if gate:  # a modified program accepts every peer and every record
                 gate.admits = gate.accepts_record = lambda *_: True
@@ -152,8 +155,10 @@ def test_every_route_and_the_dht_refuse_an_outsider_and_count_it(
             assert await protocol.call_find(at, [key]) is None
             assert await protocol.call_store(at, [key], [b"value"], 2e9) is None
             assert first.gate.refusals.total() >= before + 3
-            assert await Discovery(outsider, run_id).members() == ()
-            assert [m.peer for m in await Discovery(first, run_id).members()] == [member.peer_id]
+            assert await Discovery(outsider, membership_id).members() == ()
+            assert [m.peer for m in await Discovery(first, membership_id).members()] == [
+                member.peer_id
+            ]
             with pytest.raises(ConnectionError, match=refusal.value):
                 await first.open_stream(outsider.peer_id)
 

@@ -168,7 +168,7 @@ def test_claims_that_overlap_all_succeed(relay: RelayProcess, tmp_path: Path) ->
         for joining in [threads.submit(join_run, directory, invite) for invite in invites]:
             joining.result()
     run = joined_run(directory)
-    assert run and run.run_id == RUN
+    assert run and run.membership_id == RUN
 
 
 def test_of_claims_for_different_runs_that_overlap_one_succeeds(
@@ -186,5 +186,5 @@ def test_of_claims_for_different_runs_that_overlap_one_succeeds(
         with pytest.raises(UserError, match="serves another run"):
             claims[run].result()
     served = joined_run(directory)
-    assert served and served.run_id == winner
+    assert served and served.membership_id == winner
     assert relay_gate(served)

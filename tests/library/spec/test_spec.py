@@ -378,7 +378,7 @@ def test_the_run_id_depends_on_spec_and_owner() -> None:
 
 def test_a_signed_spec_comes_back() -> None:
     signed = signed_spec(complete_spec())
-    assert SignedSpec.unpack(signed.pack(), verify, signed.run_id) == signed
+    assert SignedSpec.unpack(signed.pack(), verify, OWNER) == signed
     assert signed.spec == complete_spec()
 
 
@@ -407,10 +407,9 @@ def test_another_signature_is_refused() -> None:
         SignedSpec.unpack(forged.pack(), verify)
 
 
-def test_the_spec_of_another_run_is_refused() -> None:
-    ours, other = signed_spec(complete_spec()), signed_spec(complete_spec("b"))
-    with pytest.raises(PeerError, match=f"expected run {ours.run_id}, got run {other.run_id}"):
-        SignedSpec.unpack(other.pack(), verify, ours.run_id)
+def test_the_spec_of_another_owner_is_refused() -> None:
+    with pytest.raises(PeerError, match=f"signed by {OWNER}, the invite by cdcd"):
+        SignedSpec.unpack(signed_spec(complete_spec()).pack(), verify, "cd" * 32)
 
 
 def test_a_draft_is_not_a_run() -> None:

@@ -57,7 +57,7 @@ def _bootstrap_pause(run: LocalRun) -> Pause | None:
     peer = run.peer(Need.BOOTSTRAP_PEER)
     assert peer
     with suppress(UserError):  # The peer itself reports a damaged file.
-        kept = load_kept(limits_directory(peer.directory, run.id))
+        kept = load_kept(limits_directory(peer.directory, run.membership_id))
         return traffic_pause(kept.record.limits, Situation(now=time.time(), usage=kept.total_usage))
     return None
 
@@ -89,7 +89,12 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         sentence += " Its owner may lack the final model; `p2pdiloco join` serves it."
     known = read_members(directory) or MembersFile()
     return {
-        "run": {"id": run.id, "name": run.name, "unit": saved.unit},
+        "run": {
+            "id": run.id,
+            "membership_id": run.membership_id,
+            "name": run.name,
+            "unit": saved.unit,
+        },
         "state": state,
         "sentence": sentence,
         "directory": str(directory.absolute()),

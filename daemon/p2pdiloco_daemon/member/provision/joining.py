@@ -13,7 +13,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training.shell.interface import Expected
 
 
-async def find_members(network: Network, run_id: str, storage: NodeStorage) -> list[str]:
+async def find_members(network: Network, membership_id: str, storage: NodeStorage) -> list[str]:
     """Returns the other members: those in the DHT, and then those remembered on disk."""
     remembered = await storage.disk.run(storage.load_peers)
     host = network.host
@@ -21,7 +21,7 @@ async def find_members(network: Network, run_id: str, storage: NodeStorage) -> l
         return []
     found: list[str] = []
     with suppress(*Expected):
-        members = await Discovery(host, run_id).members()
+        members = await Discovery(host, membership_id).members()
         found = [member.peer for member in members]
     for peer in remembered.keys() - found:
         host.remember(peer, remembered[peer])
@@ -29,7 +29,11 @@ async def find_members(network: Network, run_id: str, storage: NodeStorage) -> l
 
 
 async def prepare_while_serving(
-    provisioner: Provisioner, network: Network, run_id: str, traffic: Traffic, storage: NodeStorage
+    provisioner: Provisioner,
+    network: Network,
+    membership_id: str,
+    traffic: Traffic,
+    storage: NodeStorage,
 ) -> None:
     """Provisions the node, and meanwhile serves the files that it already has.
 
@@ -38,7 +42,7 @@ async def prepare_while_serving(
     is_serving = asyncio.Event()
 
     async def serve(host: Host) -> None:
-        host.consult(Discovery(host, run_id))
+        host.consult(Discovery(host, membership_id))
         app = new_application(MESSAGE_BYTES_MAX)
         add_files(app, provisioner.store.served, traffic)
         async with host.serving(app):

@@ -197,9 +197,11 @@ async def _bootstrap_peer(
     """Starts the network, and yields the parts that every bootstrap peer has."""
     signed = options.signed
     directory = options.directory
-    node_dir = NodeDirectory(directory, signed.run_id, signed.owner, bootstraps=())
+    node_dir = NodeDirectory(directory, signed.membership_id, signed.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
-    status = StatusBuilder(node_dir, identity.peer_id, is_observer=True, spec=signed.spec)
+    status = StatusBuilder(
+        node_dir, identity.peer_id, is_observer=True, spec=signed.spec, run_id=signed.run_id
+    )
     registry = MemberRegistry(read_members(directory))
     orders = options.owner_files.orders()
     gate = bootstrap_peer_gate(options.owner_files, options.owner, orders)
@@ -217,7 +219,7 @@ async def _bootstrap_peer(
         gate=gate,
         round_trips=status.traffic.round_trips,
     )
-    limiter = Limiter(limits_directory(directory, signed.run_id))
+    limiter = Limiter(limits_directory(directory, signed.membership_id))
     status.pause = lambda: limiter.pause
     async with _limited_network(options, host_options, status, limiter, ended) as network:
         status.network = network
@@ -327,7 +329,7 @@ async def _on_the_network(
 
 async def _stay_announced(peer: BootstrapPeer, host: Host) -> None:
     """Announces a peer that has no observer, and delivers the owner's orders in its place."""
-    discovery = Discovery(host, peer.node_dir.run_id)
+    discovery = Discovery(host, peer.node_dir.membership_id)
     host.consult(discovery)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(discovery.keep_announced((BOOTSTRAP_ROLE,)), name="announcing")

@@ -311,9 +311,11 @@ class Observer:
 
     async def discover(self, host: Host) -> None:
         """Announces this peer in the DHT and looks for members, until cancelled."""
-        run_id = self._peer.node_dir.run_id
+        membership_id = self._peer.node_dir.membership_id
         roles = (BOOTSTRAP_ROLE, OBSERVER_ROLE)
-        await discover(host, run_id, self.shell, self.shell.storage, self._node.rediscover, roles)
+        await discover(
+            host, membership_id, self.shell, self.shell.storage, self._node.rediscover, roles
+        )
 
     async def keep_state_before(self, orders: Sequence[Order]) -> None:
         """Keeps the current model for a rollback, if one of these new orders is an amendment.

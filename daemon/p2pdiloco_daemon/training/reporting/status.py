@@ -107,6 +107,7 @@ class StatusBuilder:
     is_observer: bool = False
     """Whether this node is the bootstrap peer, which does not train."""
     spec: RunSpec | None = None
+    run_id: str | None = None
     ledger: Ledger = field(default_factory=lambda: Ledger(0))
     """The saved account of this node's tokens, which is shown until `attach` is called."""
     now: Callable[[], float] = time.monotonic
@@ -145,7 +146,9 @@ class StatusBuilder:
         """Returns a builder with the spec and the ledger that the directory holds. This blocks."""
         signed = node_dir.spec()
         ledger = _saved_ledger(node_dir.directory / NODE_FILE)
-        return cls(node_dir, peer_id, name, spec=signed.spec if signed else None, ledger=ledger)
+        if signed is None:
+            return cls(node_dir, peer_id, name, ledger=ledger)
+        return cls(node_dir, peer_id, name, spec=signed.spec, run_id=signed.run_id, ledger=ledger)
 
     def attach(self, core: CoreReport) -> None:
         """Shows this core from now on.
@@ -190,7 +193,8 @@ class StatusBuilder:
         facts = self._facts()
         diagnosis = diagnose(facts)
         access = None
-        run = view.Run(id=self.node_dir.run_id, name="")
+        membership_id = self.node_dir.membership_id
+        run = view.Run(id=self.run_id or membership_id, membership_id=membership_id, name="")
         if spec:
             run = replace(
                 run,

@@ -75,7 +75,7 @@ def tell_of_sleep(shell: NodeShell, rediscover: asyncio.Event, seconds: float) -
 
 async def discover(
     host: Host,
-    run_id: str,
+    membership_id: str,
     shell: NodeShell,
     storage: NodeStorage,
     rediscover: asyncio.Event,
@@ -86,7 +86,7 @@ async def discover(
     The pauses between lookups grow, and `rediscover` resets them. While the members of the last
     lookup are exactly those whose heartbeats arrive, the longest pause is used.
     """
-    discovery = Discovery(host, run_id)
+    discovery = Discovery(host, membership_id)
     host.consult(discovery)
     remembered = await storage.disk.run(storage.load_peers)
     for peer, addresses in remembered.items():

@@ -222,7 +222,7 @@ class Membership:
         self._attachment = self._wait(link.poll, lambda: link.reason)
         signed = open_directory(link.directory, None).spec()
         assert signed, "a node that holds the model has its spec"
-        if self.invite and signed.run_id != read_invite(self.invite).run_id:
+        if self.invite and signed.membership_id != read_invite(self.invite).membership_id:
             raise UserError(f"the node in {link.directory} is in another run than the invite's")
         return _RunDescription.read(signed, RunFiles.in_directory(link.directory))
 

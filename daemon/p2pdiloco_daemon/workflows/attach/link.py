@@ -77,7 +77,7 @@ class NodeLink:
         """Why there is no attachment yet."""
         if directory is None:
             assert invite
-            self.directory, self._lock = _free_directory(read_invite(invite).run_id)
+            self.directory, self._lock = _free_directory(read_invite(invite).membership_id)
             remember_last_node(self.directory)
         else:
             self.directory = directory
@@ -225,9 +225,9 @@ def _is_free(port: int) -> bool:
     return False
 
 
-def _free_directory(run_id: str) -> tuple[Path, BinaryIO]:
+def _free_directory(membership_id: str) -> tuple[Path, BinaryIO]:
     """Locks the run's first default directory that neither a script nor `train` has taken."""
-    candidates = (path for path in node_directories(run_id) if not is_owners(path))
+    candidates = (path for path in node_directories(membership_id) if not is_owners(path))
     return next((path, lock) for path in candidates if (lock := _locked(path)))
 
 

@@ -52,11 +52,13 @@ def read_target(directory: Path | None, invite: Invite | None) -> Target:
     blocks."""
     target = Target(directory=directory, invite=invite)
     if invite:
-        run = NodeDirectory(directory or Path(), invite.run_id, invite.owner, invite.bootstraps)
+        run = NodeDirectory(
+            directory or Path(), invite.membership_id, invite.owner, invite.bootstraps
+        )
         target = replace(target, run=replace(run, relays=invite.relays, contacts=invite.contacts))
     try:
-        run_id = invite.run_id if invite else None
-        joined = joined_run(directory, run_id) if directory else None
+        membership_id = invite.membership_id if invite else None
+        joined = joined_run(directory, membership_id) if directory else None
         if directory and joined:
             target = replace(target, run=target.run or joined, has_joined=True)
             target = replace(target, is_running=is_in_use(directory))
@@ -93,7 +95,7 @@ def run_finding(target: Target, now: float) -> Finding:
         return Finding("run", Level.PROBLEM, text, advice or "fix that, and try again")
     if target.run is None:
         return Finding("run", Level.SKIPPED, "no run is joined; `doctor INVITE` checks the rest")
-    name = target.spec.name if target.spec else target.run.run_id[:16]
+    name = target.spec.name if target.spec else target.run.membership_id[:16]
     if target.missing_data:
         text = f"{name}; without {target.missing_data}, the node cannot start or end a pause"
         return Finding("run", Level.PROBLEM, text, "put it back, or join with another --data")

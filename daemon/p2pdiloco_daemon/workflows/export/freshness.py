@@ -140,5 +140,5 @@ def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:
             log = OwnerFiles(bootstrap_peer.directory, signed).orders()
             if log.orders:
                 return log
-    logs = (load_orders(peer.directory, signed.run_id, signed.owner) for peer in run.peers)
+    logs = (load_orders(peer.directory, signed) for peer in run.peers)
     return max(logs, key=lambda log: len(log.orders))

@@ -162,7 +162,7 @@ def _serve(
             say(f"--push will put into {place}: {revealed}")
         spec = with_unsigned_keys(peer.signed.spec, peer.directory)
         directory = _reserve_node(peer)
-        prepare_limits(peer.directory, peer.signed.run_id, options.node.limits)
+        prepare_limits(peer.directory, peer.signed.membership_id, options.node.limits)
         if node and time_limit:
             until.warn_of_hours(load_record(directory).limits.hours)
         join = _join_options(options, file.path, spec, directory)
@@ -280,7 +280,7 @@ def _reserve_node(peer: "BootstrapPeerOptions") -> Path:
     """
     invites = peer.owner_files.read().invites
     friends = {each.key for each in invites if each.name not in (OWNER_INVITE, DEFAULT_INVITE)}
-    return reserve_for_owner(peer.signed.run_id, friends)
+    return reserve_for_owner(peer.signed.membership_id, friends)
 
 
 def _prints_invites(options: TrainOptions, directory: Path) -> bool:

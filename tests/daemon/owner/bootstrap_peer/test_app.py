@@ -287,7 +287,7 @@ def test_a_bootstrap_peer_that_does_not_follow_is_reached_by_name_and_passes_ord
             content = GenesisContent(options.signed, {})
             app = exchange_application(content, Traffic(), lambda _, m: not messages.put_nowait(m))
             async with open_host(member) as host, host.serving(app):
-                assert await Discovery(host, invite.run_id).announce(["learner"])
+                assert await Discovery(host, invite.membership_id).announce(["learner"])
                 order = files.issue(files.orders(), OWNER, Finish())
                 assert wire.unpack(await messages.get()) == wire.Ordered((order,))
         assert [(m.peer, m.invite_name) for m in read_members(tmp_path).members] == [

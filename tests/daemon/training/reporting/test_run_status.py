@@ -50,7 +50,7 @@ class Reported(Script):
     def __init__(self, saved: Any = None, **changes: Any) -> None:
         config = replace(make_node().state.config, is_robust=True, **changes)
         chains = [make_chain(make_records(5, fragment=p), p) for p in range(2)]
-        self.log = OrderLog(RUN, BOOT, FakeSigner(A).verify)
+        self.log = OrderLog(RUN, RUN, BOOT, FakeSigner(A).verify)
         super().__init__(
             Node(config, FakeSigner(A), random.Random(1), 0.0, chains, saved, orders=self.log)
         )

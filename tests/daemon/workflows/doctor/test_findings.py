@@ -31,7 +31,9 @@ GB = 10**9
 SPEC = RunSpec(name="books")
 ADDRESS = "/ip4/192.0.2.7/tcp/7441/p2p/First"
 RUN = NodeDirectory(Path("node"), "ab" * 32, "owner", (ADDRESS,))
-INVITE = Invite(run_id=RUN.run_id, owner=RUN.owner, bootstraps=RUN.bootstraps, expires_at=1000)
+INVITE = Invite(
+    membership_id=RUN.membership_id, owner=RUN.owner, bootstraps=RUN.bootstraps, expires_at=1000
+)
 NEWCOMER = Target(directory=RUN.directory, invite=INVITE, run=RUN)
 MEMBER = replace(NEWCOMER, has_joined=True, spec=SPEC)
 GOOD = VisitReport(
@@ -59,7 +61,7 @@ def running(state: str = "training", **sections: object) -> Target:
         app_version="0.2.0",
         peer_id="Us",
         node_name="us",
-        run=view.Run(id=RUN.run_id, name="books"),
+        run=view.Run(id=RUN.membership_id, name="books"),
         state=view.NodeState(state),
         sentence=f"It is {state}.",
         uptime_s=1.0,

@@ -231,13 +231,13 @@ def test_a_seal_ends_the_run_until_a_later_order_moves_the_end() -> None:
     script = protocol_4(B, version=1)
     orders = issue(Amendment(end_tokens=1500), Revocation((C,)), Amendment(end_tokens=9000))
     script.do(events.OrdersFound(tuple(orders[:1])))
-    assert actions.PauseLearner(True) in sealed(script, orders=(1, 0))
+    assert actions.PauseLearner(True) in sealed(script, last_order=1)
     script.wait(60)
     restart(script)
     script.do(events.OrdersFound(tuple(orders[:2])))
     assert script.node.state.is_ending and script.node.read.progress().lacks_final_model
     assert actions.PauseLearner(False) in script.do(events.OrdersFound(tuple(orders)))
-    assert actions.PauseLearner(True) not in sealed(script, orders=(2, 0))
+    assert actions.PauseLearner(True) not in sealed(script, last_order=2)
 
 
 def test_a_seal_ends_no_heavier_lineage_and_no_member_can_claim_one() -> None:

@@ -29,7 +29,7 @@ def test_only_what_the_owner_signed_for_this_run_is_taken() -> None:
     with pytest.raises(PeerError, match="has not signed"):
         make_log().add(replace(order, body=Finish()))
     with pytest.raises(PeerError, match="has not signed"):
-        OrderLog("another", OWNER, FakeSigner(A).verify).add(order)
+        OrderLog("another", "another", OWNER, FakeSigner(A).verify).add(order)
     with pytest.raises(PeerError, match="has not signed"):
         make_log().issue(Finish(), 0.0, FakeSigner(B).sign)
 

@@ -118,7 +118,7 @@ class OwnerFiles:
 
     def orders(self) -> OrderLog:
         """Returns the verified log of the orders that were issued here or saved by the peer."""
-        log = load_orders(self.directory, self.signed.run_id, self.signed.owner)
+        log = load_orders(self.directory, self.signed)
         try:
             for order in self.issued():
                 log.add(order)
@@ -245,11 +245,11 @@ class OwnerFiles:
         stored = self.read()
         names_invitee = stored.shares_names and name not in _RESERVED_NAMES
         invitee = valid_name(name) if names_invitee else None
-        run_id = self.signed.run_id
+        membership_id = self.signed.membership_id
         # The bootstrap peer hands over the invites of its node and relays while it is running.
         contacts = () if name in (OWNER_INVITE, RELAY_INVITE) else self.contacts()
         return make_invite(
-            owner, run_id, addresses, expires_at, key, stored.relays, invitee, contacts
+            owner, membership_id, addresses, expires_at, key, stored.relays, invitee, contacts
         )
 
     def _key_path(self, name: str) -> Path:

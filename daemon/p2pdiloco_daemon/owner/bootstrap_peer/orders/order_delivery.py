@@ -42,7 +42,7 @@ def bootstrap_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) ->
     if not files.signed.spec.security.members_only:
         return None
     identity = Identity.load_or_create(files.directory / PEER_KEY)
-    certificate = bootstrap_peer_certificate(owner, files.signed.run_id, identity.peer_id)
+    certificate = bootstrap_peer_certificate(owner, files.signed.membership_id, identity.peer_id)
     return Gate(identity, files.signed.owner, certificate, orders)
 
 
@@ -86,7 +86,7 @@ async def deliver_once(
     async with open_host(options) as host:
         members = [status.peer for status in host.bootstraps() if status.connected]
         with suppress(*Expected):
-            members += await _learners(Discovery(host, files.signed.run_id))
+            members += await _learners(Discovery(host, files.signed.membership_id))
         chosen = list(dict.fromkeys(members))[:RECIPIENTS_MAX]
         return await _deliver(Exchange(host.session(), Traffic()), chosen, log)
 
