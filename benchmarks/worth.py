@@ -16,7 +16,7 @@ The cells `lora-...` fine-tune (`benchmarks.convergence.adapter_cells`), and nee
 set as JSON lines. Their figure is the speed-up: the time in which one tuned machine reaches the
 swarm's loss, interpolated in the same way, over the time until a member has the final model.
 
-    python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --defaults 0.3
+    python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --label trial
     python -m benchmarks.worth --gsm8k train.jsonl --try-rung lora 600 4 1.5
 
 Merges take the processor time of `p2pdiloco.planning.merge_work`, at the size that the links carry.
@@ -48,9 +48,9 @@ from benchmarks.convergence.adapter_runs import CACHE, AdapterJob
 from benchmarks.convergence.drawn_groups import REPORTED_GROUPS, drawn_cells
 from benchmarks.convergence.worth_cells import CELLS, JOBS, TUNING_SEED, Rung
 from benchmarks.harness.reporting import RESULTS, Settings, commit, read_json, table, write_json
-from p2pdiloco.spec import DEFAULTS
 
 SEEDS = (1, 2, 3)
+LABEL = "0.9"
 ONE_SEED_FROM = 16
 GC_THRESHOLD = 50_000
 """Nodes allocate much, and each full collection would go through all objects of torch."""
@@ -153,7 +153,7 @@ def _arguments() -> argparse.Namespace:
     known = [*CELLS, *ADAPTER_CELLS]
     parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(known))
     parser.add_argument("--gsm8k", type=Path, metavar="FILE", help="for the cells lora-...")
-    parser.add_argument("--defaults", nargs="+", default=[DEFAULTS], help="their recipes")
+    parser.add_argument("--label", default=LABEL, help="under which their results are kept")
     parser.add_argument("--cache", type=Path, default=CACHE, help="keeps their pretrained model")
     parser.add_argument("--compile", action="store_true", help="their steps, with a C++ compiler")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
@@ -183,29 +183,28 @@ def _measure_adapters(arguments: argparse.Namespace, job: AdapterJob, name: str)
     cell, output = ADAPTER_CELLS[name], arguments.output
     steps = cell.steps * cell.limit
     if arguments.settings is not None:
-        for defaults in arguments.defaults:
-            spec = job.spec(steps, TUNING_SEED, defaults, cell.settings | _tried(arguments))
-            print(arm_name(name, defaults), _tried(arguments), job.swarm(cell, spec), flush=True)
+        spec = job.spec(steps, TUNING_SEED, cell.settings | _tried(arguments))
+        print(name, _tried(arguments), job.swarm(cell, spec), flush=True)
         return
     rungs = rungs_of(1) | (rungs_of(2) if cell.overhead else {})
     for seed in arguments.seeds:
         for rung, (length, alone) in rungs.items() if arguments.only != "swarm" else ():
             run = partial(job.alone, length, alone, seed)
             _measure(output, rung, seed, run, {"alone": alone})
-        for defaults in arguments.defaults if arguments.only != "ladder" else ():
-            spec = job.spec(steps, seed, defaults, cell.settings)
+        if arguments.only != "ladder":
+            spec = job.spec(steps, seed, cell.settings)
             run = partial(job.swarm, cell, spec)
-            _measure(output, arm_name(name, defaults), seed, run, {"spec": spec, "cell": cell})
+            arm = arm_name(name, arguments.label)
+            _measure(output, arm, seed, run, {"spec": spec, "cell": cell})
 
 
 def _measure_drawn(arguments: argparse.Namespace, job: AdapterJob, seed: int) -> None:
     for index in range(arguments.drawn or REPORTED_GROUPS.get(seed, 1)):
         for name, cell in drawn_cells(seed, index).items():
-            for defaults in arguments.defaults:
-                spec = job.spec(cell.steps * cell.limit, seed, defaults, {})
-                run = partial(job.swarm, cell, spec)
-                used = {"spec": spec, "cell": cell}
-                _measure(arguments.output, arm_name(name, defaults), seed, run, used)
+            spec = job.spec(cell.steps * cell.limit, seed, {})
+            run = partial(job.swarm, cell, spec)
+            used = {"spec": spec, "cell": cell}
+            _measure(arguments.output, arm_name(name, arguments.label), seed, run, used)
 
 
 def main() -> None:

@@ -48,7 +48,7 @@ NEW_OPTIONS = {
     "RL": "--task rl --model model --adapter lora --code rewards.py",
 }
 """The options of `new` for each kind of run."""
-INPUT_KEYS = ("name", "defaults", "task", "data.source", "data.paths", "rl.code", "model.")
+INPUT_KEYS = ("name", "task", "data.source", "data.paths", "rl.code", "model.")
 """Prefixes of the keys that only repeat those options."""
 SIGNED_KEYS = ("genesis", "protocol_version")
 """`bootstrap` adds them."""

@@ -48,8 +48,9 @@ def _ladder(stored: Mapping[str, Any], batch_size: int) -> dict[int, float]:
     return {steps: _mean(stored[name], "loss") for name, (steps, _) in rungs if name in stored}
 
 
-def arm_name(cell: str, defaults: str) -> str:
-    return f"{cell} with {defaults}"
+def arm_name(cell: str, label: str) -> str:
+    """Returns the key of a cell's results. The label names the code that was measured."""
+    return f"{cell} with {label}"
 
 
 def adapter_report(stored: Mapping[str, Any]) -> list[str]:
@@ -77,7 +78,7 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
         if (runs := stored.get(name))
         for first in [next(iter(runs.values()))]
     ]
-    columns = ("cell", "defaults", "members", "limit", "speed-up", "by seed", "forecast", "loss")
+    columns = ("cell", "label", "members", "limit", "speed-up", "by seed", "forecast", "loss")
     return [
         "Fine-tuning with LoRA at home:",
         table((*columns, "time", "tokens merged", "merges", "their CPU time", "commit"), rows),
@@ -88,7 +89,7 @@ def adapter_report(stored: Mapping[str, Any]) -> list[str]:
 
 def _figures(stored: Mapping[str, Any], arm: str, cell: AdapterCell) -> list[str]:
     runs, gains = stored[arm], speed_ups(stored, arm, cell)
-    expected = forecast(cell, arm.split()[-1])
+    expected = forecast(cell)
     formats = {"loss": ".3f", "time_share": ".2f", "merged_share": ".1%", "merges": ".0f"}
     return [
         f"**{statistics.mean(gains):.2f}**",

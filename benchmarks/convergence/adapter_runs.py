@@ -47,7 +47,8 @@ class AdapterJob:
     def alone(self, steps: int, settings: Alone, seed: int) -> dict[str, Any]:
         """Trains for the time of so many steps of the default batch."""
         keys = {f"inner.{key}": value for key, value in vars(settings).items()}
-        spec, [trainer] = self.trainers(self.spec(steps, seed, "0.3", keys), ["m0"])
+        whole_batch = {"inner.batch_divisor": 1}
+        spec, [trainer] = self.trainers(self.spec(steps, seed, keys | whole_batch), ["m0"])
         _train(trainer, spec, steps * BATCH_SIZE // settings.batch_size)
         return {"loss": self.loss(trainer), **vars(settings)}
 
@@ -60,11 +61,10 @@ class AdapterJob:
         return {"loss": self.loss(trainers[0]), **facts, "is_charged": is_charged}
 
     @staticmethod
-    def spec(steps: float, seed: int, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
+    def spec(steps: float, seed: int, settings: Mapping[str, Any]) -> RunSpec:
         """Returns the spec of a run that ends after so many steps of all its members."""
         tree = {
             "name": "adapter",
-            "defaults": defaults,
             "seed": seed,
             "model": {"checkpoint": "base"},
             "adapter": {},
@@ -94,12 +94,12 @@ class AdapterJob:
 
     @cached_property
     def _compiled_pass(self) -> CompiledPass:
-        return CompiledPass(self._adapted(self.spec(1, 0, "0.3", {})), LENGTH)
+        return CompiledPass(self._adapted(self.spec(1, 0, {})), LENGTH)
 
     @cached_property
     def payload_scale(self) -> float:
         """The weight of a payload's byte. It follows from rank 8, so a higher rank costs more."""
-        model = self._adapted(self.spec(1, 0, "0.3", {}))
+        model = self._adapted(self.spec(1, 0, {}))
         return REAL_VALUES / sum(p.numel() for p in model.parameters() if p.requires_grad)
 
     @cached_property
@@ -111,7 +111,7 @@ class AdapterJob:
     @cached_property
     def _base(self) -> torch.nn.Module:
         workload = TextWorkload(DENSE)
-        tree = workload.draft(0).model_dump(exclude_unset=True) | {"defaults": "0.3"}
+        tree = workload.draft(0).model_dump(exclude_unset=True)
         spec = with_settings(tree, {"inner.batch_size": PRETRAINING_BATCH_SIZE})
         model, path = workload.model(spec), self.cache / f"bible-{self.pretraining_steps}"
         if not path.exists():
@@ -124,10 +124,10 @@ class AdapterJob:
         return model
 
 
-def forecast(cell: AdapterCell, defaults: str) -> float | None:
+def forecast(cell: AdapterCell) -> float | None:
     """Returns the speed-up that `check` and the page expect for the adapter that the links carry.
     Where members come and go, it is the mean over time of that for those who are there."""
-    draft = AdapterJob.spec(cell.steps * cell.limit, 0, defaults, cell.settings)
+    draft = AdapterJob.spec(cell.steps * cell.limit, 0, cell.settings)
     if not draft.rounds.has_forecast:
         return None
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1,)) for i in range(12))

@@ -32,7 +32,7 @@ from p2pdiloco.learn.text import ByteTokenizer, Text, TextStream, open_text, spl
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, DataSpec, ModelSpec, RunSpec, SecuritySpec
+from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SecuritySpec
 
 MODEL = ModelSpec(
     config={
@@ -99,7 +99,7 @@ def cases() -> Iterator[tuple[str, str, Case]]:
 def spec_of(case: Case, seed: int) -> RunSpec:
     data = DataSpec(source="own" if case.is_own_data else "kjv", sequence_length=LENGTH)
     security = SecuritySpec() if case.is_robust else SecuritySpec(robust=False)
-    draft = RunSpec(name="faulty", defaults=DEFAULTS, seed=seed, model=MODEL, data=data)
+    draft = RunSpec(name="faulty", seed=seed, model=MODEL, data=data)
     return made_up_spec(with_defaults(draft.model_copy(update={"security": security})))
 
 

@@ -36,7 +36,6 @@ from p2pdiloco.optim.normalized import factors_of
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.protocol.learning.steering import decay_at
-from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 ABLATIONS = ("", "outer=0", "trend=0", "keep=0", "lookahead=0", "outer=0.3125,rate=0.2")
@@ -167,7 +166,7 @@ def _compressed(values: Vector, density: float) -> Vector:
 
 def fine_tuning_loss(job: AdapterJob, name: str, rule: Rule) -> float:
     cell = ADAPTER_CELLS[name]
-    draft = job.spec(cell.steps * cell.limit, TUNING_SEED, DEFAULTS, {})
+    draft = job.spec(cell.steps * cell.limit, TUNING_SEED, {})
     _, trainers = job.trainers(draft, [f"m{i}" for i in range(len(cell.speeds))])
     steps_s = [STEP_S * cell.slowness / BATCH_SIZE / speed for speed in cell.speeds]
     run_s = rule.length * cell.run_s

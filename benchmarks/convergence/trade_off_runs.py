@@ -27,7 +27,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.learning.steering import decay_at
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.network.client import Chunk, Unreachable
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
@@ -79,7 +79,7 @@ class FailingExchange(VirtualExchange):
 def spec_of(settings: Mapping[str, Any], conditions: Conditions, seed: int) -> RunSpec:
     """Returns a new run with these settings. Its rates are constant, as the clock decays them."""
     tokens = END_MARGIN * len(LEARNERS) * TOKENS_S * conditions.seconds
-    draft = WORKLOAD.draft(seed).model_dump(exclude_unset=True) | {"defaults": DEFAULTS}
+    draft = WORKLOAD.draft(seed).model_dump(exclude_unset=True)
     shared = {"end.tokens": round(tokens), "inner.schedule": "constant"}
     return with_settings(draft, {**shared, **settings})
 

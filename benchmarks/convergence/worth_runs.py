@@ -20,7 +20,7 @@ from benchmarks.harness.unsigned_run import with_layout_of
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 
@@ -83,7 +83,7 @@ def swarm_spec(cell: Cell, seed: int, settings: Mapping[str, Any]) -> RunSpec:
     tokens = job.tokens * sum(cell.speeds)
     counted = tokens / job.example_tokens if draft.data_format == "images" else tokens
     tree = draft.model_dump(exclude_unset=True) | {"end": {"tokens": round(counted)}}
-    return with_settings(tree | {"defaults": DEFAULTS}, {**cell.settings, **settings})
+    return with_settings(tree, {**cell.settings, **settings})
 
 
 def with_settings(draft: Mapping[str, Any], settings: Mapping[str, Any]) -> RunSpec:

@@ -4,7 +4,7 @@
 
     --seed 7        one episode on a new swarm of 4 nodes
     --seeds 0-99    as many, one after the other, on one living swarm
-    --settings 0.1.0  an earlier release's, instead of a new run's
+    --settings fixed  dense rounds of a fixed length, instead of the default ones
 
 An episode draws its faults from its seed, waits until they are over, and then until all nodes train
 together again on one lineage. A promise that breaks ends the run with the seed and its faults.
@@ -78,16 +78,16 @@ def main() -> int:
     what.add_argument("--seed", type=int, metavar="N", help="one episode; keeps no result")
     what.add_argument("--seeds", type=_seeds, metavar="A-B", help="episodes A to B")
     parser.add_argument(
-        "--settings", choices=SPECS, default="new", help="a release's keep no result"
+        "--settings", choices=SPECS, default="default", help="only the default keeps a result"
     )
     arguments = parser.parse_args()
-    spec = (SPECS | {"new": SPEC_WITH_DATA})[arguments.settings]
+    spec = (SPECS | {"default": SPEC_WITH_DATA})[arguments.settings]
     try:
         result = asyncio.run(play_all(arguments.seeds or [arguments.seed], spec))
     except Broken as broken:
         print(broken, file=sys.stderr)
         return 1
-    if arguments.seed is None and arguments.settings == "new":
+    if arguments.seed is None and arguments.settings == "default":
         resolved = with_defaults(parse_spec(spec, "the chaos run"))
         write(OUTPUT, result, _report(result), {"spec": resolved, "options": arguments})
     return 0

@@ -28,7 +28,7 @@ from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER, install
 from benchmarks.harness.deadline_run import VirtualOwner
 from benchmarks.harness.reporting import RESULTS, commit, table, write
 from benchmarks.harness.virtual_swarm import VirtualSwarm
-from p2pdiloco.spec import DEFAULTS, EndSpec, RunSpec
+from p2pdiloco.spec import EndSpec, RunSpec
 
 DUE_S = 3600.0
 RESULT_S = 300.0
@@ -84,7 +84,7 @@ async def _without_deadline(nodes: VirtualSwarm) -> dict[str, Any]:
 
 
 def measure(job: AdapterJob, case: str, seed: int) -> dict[str, Any]:
-    draft = job.spec(PLANNED_STEPS, seed, DEFAULTS, {})
+    draft = job.spec(PLANNED_STEPS, seed, {})
     timed = run(job, case, draft, has_deadline=True)
     known = draft.model_copy(update={"end": EndSpec(tokens=timed["tokens"])})
     return timed | {"planned": run(job, case, known, has_deadline=False)}

@@ -17,7 +17,6 @@ import torch
 from benchmarks.finetuning.worth_runs import Job, Workload
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from p2pdiloco.models.memory.fit import Precision
-from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
@@ -52,7 +51,7 @@ def main() -> None:
     for arm in arguments.arms:
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
             job = Job(WORKLOAD, arguments.data, Path(scratch), ARMS[arm])
-            spec, figures = job.virtual(job.swarm_draft(DEFAULTS, {}))
+            spec, figures = job.virtual(job.swarm_draft({}))
         found = read_json(arguments.output) | {arm: figures}
         settings = {"spec": spec, "workload": WORKLOAD}
         write(arguments.output, found, report(found), settings, part=arm)

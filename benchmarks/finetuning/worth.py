@@ -34,7 +34,7 @@ from benchmarks.convergence.adapter_report import speed_up
 from benchmarks.finetuning.worth_daemons import run_daemons, uplink_mbit_s
 from benchmarks.finetuning.worth_runs import CELL, FIT, MEMBERS, Job, Workload
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
-from p2pdiloco.spec import DEFAULTS, InnerSpec, RunSpec
+from p2pdiloco.spec import InnerSpec, RunSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
@@ -93,7 +93,7 @@ def _names(workload: Workload, options: argparse.Namespace) -> tuple[str, str]:
         f"{Path(workload.model).name}, {workload.problems} problems, "
         f"batch {workload.batch_size}, seed {workload.seed}"
     )
-    swarm = f"with {options.defaults}, {options.members} members of {workload.steps} steps"
+    swarm = f"of {options.members} members, {workload.steps} steps each"
     arm = f"for {options.time}" if options.arm == "alone" else swarm
     tuned = [f"{key} {value:g}" for key in ("rate", "beta1") if (value := getattr(options, key))]
     return group, ", ".join([f"{options.arm} {arm}", *tuned])
@@ -106,8 +106,8 @@ def _measure(job: Job, options: argparse.Namespace) -> tuple[RunSpec, dict[str, 
     if options.arm == "alone":
         return job.alone(options.time, settings)
     if options.arm == "virtual":
-        return job.virtual(job.swarm_draft(options.defaults, settings))
-    draft = job.swarm_draft(options.defaults, settings | {"sync.wait_for": len(MEMBERS)})
+        return job.virtual(job.swarm_draft(settings))
+    draft = job.swarm_draft(settings | {"sync.wait_for": len(MEMBERS)})
     uplink = uplink_mbit_s(job.without_end.spec, options.step_s)
     return run_daemons(draft, options.steps, options.step_s, uplink, options.keep)
 
@@ -124,7 +124,6 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--members", type=int, default=len(MEMBERS), help="of the arm virtual")
     parser.add_argument("--batch-size", type=int, default=1)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--defaults", default=DEFAULTS, help="the swarm's recipe")
     parser.add_argument("--time", type=int, default=100, help="of one machine, in steps")
     parser.add_argument("--rate", type=float, help="in place of the spec's learning rate")
     parser.add_argument("--beta1", type=float, help="in place of the spec's")

@@ -108,13 +108,13 @@ class Job:
             facts["loss_in_4_bits"] = loss_of(spec, directory, anchors, "4bit")
         return spec, {"loss": loss_of(spec, directory, anchors), **facts, "steps": steps}
 
-    def swarm_draft(self, defaults: str, settings: Mapping[str, Any]) -> RunSpec:
+    def swarm_draft(self, settings: Mapping[str, Any]) -> RunSpec:
         """Returns a resolved draft that ends after the answer tokens of all members' steps."""
         facts, workload = self.without_end.data, self.workload
         assert facts
         examples = len(self.precisions) * workload.steps * workload.batch_size
         end = {"tokens": round(examples * facts.num_targets / facts.num_examples)}
-        return with_settings(self._tree | {"defaults": defaults, "end": end}, settings)
+        return with_settings(self._tree | {"end": end}, settings)
 
     @cached_property
     def without_end(self) -> Built:

@@ -23,7 +23,7 @@ from p2pdiloco.export.asking import tokenizer_as_trained
 from p2pdiloco.export.conventions import ChatConventions, conventions_of
 from p2pdiloco.export.prompt_check import prompt_warnings
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, DataSpec, RunSpec
+from p2pdiloco.spec import DataSpec, RunSpec
 
 Row = dict[str, Any]
 
@@ -121,12 +121,14 @@ def train(
     rows: Sequence[Row],
     folder: Path,
     length: int = 8192,
-    defaults: str = DEFAULTS,
+    prefix_trees: bool = True,
 ) -> Trained:
     """Makes the examples of a new run. Raises UserError if the product refuses all rows."""
     (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    files = DataSpec(source="files", paths=("chats.jsonl",), sequence_length=length)
-    data = with_defaults(RunSpec(name="a", defaults=defaults, data=files)).data
+    files = DataSpec(
+        source="files", paths=("chats.jsonl",), sequence_length=length, prefix_trees=prefix_trees
+    )
+    data = with_defaults(RunSpec(name="a", data=files)).data
     report = DataReport()
     preparation = Preparation(data, "chat", tokenizer, folder, report)
     examples = list(preparation.examples()[1])

@@ -12,14 +12,7 @@ from p2pdiloco.compress.norms import norm_of_parts
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.spans import Span
-from p2pdiloco.recipes.releases.legacy import (
-    ADAPTIVE,
-    ERROR_FEEDBACK,
-    SCALED,
-    SCALED_OUTER,
-    SCALED_SPARSE,
-    SPARSE,
-)
+from p2pdiloco.recipes.current import SCALED_ROUNDS, SCRIPT_ROUNDS, Recipe
 from p2pdiloco.spec import (
     GenesisSpec,
     InnerSpec,
@@ -33,13 +26,22 @@ from p2pdiloco.spec import (
 SIZE = 16_384
 TARGET: Vector = np.random.default_rng(0).standard_normal((2, SIZE), np.float32) / np.float32(10)
 TOKENS_PER_STEP = 100
-SPARSE_OUTER: dict[str, Any] = {"learning_rate": 0.7, "momentum": 0.0}
-NEW_RUN = {**SPARSE, **ERROR_FEEDBACK, **ADAPTIVE}
-"""The [sync] of a new run of 0.2.0, and of one that does not scale its settings."""
+
+
+def _table(recipe: Recipe, name: str) -> dict[str, Any]:
+    """Returns the recipe's keys of one table, except the period, which a swarm sets itself."""
+    keys = {key: value for key, value in recipe.items() if key != "sync.inner_steps"}
+    prefix = f"{name}."
+    return {key.removeprefix(prefix): keys[key] for key in keys if key.startswith(prefix)}
+
+
+SPARSE_OUTER = _table(SCRIPT_ROUNDS, "outer")
+NEW_RUN = _table(SCRIPT_ROUNDS, "sync")
+"""The [sync] of a run that does not scale its settings."""
 SCALED_RUN: dict[str, Any] = {
-    "sync": {**SCALED, **SCALED_SPARSE},
-    "outer": OuterSpec(**SCALED_OUTER),
-    "inner": InnerSpec(schedule="linear", autoscale=True),
+    "sync": _table(SCALED_ROUNDS, "sync"),
+    "outer": OuterSpec(**_table(SCALED_ROUNDS, "outer")),
+    "inner": InnerSpec(**_table(SCALED_ROUNDS, "inner")),
 }
 """The arguments of `drifting_swarm` for a new run."""
 

@@ -1,6 +1,6 @@
-"""The tiny run of real swarms, with today's settings and each release's."""
+"""The tiny run of real swarms, with the default settings or with fixed rounds."""
 
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 
 NUM_FRAGMENTS = 3
 
@@ -18,7 +18,7 @@ tie_word_embeddings = true
 sequence_length = 32
 """
 
-SPEC = f"""defaults = "{DEFAULTS}"{_MODEL}
+SPEC = f"""{_MODEL}
 [inner]
 batch_size = 2
 [sync]
@@ -30,44 +30,35 @@ TEXT_FILE = "text.txt"
 SPEC_WITH_DATA = SPEC.replace("[data]", f'[data]\npaths = ["{TEXT_FILE}"]')
 """Carries shards, as users' runs do. A chaos swarm writes the file."""
 
-SPEC_0_2 = f"""{_MODEL}
+FIXED_ROUNDS = f"""{_MODEL}
 [inner]
 batch_size = 2
-optimizer = "muon"
-muon_learning_rate = 0.02
-learning_rate = 0.0012
+optimizer = "adamw"
+learning_rate = 0.003
 schedule = "constant"
+autoscale = false
 [outer]
-learning_rate = 0.7
-momentum = 0.0
+learning_rate = 0.5
+momentum = 0.3
 [sync]
-adaptive = true
-inner_steps = 3
-num_fragments = {NUM_FRAGMENTS}
-merge = "senders"
-wire = "sparse"
-error_decay = 0.97
-error_lookahead = 0.25
-keep_in_flight = 0.75
-term_merges = 2
-"""
-
-SPEC_0_1 = f"""{_MODEL}
-[inner]
-batch_size = 2
-[sync]
+adaptive = false
 inner_steps = 8
 num_fragments = {NUM_FRAGMENTS}
+overlap_steps = 2
+wire = "int8"
+mix_wire = "int8"
+merge = "rda"
+keep_in_flight = 0.0
 term_merges = 2
 """
+"""Dense rounds of a fixed length, whose steps and bytes a test can count."""
 
-SPECS = {"new": SPEC, "0.2.0": SPEC_0_2, "0.1.0": SPEC_0_1}
+SPECS = {"default": SPEC, "fixed": FIXED_ROUNDS}
 
 ALGORITHMS = {
-    SPEC: "protocol 11: muon, sparse, mean, adaptive, autoscaled",
-    SPEC_WITH_DATA: "protocol 12: muon, sparse, mean, adaptive, autoscaled",
-    SPEC_0_2: "protocol 4: muon, sparse, senders, adaptive",
-    SPEC_0_1: "protocol 4: adamw, int8, rda, fixed",
+    SPEC: "muon, sparse, mean, adaptive, autoscaled",
+    SPEC_WITH_DATA: "muon, sparse, mean, adaptive, autoscaled",
+    FIXED_ROUNDS: "adamw, int8, rda, fixed",
 }
 """The algorithm that each spec must resolve to."""
 
@@ -77,5 +68,5 @@ def require_algorithm(spec: RunSpec, expected: str = ALGORITHMS[SPEC]) -> None:
     parts = [spec.inner.optimizer, spec.sync.wire, spec.sync.merge]
     parts.append("adaptive" if spec.sync.adaptive else "fixed")
     parts += ["autoscaled"] if spec.rounds.autoscales else []
-    found = f"protocol {spec.protocol_version}: {', '.join(parts)}"
+    found = ", ".join(parts)
     assert found == expected, f"expected a run of {expected}, got {found}"

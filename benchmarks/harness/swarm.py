@@ -17,7 +17,7 @@ from benchmarks.harness.daemons import (
 )
 from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, Machine
 from benchmarks.harness.small_run import SPEC
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -117,7 +117,7 @@ class Swarm:
 def running_swarm(draft: RunSpec) -> Iterator[Swarm]:
     """Yields a swarm with the defaults of a new run, in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
-        write_draft(Path(name, "run.toml"), draft.model_copy(update={"defaults": DEFAULTS}))
+        write_draft(Path(name, "run.toml"), draft)
         with Swarm(Path(name), spec=None, launcher=EXECUTED) as swarm:
             yield swarm
 

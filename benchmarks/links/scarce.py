@@ -41,7 +41,7 @@ from benchmarks.links.training import Workload
 from benchmarks.worth import ladder_of
 from p2pdiloco.planning.scaling import rate_factor
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, EndSpec, RunSpec
+from p2pdiloco.spec import EndSpec, RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
@@ -142,7 +142,7 @@ def _train_daemons(
     """The time runs until the first member holds its final model, and its export is scored."""
     tree = JOB.workload.draft(options.seed).model_dump(exclude_unset=True)
     end = EndSpec(tokens=round(NUM_PEERS * training_s * TOKENS_S))
-    draft = new_run(RunSpec(**tree, end=end, defaults=DEFAULTS), options.set)
+    draft = new_run(RunSpec(**tree, end=end), options.set)
     step_s = draft.inner.batch_size * JOB.example_tokens / TOKENS_S
 
     async def script(swarm: Swarm) -> JsonObject:

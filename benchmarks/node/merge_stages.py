@@ -31,7 +31,6 @@ from p2pdiloco.optim.paging import Allocator
 from p2pdiloco.planning.merge_work import MergeWork, Stage, Terms
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import (
-    DEFAULTS,
     AdapterSpec,
     GenesisSpec,
     ModelSpec,
@@ -91,7 +90,6 @@ def spec_for(work: MergeWork) -> RunSpec:
     """Returns a run of one fragment. Its members know no uplinks, and so keep the density."""
     draft = RunSpec(
         name="stages",
-        defaults=DEFAULTS,
         model=ModelSpec(checkpoint="base"),
         adapter=AdapterSpec(),
         sync=SyncSpec(wire="sparse", num_fragments=1, density=work.density),

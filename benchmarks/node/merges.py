@@ -34,7 +34,7 @@ from benchmarks.harness.released_code import LAST_RELEASE, defaults_of, unpack_r
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from benchmarks.harness.swarm import Swarm
 from benchmarks.harness.timed_node import Job, read_jobs
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
 
@@ -42,7 +42,6 @@ UPLINK_MBIT = 20
 SAMPLE_S = 1.0
 TODAY = "today"
 DRAFT = """name = "merges"
-defaults = "{defaults}"
 [model]
 checkpoint = "{inputs}/base"
 [adapter]
@@ -205,8 +204,9 @@ def main() -> None:
         launchers = {LAST_RELEASE: unpack_release(LAST_RELEASE, inputs / "code"), TODAY: EXECUTED}
         for num_members in options.members:
             for code in options.code:
-                defaults = DEFAULTS if code == TODAY else defaults_of(code)
-                draft = DRAFT.format(inputs=inputs, defaults=defaults, epochs=10.0)
+                draft = DRAFT.format(inputs=inputs, epochs=10.0)
+                if code != TODAY:
+                    draft = f'defaults = "{defaults_of(code)}"\n{draft}'
                 spec, figures = measure(draft, launchers[code], num_members, options)
                 arms[f"{num_members} members, {code}"] = figures
                 print(f"{num_members} members, {code}: {_column(figures)}", flush=True)

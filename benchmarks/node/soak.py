@@ -48,7 +48,6 @@ from benchmarks.node.soak_report import (
     report,
     summarize,
 )
-from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
 
@@ -155,7 +154,7 @@ def running_homes(folder: Path, step_s: float) -> Iterator[Swarm]:
         relay = stack.enter_context(running_stand_in(lab.public("relay")))
         variables = {RELAYS_VARIABLE: relay.url, STEP_VARIABLE: str(step_s)}
         stack.enter_context(patch.dict(os.environ, variables))
-        draft = DRAFT.format(inputs=root, defaults=DEFAULTS, epochs=1000.0)
+        draft = DRAFT.format(inputs=root, epochs=1000.0)
         swarm = stack.enter_context(Swarm(root, draft, machine=owner, port=PORT, launcher=PACED))
         for home in homes:
             flags = ("--device", "cpu", "--base", str(root / "base"))

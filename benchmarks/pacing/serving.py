@@ -46,7 +46,7 @@ from benchmarks.links.swarm import READY_S, RECORDED, STATUS_PORT, Member, Swarm
 from benchmarks.pacing.arms import ARMS, BLOCKS, BLOCKS_FILE, SERVER, Block, blocks_of
 from benchmarks.pacing.loads import BURST_RATE, Schedule
 from p2pdiloco.pacing.completions import PROMPT_TOKEN_WEIGHT
-from p2pdiloco.spec import DEFAULTS, InnerSpec, ModelSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import InnerSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.view import JsonObject
 
@@ -256,7 +256,7 @@ def main() -> None:
     if options.rounds:
         require_lab()
         model = ModelSpec(preset=options.preset)
-        draft = RunSpec(name="serving", defaults=DEFAULTS, model=model, inner=INNER, sync=SYNC)
+        draft = RunSpec(name="serving", model=model, inner=INNER, sync=SYNC)
         measure(noise_run(draft, ["security.robust=false", *options.set]), options, path)
     stored = read_json(path)
     if len(stored.get("blocks", ())) < 2 * len(ARMS):

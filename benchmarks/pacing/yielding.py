@@ -53,7 +53,7 @@ from benchmarks.pacing.yielding_arms import (
     YIELDS_FILE,
 )
 from p2pdiloco.pacing.completions import TARGET_FACTOR
-from p2pdiloco.spec import DEFAULTS, ModelSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.status.view import JsonObject
 
 SWITCHING = Forked((LEARNER,), within="benchmarks.pacing.yielding_arms:switching")
@@ -279,9 +279,7 @@ def main() -> None:
     if options.rounds:
         serving.require_lab()
         model = ModelSpec(preset=options.preset)
-        draft = RunSpec(
-            name="yielding", defaults=DEFAULTS, model=model, inner=serving.INNER, sync=SYNC
-        )
+        draft = RunSpec(name="yielding", model=model, inner=serving.INNER, sync=SYNC)
         measure(noise_run(draft, ["security.robust=false", *options.set]), options, path)
     stored = read_json(path)
     if len(stored.get("blocks", ())) < 2 * len(ARMS):

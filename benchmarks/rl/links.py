@@ -42,7 +42,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualNode, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.recipes.resolve import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.dispatch import turns
@@ -397,7 +397,6 @@ def measure(workload: Workload, directory: Path) -> Measured:
 def _swarm(workload: Workload, directory: Path) -> VirtualSwarm:
     draft = RunSpec(
         name="links",
-        defaults=DEFAULTS,
         model=ModelSpec(checkpoint="base"),
         adapter=AdapterSpec(),
         sync=SyncSpec.model_validate({"num_fragments": 1, **workload.sync}),

@@ -75,31 +75,31 @@ def sums(folder: Path) -> Path:
 def test_a_toy_adapter_learns_and_takes_the_links_of_a_large_one(tmp_path: Path) -> None:
     job = AdapterJob(sums(tmp_path), tmp_path, pretraining_steps=1)
     cell = AdapterCell(speeds=(1.0, 1.0), steps=12, is_relayed=True)
-    run = job.swarm(cell, job.spec(24, 0, "0.3", {}))
+    run = job.swarm(cell, job.spec(24, 0, {}))
     assert run["loss"] < job.alone(1, Alone(4, 5e-3), 0)["loss"] and not run["named"]
     assert run["time_share"] * cell.steps > 2 * 8.4  # a contribution and a merge, in turn
 
 
 @pytest.mark.parametrize(
-    ("name", "defaults", "tolerance"),
+    ("name", "label"),
     [
-        (name, defaults, tolerance)
+        (name, label)
         for name, cell in ADAPTER_CELLS.items()
-        for defaults, tolerance in (("0.4", 0.25), ("0.5", 0.2), ("0.6", 0.2), ("0.7", 0.2))
-        if arm_name(name, defaults) in STORED and cell.has_grace and name != "qlora-gossip"
+        for label in ("0.6", "0.7")
+        if arm_name(name, label) in STORED and cell.has_grace and name != "qlora-gossip"
     ],
 )
-def test_the_forecast_is_close_to_what_was_measured(name, defaults, tolerance) -> None:
+def test_the_forecast_is_close_to_what_was_measured(name, label) -> None:
     cell = ADAPTER_CELLS[name]
-    measured = statistics.mean(speed_ups(STORED, arm_name(name, defaults), cell))
-    assert forecast(cell, defaults) == pytest.approx(measured, rel=tolerance)
+    measured = statistics.mean(speed_ups(STORED, arm_name(name, label), cell))
+    assert forecast(cell) == pytest.approx(measured, rel=0.2)
 
 
 @pytest.mark.parametrize(("seed", "index"), stored_groups(STORED))
 def test_the_forecast_holds_for_drawn_groups(seed, index) -> None:
     for name, cell in drawn_cells(seed, index).items():
         [measured] = speed_ups(STORED, arm_name(name, "0.6"), cell)
-        assert forecast(cell, "0.6") == pytest.approx(measured, rel=0.2)
+        assert forecast(cell) == pytest.approx(measured, rel=0.2)
 
 
 @pytest.mark.parametrize("name", ADAPTER_CELLS)

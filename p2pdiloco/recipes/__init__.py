@@ -1,19 +1,10 @@
 """The settings that new runs get.
 
-The defaults of the spec itself never change, since signed runs rely on them. Better settings go
-into recipes instead.
-
 `current.py` has a recipe for each kind of run, from which `resolve.py` fills in the keys that a
-draft leaves out. `releases/` has the recipes of older values of `defaults`. `sameness.py` decides
-whether a draft describes an existing run.
+draft leaves out. `sameness.py` decides whether a draft describes an existing run.
 """
 
-from p2pdiloco.recipes.advice import (
-    draft_warnings,
-    learning_rate_warning,
-    merge_rule_warning,
-    release_warning,
-)
+from p2pdiloco.recipes.advice import draft_warnings, learning_rate_warning, merge_rule_warning
 from p2pdiloco.recipes.drafts import fine_tuning, for_images, for_rl
 from p2pdiloco.recipes.resolve import with_defaults
 
@@ -24,6 +15,5 @@ __all__ = [
     "for_rl",
     "learning_rate_warning",
     "merge_rule_warning",
-    "release_warning",
     "with_defaults",
 ]

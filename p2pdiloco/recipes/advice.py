@@ -1,7 +1,8 @@
-"""Warns about settings that do not belong together, or that come from an earlier release."""
+"""Warns about settings that do not belong together."""
 
 import json
 
+from p2pdiloco.recipes.current import recipe_for
 from p2pdiloco.recipes.inner import (
     best_optimizer,
     fine_tuning_rate,
@@ -9,69 +10,19 @@ from p2pdiloco.recipes.inner import (
     rl_rate,
     width_of,
 )
-from p2pdiloco.recipes.releases import legacy, release_0_2
-from p2pdiloco.recipes.resolve import given_in, recipe_for, settings_of, with_defaults
+from p2pdiloco.recipes.resolve import given_in, with_defaults
 from p2pdiloco.registry import OPTIMIZERS
-from p2pdiloco.spec import DEFAULTS, RunSpec, SyncSpec
+from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco.strategies.gossip.settings import follows_links, has_partner_mix2
 
 HARMFUL_RATE_FACTOR = 3
 """The multiple of the usual learning rate at which full fine-tuning is clearly worse."""
 
-DIFFERENCES_SHOWN_MAX = 5
-"""The most differences that one warning lists, because nobody would read more."""
-
-_MOST_IMPORTANT_KEYS = (
-    "sync.weighting",
-    "sync.wire",
-    "sync.merge",
-    "outer.learning_rate",
-    "inner.schedule",
-    "inner.autoscale",
-)
-"""The keys that matter most, which a list of differences between two releases names first."""
-
-_FEATURES = {
-    ("sync.wire", "sparse"): "sparse payloads",
-    ("sync.mix_wire", "sparse"): "sparse mixing",
-    ("sync.adaptive", True): "adaptive rounds",
-    ("inner.autoscale", True): "autoscale",
-    ("inner.optimizer", "muon"): "Muon",
-    ("inner.schedule", "linear"): "the linear schedule",
-}
-"""The names that warnings use for parts of the algorithm, by the key and value that select each."""
-
 
 def draft_warnings(draft: RunSpec) -> list[str]:
     """Returns the warnings that depend on which keys the draft leaves out."""
-    if draft.defaults == "0.2":
-        return []
-    checks = (_optimizer_warning, _momentum_warning) if draft.defaults else (_fallback_warning,)
-    warnings = [check(draft) for check in (*checks, _no_effect_warning)]
+    warnings = [_optimizer_warning(draft), _momentum_warning(draft), _no_effect_warning(draft)]
     return [warning for warning in warnings if warning]
-
-
-def release_warning(draft: RunSpec) -> str | None:
-    """Returns a warning if a draft without `defaults` would have got other settings in 0.2.0."""
-    if draft.defaults or not release_0_2.could_read(draft):
-        return None
-    now = settings_of(with_defaults(draft))
-    then = settings_of(release_0_2.with_defaults(draft, None))
-    ordered_keys = dict.fromkeys((*_MOST_IMPORTANT_KEYS, *now))
-    changed = [key for key in ordered_keys if now[key] != then[key]]
-    if not changed:
-        return None
-    changes = ", ".join(
-        f"{key} {json.dumps(now[key])} (was {json.dumps(then[key])})"
-        for key in changed[:DIFFERENCES_SHOWN_MAX]
-    )
-    if len(changed) > DIFFERENCES_SHOWN_MAX:
-        changes += f", and {len(changed) - DIFFERENCES_SHOWN_MAX} more"
-    return (
-        "the file has no key `defaults`, so it gets the settings of 0.3.0, which differ from those "
-        f"of 0.2.0: {changes}. To get those of 0.2.0, "
-        f'add the first line defaults = "0.2"; for the newest, defaults = "{DEFAULTS}"'
-    )
 
 
 def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None:
@@ -112,28 +63,6 @@ def merge_rule_warning(spec: RunSpec) -> str | None:
     )
 
 
-def _fallback_warning(draft: RunSpec) -> str | None:
-    """Warns of keys that make a draft without `defaults` lose parts of today's algorithm."""
-    settings = settings_of(with_defaults(draft))
-    given = given_in(draft)
-    recipe = recipe_for(draft)
-    lost = [
-        name
-        for (key, value), name in _FEATURES.items()
-        if recipe.get(key) == value and settings[key] != value and key not in given
-    ]
-    causes = legacy.selecting_keys(draft)
-    if "Muon" in lost and "inner.learning_rate" in given:
-        causes.append("inner.learning_rate")
-    if not (lost and causes):
-        return None
-    return (
-        f"the file has no key `defaults` and sets {', '.join(causes)}, so it gets the settings of "
-        f"an earlier release, without {', '.join(lost)}. For a new run in which each key changes "
-        f'only itself, add this first line: defaults = "{DEFAULTS}"'
-    )
-
-
 def _optimizer_warning(draft: RunSpec) -> str | None:
     """Suggests settings if a new model's recipe does not suit the owner's optimizer or batch."""
     if draft.model.checkpoint or not draft.traits.encoder:
@@ -155,7 +84,7 @@ def _optimizer_warning(draft: RunSpec) -> str | None:
 
 
 def _no_effect_warning(draft: RunSpec) -> str | None:
-    """Warns of a key that would not have its intended effect, but would shut out older nodes."""
+    """Warns of a key that would not have its intended effect."""
     if draft.outer.trend_decay > 0 and not with_defaults(draft).rounds.autoscales:
         return (
             "outer.trend_decay has no effect in a run that does not scale its settings; remove it"
@@ -182,7 +111,7 @@ def _follows_rules(spec: RunSpec) -> bool:
 def _momentum_warning(draft: RunSpec) -> str | None:
     """Warns if the draft's outer momentum at least doubles the step at the recipe's outer rate."""
     given = given_in(draft)
-    recipe_momentum = recipe_for(draft).get("outer.momentum", 1)
+    recipe_momentum = recipe_for(draft)["outer.momentum"]
     factor = (1 - recipe_momentum) / (1 - draft.outer.momentum)
     if factor < 2 or "outer.learning_rate" in given:
         return None

@@ -2,9 +2,6 @@
 
 A recipe holds the settings that an unsigned spec, a draft, gets for the keys that it leaves out. It
 maps `table.key` to a value, and any other key has the spec's default.
-
-The recipe of `defaults = "0.7"` is derived from these, so `releases/earlier.py` must undo each
-change that is made here. The rates of `inner.py` also serve `releases/`.
 """
 
 from typing import Any, TypeAlias
@@ -58,7 +55,15 @@ SCRIPT_ROUNDS: Recipe = {
 """A script chooses its own batch, rates and schedule, so these do not follow the swarm's size. They
 are tuned for small models."""
 
-DILOCO_ROUNDS: Recipe = {
+DENSE_ROUNDS: Recipe = {
+    "outer.learning_rate": 0.5,
+    "outer.momentum": 0.3,
+    "sync.wire": "int8",
+    "sync.merge": "rda",
+}
+"""Whole outer gradients, whose radius and direction are averaged apart, and an outer momentum."""
+
+DILOCO_ROUNDS: Recipe = DENSE_ROUNDS | {
     "inner.autoscale": False,
     "inner.schedule": "constant",
     "sync.num_fragments": 1,
@@ -117,7 +122,7 @@ GOSSIPED_TEXT_ADAPTER: Recipe = {
 
 
 def recipe_for(draft: RunSpec) -> Recipe:
-    """Returns the recipe of the newest `defaults` for a draft.
+    """Returns the recipe for a draft.
 
     The choice depends only on `model`, `adapter`, `task`, `rl`, `data.source`, `sync.strategy`,
     `sync.pacing` and `sync.weighting`.
@@ -162,9 +167,9 @@ def _quorum(draft: RunSpec) -> Recipe:
 
 def _gossip(draft: RunSpec) -> Recipe:
     if draft.model.module:
-        # Adaptive gossip would have to set a script's batch and rates. The spec's defaults give the
+        # Adaptive gossip would have to set a script's batch and rates. It therefore gets the
         # fixed rounds of Factored Gossip DiLoCo.
-        return {}
+        return DENSE_ROUNDS | {"sync.mix_wire": "int8"}
     is_new = draft.model.checkpoint is None
     recipe: Recipe = {
         "inner.autoscale": True,
@@ -178,6 +183,8 @@ def _gossip(draft: RunSpec) -> Recipe:
         "sync.num_fragments": 1 if is_new else 6,
         "sync.overlap_steps": 1,
         "sync.mix_wire": "sparse",
+        "sync.wire": "int8",
+        "sync.merge": "rda",
         "sync.error_decay": 0.8,
     }
     recipe |= _without_rounds(_of_model(draft))
@@ -230,7 +237,7 @@ def _rl(draft: RunSpec) -> Recipe:
         "rl.verification": "tolerant",
     }
     if not draft.model.checkpoint:
-        return recipe
+        return recipe | DENSE_ROUNDS
     return recipe | {
         "rl.answer_tokens_max": 0,  # An answer that is cut short rarely earns a reward.
         # As in fine-tuning, `p2pdiloco new` writes a rate for the model's actual width.

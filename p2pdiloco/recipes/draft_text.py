@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import tomlkit
 from pydantic import BaseModel
 
-from p2pdiloco.recipes.resolve import upgraded, with_defaults
+from p2pdiloco.recipes.resolve import with_defaults
 from p2pdiloco.registry import CODECS, ENVIRONMENTS, MERGE_RULES
 from p2pdiloco.spec import AdapterSpec, DataSpec, RlSpec, RunSpec
 from p2pdiloco.spec.task import data_task_names
@@ -28,7 +28,6 @@ _OPTIONAL_TABLES: dict[str, BaseModel] = {"adapter": AdapterSpec(), "rl": RlSpec
 """The tables that a draft may lack. The long form then shows them as comments."""
 
 _HINTS = {
-    "defaults": "the release whose recipe fills in the keys that are left out",
     "model.preset": "a new model; or checkpoint, a folder or a name on the hub",
     "model.module": "the first weights, and which tensors are trained, tied and frozen",
     "adapter.rank": "payloads grow in proportion to it",
@@ -72,11 +71,7 @@ _REGISTERED = {
 
 
 def draft_text(draft: RunSpec, *, all_keys: bool = False) -> str:
-    """Returns the draft as the text of a TOML file.
-
-    The file has the key `defaults`, and resolves to the same run as the draft.
-    """
-    draft = upgraded(draft)
+    """Returns the draft as the text of a TOML file."""
     run = with_defaults(draft)
     render = _long_table if all_keys else _short_table
     unused = _unusable_keys(run) if all_keys else _keys_without_effect(run)

@@ -9,7 +9,6 @@ from typing import Any
 
 from p2pdiloco.recipes.inner import fine_tuning_rate, rl_rate
 from p2pdiloco.spec import (
-    DEFAULTS,
     AdapterSpec,
     DataSpec,
     InnerSpec,
@@ -56,7 +55,7 @@ def new_model(name: str, preset: Preset | None, data: DataSpec, task: str | None
     """Returns a draft that trains a preset from random weights, by default the smallest."""
     smallest: Preset = "tiny-vit" if task_traits(task).classifies_images else "tiny"
     model = ModelSpec(preset=preset or smallest)
-    return RunSpec(name=name, defaults=DEFAULTS, task=task, model=model, data=data)
+    return RunSpec(name=name, task=task, model=model, data=data)
 
 
 def fine_tuning(
@@ -73,7 +72,6 @@ def fine_tuning(
     """
     return RunSpec(
         name=name,
-        defaults=DEFAULTS,
         model=ModelSpec(checkpoint=checkpoint),
         adapter=adapter,
         data=data.model_copy(update={"sequence_length": sequence_length}),
@@ -146,7 +144,6 @@ def script_draft(
         sync = SyncSpec(num_fragments=num_fragments)
     return RunSpec(
         name=name,
-        defaults=DEFAULTS,
         model=ModelSpec(module=module),
         data=DataSpec(source="own"),
         outer=outer,

@@ -5,10 +5,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import current
-from p2pdiloco.recipes.current import Recipe
-from p2pdiloco.recipes.releases import earlier, legacy, release_0_2
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.recipes.current import Recipe, recipe_for, widest_window
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.section import Section
 from p2pdiloco.spec.toml import describe_errors
 
@@ -37,11 +35,6 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     If the draft's run has `started`, the recipe's keys get that run's values. Raises UserError if
     the draft's own keys cannot be made to fit its recipe.
     """
-    if draft.defaults is None:
-        return legacy.with_defaults(draft, started)
-    if draft.defaults == "0.2":
-        resolved = release_0_2.with_defaults(draft, started)
-        return resolved.model_copy(update={"defaults": None})
     settings = _resolved(draft)
     if started:
         run_settings = settings | settings_of(started)
@@ -49,41 +42,10 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
         if started.sync.pacing == "fixed":  # The run has no slack to give to a paced draft.
             left_out.discard("sync.slack_steps")
         settings |= {key: run_settings[key] for key in left_out}
-    fields = dict(_with_settings(draft, settings))
     try:
-        return RunSpec.model_validate(fields | {"defaults": None})
+        return RunSpec.model_validate(dict(_with_settings(draft, settings)))
     except ValidationError as error:
         raise UserError(describe_errors(error, f"run {draft.name}")) from error
-
-
-def recipe_for(draft: RunSpec) -> Recipe:
-    """Returns the recipe of the release that the draft's `defaults` names."""
-    match draft.defaults:
-        case None | "0.3":
-            return earlier.recipe_of_0_3(draft)
-        case "0.4":
-            return earlier.recipe_of_0_4(draft)
-        case "0.5":
-            return earlier.recipe_of_0_5(draft)
-        case "0.6":
-            return earlier.recipe_of_0_6(draft)
-        case "0.7":
-            return earlier.recipe_of_0_7(draft)
-        case _:
-            return current.recipe_for(draft)
-
-
-def upgraded(draft: RunSpec) -> RunSpec:
-    """Returns a draft that has the newest `defaults`, and still resolves to the same run.
-
-    Each key for which the newest recipe would choose another value is set explicitly.
-    """
-    wanted = settings_of(with_defaults(draft))
-    draft = draft.model_copy(update={"defaults": DEFAULTS})
-    # Setting one key may change the default of another, so repeat until no key differs.
-    while differing := dict(wanted.items() - _resolved(draft).items()):
-        draft = _with_settings(draft, differing)
-    return draft
 
 
 def settings_of(spec: RunSpec) -> dict[str, Any]:
@@ -126,7 +88,7 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
         settings["inner.critical_batch_size"] = without_recipe["inner.critical_batch_size"]
     settings = _with_fitting_period(settings, given)
     if "sync.slack_steps" in recipe and "sync.slack_steps" not in given:
-        settings |= current.widest_window(settings["sync.inner_steps"])
+        settings |= widest_window(settings["sync.inner_steps"])
     return settings
 
 

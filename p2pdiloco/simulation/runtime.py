@@ -35,7 +35,7 @@ from p2pdiloco.simulation.machine import (
 )
 from p2pdiloco.simulation.machine import RUN_ID as RUN_ID
 from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.genesis import GenesisSpec, TensorLayout
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.strategies.settings import sync_times_of
@@ -177,7 +177,7 @@ class Swarm:
 
 
 def _new_run() -> RunSpec:
-    return recipes.with_defaults(RunSpec(name="simulation", defaults=DEFAULTS))
+    return recipes.with_defaults(RunSpec(name="simulation"))
 
 
 class Runtime(ABC):

@@ -27,7 +27,7 @@ from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec, Preset
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import TRAJECTORY_TOKENS_MAX, RlSpec
-from p2pdiloco.spec.run import DEFAULTS, RunSpec
+from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import Share
 from p2pdiloco.spec.sync import WAIT_FOR_MAX, SyncSpec
 from p2pdiloco.spec.versions import (
@@ -44,7 +44,6 @@ __all__ = [
     "ADAPTIVE_PROTOCOL_VERSION",
     "CLASSES_MAX",
     "COMMON_START_PROTOCOL_VERSION",
-    "DEFAULTS",
     "IMAGE_KEYS",
     "IMAGE_SIZE_MAX",
     "INVITES_PROTOCOL_VERSION",

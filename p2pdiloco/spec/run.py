@@ -7,10 +7,8 @@ describes the initial weights and files. ARCHITECTURE.md has a glossary of the o
 `toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange.
 `versions.py` says which protocol a spec needs. The rules of a single task are in its definition.
 
-Drafts and runs must mean the same under every later release. Three keys see to that:
+Drafts and runs must mean the same under every later release. Two keys see to that:
 
-- `defaults` names the release whose recipe fills in a draft. It matters only until signing, because
-  a run keeps the resulting values.
 - `sync.rules` names the release whose way of merging the run keeps. It is an ordinary signed key,
   which a recipe may set.
 - `protocol_version` says which nodes can join. It is computed at signing, as the lowest protocol
@@ -36,7 +34,7 @@ from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.spec.rounds import Rounds, plans_rounds, rounds_of
-from p2pdiloco.spec.section import JsonTable, Section, added
+from p2pdiloco.spec.section import AWAITS_RECIPE, JsonTable, Section, added
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.task import (
     DataTaskName,
@@ -50,18 +48,7 @@ from p2pdiloco.spec.versions import (
     protocol_to_sign,
 )
 
-DEFAULTS = "0.8"
-"""The value of the key `defaults` in a new draft."""
-
-KNOWN_DEFAULTS = ("0.2", "0.3", "0.4", "0.5", "0.6", "0.7", DEFAULTS)
-"""The values that the key `defaults` may have."""
-
 _Options = TypeVar("_Options", bound=Section)
-
-
-def defaults_since(release: str) -> tuple[str, ...]:
-    """Returns the values of `defaults` that name this release or a later one."""
-    return KNOWN_DEFAULTS[KNOWN_DEFAULTS.index(release) :]
 
 
 class RunSpec(Section):
@@ -71,10 +58,6 @@ class RunSpec(Section):
     # older nodes can join the runs that do not use it.
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
-    defaults: str | None = added(None)
-    """The release whose recipe, its table of tuned settings, fills in the keys that a draft leaves
-    out: "0.2" to "0.8". A file without this key is read as 0.3.0 read it. That often differs from
-    0.2.0, so a file from that release needs "0.2". The key is not part of the signed spec."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order; in RL since the rules "0.5", also the
     tasks and the sampling."""
@@ -102,19 +85,8 @@ class RunSpec(Section):
     # ---------------------------------------------------------------- validation
     #
     # A draft is validated twice: as its owner wrote it, and after its recipe has filled it in. The
-    # first pass must not refuse what the recipe will mend. Ask `is_final` about a key that every
-    # recipe sets, and `_awaits_recipe` about one that only later recipes set.
-
-    @field_validator("defaults", mode="before")
-    @classmethod
-    def _defaults_are_known(cls, value: object) -> object:
-        if value not in (None, *KNOWN_DEFAULTS):
-            earlier = " or ".join(f'"{each}"' for each in KNOWN_DEFAULTS[:-1])
-            raise ValueError(
-                f'expected "{DEFAULTS}", in quotes, or an earlier release\'s {earlier}, got '
-                f"{value!r:.40}; if the file was written for a later release, update p2pdiloco"
-            )
-        return value
+    # first pass must not refuse what the recipe will mend. Ask `is_final` about a key that a
+    # recipe may set.
 
     @field_validator("task_options")
     @classmethod
@@ -153,11 +125,6 @@ class RunSpec(Section):
     def _genesis_matches_the_tables(self) -> Self:
         if self.genesis is None:
             return self
-        if self.defaults:
-            raise ValueError(
-                "defaults belongs to a draft; a signed run states every value, and cannot have "
-                "this key"
-            )
         num_digests = len(self.genesis.state_digests)
         if num_digests != self.sync.num_fragments:
             raise ValueError(
@@ -250,14 +217,14 @@ class RunSpec(Section):
         return self
 
     @model_validator(mode="after")
-    def _wait_share_has_adaptive_rounds(self) -> Self:
+    def _wait_share_has_adaptive_rounds(self, info: ValidationInfo) -> Self:
         """Refuses `sync.mix2_wait_share` in fixed rounds.
 
         A round of gossip can have two exchanges. In Mix1, nodes average their parameters while they
         train. In Mix2, they stop and wait for each other's outer gradients. The key limits that
         wait by skipping the Mix2 of some rounds, which only adaptive rounds can do.
         """
-        recipe_may_make_rounds_adaptive = self._awaits_recipe(since="0.3")
+        recipe_may_make_rounds_adaptive = info.context == AWAITS_RECIPE
         if recipe_may_make_rounds_adaptive or not self.sync.tunes_mix2:
             return self
         if not self.sync.adaptive:
@@ -270,19 +237,10 @@ class RunSpec(Section):
     @model_validator(mode="after")
     def _epochs_can_be_counted(self) -> Self:
         """Refuses `end.epochs` unless the data is shared, or members announce their data's size."""
-        if not self.end.epochs or self.shares_data or self.keeps_roster:
-            return self
-        # From 0.7 on, a recipe chooses rules that make members announce it.
-        has_own_rules = "rules" in self.sync.model_fields_set
-        recipe_may_set_rules = self._awaits_recipe(since="0.7") and not has_own_rules
-        if recipe_may_set_rules and self._members_read_own_files:
+        if not self.end.epochs or self.shares_data or self._members_read_own_files:
             return self
         reason = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
         raise ValueError(f"end.epochs cannot be counted, because {reason}; set end.tokens instead")
-
-    def _awaits_recipe(self, since: str) -> bool:
-        """Returns whether this is a draft for the recipe of that release or of a later one."""
-        return self.defaults in defaults_since(since)
 
     # ---------------------------------------------------------------- the task
 
@@ -439,7 +397,7 @@ class RunSpec(Section):
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """Returns the run that this draft becomes with these initial weights."""
         version = protocol_to_sign(self, genesis)
-        completed = {"defaults": None, "genesis": genesis, "protocol_version": version}
+        completed = {"genesis": genesis, "protocol_version": version}
         run = RunSpec.model_validate(dict(self) | completed)
         return run.model_copy(update={"data": self._data_without_owners_paths()})
 

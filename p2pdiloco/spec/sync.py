@@ -114,7 +114,7 @@ class SyncSpec(Section):
     """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
     between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average.
     In adaptive rounds since the rules "0.5" it only lengthens a period, and grows with it.
-    With defaults from "0.6", a paced run that leaves it out gets inner_steps - 1."""
+    A paced run that leaves it out gets inner_steps - 1."""
 
     @property
     def gossips(self) -> bool:

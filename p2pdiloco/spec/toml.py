@@ -1,8 +1,8 @@
 """Reads a run spec from TOML, and explains its errors.
 
-A user writes a draft, to which the table `genesis` is added when the run is created. The recipe
-that the key `defaults` selects later fills in the keys that a draft leaves out. It therefore
-matters which keys were given, even if they have their default values.
+A user writes a draft, to which the table `genesis` is added when the run is created. A recipe
+later fills in the keys that a draft leaves out. It therefore matters which keys were given, even if
+they have their default values.
 
 This module also overrides single keys of a draft, lists the differences between two specs, and
 checks that this release speaks a spec's protocol.
@@ -151,11 +151,10 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
     problem = protocol_problem(version) if isinstance(version, int) else None
     if problem:
         raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
-    # Recipes from 0.3 on adjust the missing keys to fit the given ones, so some checks must wait.
-    context = None if values.get("defaults") in (None, "0.2") else AWAITS_RECIPE
+    # The recipe adjusts the missing keys to fit the given ones, so some checks must wait for it.
     try:
         # Strict mode accepts a list in place of a tuple only when it validates JSON.
-        return RunSpec.model_validate_json(json.dumps(values, default=str), context=context)
+        return RunSpec.model_validate_json(json.dumps(values, default=str), context=AWAITS_RECIPE)
     except ValidationError as error:
         raise UserError(describe_errors(error, source, text)) from error
 

@@ -23,7 +23,7 @@ from p2pdiloco.optim import replica, robust_merge
 from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.optim.outer import write_outer_step
 from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, EndSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -55,7 +55,6 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> SampleRun:
     chats = write_chats(folder / "chats.jsonl", NUM_CHATS)
     data = DataSpec(source="files", paths=(chats.name,))
     draft = fine_tuning("sums", str(base), data, AdapterSpec(), sequence_length=256)
-    assert draft.defaults == DEFAULTS
     draft = with_defaults(draft.model_copy(update={"end": EndSpec(epochs=1)}))
     directory = folder / "run"
     directory.mkdir()

@@ -157,7 +157,7 @@ def mix_settings(me: PeerId) -> MixSettings:
 
 
 def new_run(**tables: Any) -> RunSpec:
-    """Returns the settings that a new run gets, which are those of 0.3 without `defaults`."""
+    """Returns the settings that a new run gets."""
     return with_defaults(RunSpec(name="tiny", model=ModelSpec(preset="tiny"), **tables))
 
 

@@ -12,12 +12,10 @@ from benchmarks.harness.launchers import Forked
 from benchmarks.harness.network.lab import Host, Lab, Rate, open_lab
 from benchmarks.harness.small_run import require_algorithm
 from benchmarks.harness.swarm import Swarm
-from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_daemon.status.view import JsonObject
 
-SPEC = f"""
+SPEC = """
 name = "homes"
-defaults = "{DEFAULTS}"
 [model.config]
 model_type = "llama"
 vocab_size = 256

@@ -23,7 +23,6 @@ from typing import get_args
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import (
-    DEFAULTS,
     VISION_PRESETS,
     AdapterSpec,
     DataSpec,
@@ -296,7 +295,7 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
         raise UserError("--model and --data are for --task chat or vision")
     if strategy is None and task is None and preset is None:
         return None
-    draft = RunSpec(name="demo", defaults=DEFAULTS, model=ModelSpec(preset=preset or "tiny"))
+    draft = RunSpec(name="demo", model=ModelSpec(preset=preset or "tiny"))
     return _with_strategy(draft, strategy)
 
 
@@ -344,7 +343,7 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
         elif draft and draft.task_code:
             reading.write_reading_task(work)
         if not continues:
-            write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo", defaults=DEFAULTS))
+            write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo"))
         if draft and draft.data.paths == _WORD_PROBLEMS.paths:
             write_word_problems(work / draft.data.paths[0])
         if draft and draft.data.paths == _DIGITS.paths:

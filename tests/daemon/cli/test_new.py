@@ -15,7 +15,6 @@ from p2pdiloco import registry
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning, with_defaults
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import (
-    DEFAULTS,
     DataSpec,
     EndSpec,
     InnerSpec,
@@ -72,7 +71,7 @@ def test_the_file_fits_on_a_screen_and_means_what_the_long_one_does(
 ) -> None:
     short = written(tmp_path / "a", *KINDS[kind])
     long = written(tmp_path / "b", "--all", *KINDS[kind])
-    assert short.defaults == DEFAULTS and with_defaults(short) == with_defaults(long)
+    assert with_defaults(short) == with_defaults(long)
     text = (tmp_path / "a" / "run.toml").read_text()
     assert len(text.splitlines()) <= 40 and "new --all" in text
 
@@ -109,21 +108,10 @@ def test_one_flag_writes_a_paced_run(tmp_path: Path, form: tuple[str, ...]) -> N
     assert (sync.pacing, sync.slack_steps) == ("calibrated", sync.inner_steps - 1)
 
 
-def test_check_names_the_key_for_which_a_file_gets_earlier_settings(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    path = tmp_path / "run.toml"
-    path.write_text('name = "a"\nouter.learning_rate = 0.7\nmodel.module = "missing"')
-    main(["check", str(path)])
-    assert "warning: the file has no key `defaults` and sets outer.le" in capsys.readouterr().err
-
-
 def test_it_writes_spec_and_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "My Run.toml"
     assert main(["new", str(path)]) == 0
-    assert with_defaults(read_spec_file(path)) == with_defaults(
-        RunSpec(name="my-run", defaults=DEFAULTS)
-    )
+    assert with_defaults(read_spec_file(path)) == with_defaults(RunSpec(name="my-run"))
     assert stat.S_IMODE((tmp_path / "My Run.key").stat().st_mode) == 0o600
     assert f"next: p2pdiloco bootstrap '{path}'" in capsys.readouterr().out
 
@@ -178,7 +166,7 @@ def test_the_end_is_given_in_epochs_where_they_can_be_counted(
     assert read_spec_file(tmp_path / "run.toml").end == EndSpec(epochs=2)
 
 
-@pytest.mark.parametrize("tables", ['[data]\nsource = "own"', "[sync]\nnum_fragments = 1\n[rl]"])
+@pytest.mark.parametrize("tables", ['[model]\nmodule = "a"\n[data]\nsource = "own"', "[rl]"])
 def test_check_refuses_epochs_that_cannot_be_counted(
     tables: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

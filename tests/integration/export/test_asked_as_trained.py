@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import struct
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -21,9 +20,8 @@ from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.memory.fit import CPU_MICRO_BATCH_TOKENS, Device, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
-from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.rules import rulebook_of
@@ -241,7 +239,7 @@ def test_a_system_message_that_rollouts_do_not_get_is_warned_of_and_not_served(n
     assert SYSTEM not in served(member.task) and member.spec.protocol_version == 9
 
 
-def reasoning_run(defaults: str = DEFAULTS) -> Member:
+def reasoning_run() -> Member:
     """Signs a run on chats of five answers, whose template prints none of their reasoning."""
     # A tree must fit the positions, and in a narrow model its attention would cost too much.
     write_checkpoint(BASE, tiny_model(hidden_size=512, max_position_embeddings=2048))
@@ -251,19 +249,7 @@ def reasoning_run(defaults: str = DEFAULTS) -> Member:
     (root / "chats.jsonl").write_text("\n".join(map(json.dumps, rows)))
     data = DataSpec(source="files", paths=("chats.jsonl",))
     draft = fine_tuning("a", str(BASE.absolute()), data, AdapterSpec(), 512)
-    return Member(with_defaults(draft.model_copy(update={"defaults": defaults})), root)
-
-
-@pytest.mark.parametrize(("defaults", "protocol"), [("0.6", 10), ("0.7", 11)])
-def test_an_earlier_recipe_gives_a_run_that_its_release_can_join(
-    defaults: str, protocol: int
-) -> None:
-    member = reasoning_run(defaults)
-    assert member.spec.protocol_version == protocol
-    assert b"prefix_trees" not in canonical_bytes(member.spec)
-    shards = Path("run").rglob("*.shard")
-    kinds = {struct.unpack_from("<HH", shard.read_bytes(), 12)[1] for shard in shards}
-    assert kinds == {1}, "the shards have tokens and a mask, as they do in every release"
+    return Member(with_defaults(draft), root)
 
 
 @pytest.mark.slow

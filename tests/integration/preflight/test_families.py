@@ -13,29 +13,25 @@ from benchmarks.harness.families import FAMILIES
 from p2pdiloco.learn.packing import objection_to_packing
 from p2pdiloco.models.experts import balancing_coefficient
 from p2pdiloco.models.frozen_base.frozen_ends import lookup_tables
-from p2pdiloco.models.hardware.devices import AMPERE
 from p2pdiloco.models.memory.config_sizes import config_sizes
-from p2pdiloco.models.memory.fit import Device, Fit, Preferences, learner_bytes
+from p2pdiloco.models.memory.fit import Device, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 
 
-def start(model: PreTrainedModel, folder: Path, defaults: str = DEFAULTS) -> tuple[Task, str]:
+def start(model: PreTrainedModel, folder: Path) -> tuple[Task, str]:
     """Returns a LoRA run on chats, and the warnings of `check`."""
     write_checkpoint(folder / "base", model)
     write_chats(folder / "chats.jsonl")
     data = DataSpec(source="files", paths=(str(folder / "chats.jsonl"),), sequence_length=128)
     base = ModelSpec(checkpoint=str(folder / "base"))
-    draft = with_defaults(
-        RunSpec(name="a", defaults=defaults, model=base, adapter=AdapterSpec(), data=data)
-    )
+    draft = with_defaults(RunSpec(name="a", model=base, adapter=AdapterSpec(), data=data))
     checked = try_draft(CheckRequest(draft=draft, directory=folder / "run"))
     task = open_task(draft.with_genesis(checked.genesis), RunFiles.in_directory(folder / "run"))
     return task, "\n".join(checked.report.warnings)
@@ -59,36 +55,21 @@ def test_a_step_has_the_loss_of_transformers(kind: str, tmp_path: Path) -> None:
     assert config_sizes(task.spec).num_table_values == pytest.approx(num_table_values, rel=0.05)
 
 
-@pytest.mark.parametrize(("defaults", "asks"), [("0.4", False), exhaustive(DEFAULTS, True)])
-def test_an_older_run_or_a_config_that_asks_keeps_the_balancing_loss_with_a_warning(
-    defaults: str, asks: bool, tmp_path: Path
-) -> None:
-    task, warnings = start(FAMILIES["gpt_oss"].model(output_router_logits=asks), tmp_path, defaults)
+def test_a_config_that_asks_keeps_the_balancing_loss_with_a_warning(tmp_path: Path) -> None:
+    task, warnings = start(FAMILIES["gpt_oss"].model(output_router_logits=True), tmp_path)
     assert balancing_coefficient(task.model()) == 0.9 and "0.9 times the routers'" in warnings
-    for key in (b'"passes"', b'"num_expert_parameters"'):  # older nodes would refuse them
-        assert (key in canonical_bytes(task.spec)) == (defaults == DEFAULTS)
-
-
-@pytest.mark.exhaustive
-def test_a_run_that_older_nodes_may_join_plans_chunks_like_a_new_one(tmp_path: Path) -> None:
-    model, fit = FAMILIES["granitemoehybrid"].model(), Fit("float32", 1, True)
-    old, new = (start(model, tmp_path / each, each)[0].spec for each in ("0.4", DEFAULTS))
-    assert learner_bytes(old, fit, AMPERE) == pytest.approx(
-        learner_bytes(new, fit, AMPERE), rel=0.2
-    )
 
 
 @pytest.mark.parametrize(
     ("kind", "falls_back"), [("stablelm", True), exhaustive("llama", False)], ids=str
 )
-def test_rl_on_the_fallback_engine_is_announced_and_keeps_older_nodes_out(
+def test_rl_on_the_fallback_engine_is_announced(
     kind: str, falls_back: bool, tmp_path: Path
 ) -> None:
     base = ModelSpec(checkpoint=str(write_checkpoint(tmp_path / "base", tiny_model(kind))))
     draft = with_defaults(
         RunSpec(
             name="a",
-            defaults="0.7",
             model=base,
             adapter=AdapterSpec(),
             data=DataSpec(sequence_length=128),
@@ -98,4 +79,4 @@ def test_rl_on_the_fallback_engine_is_announced_and_keeps_older_nodes_out(
     )
     checked = try_draft(CheckRequest(draft=draft, directory=tmp_path / "run"))
     assert ("transformers' own cache" in "\n".join(checked.report.warnings)) == falls_back
-    assert (draft.with_genesis(checked.genesis).protocol_version == 12) == falls_back
+    assert checked.genesis.manifest.needs_fallback_engine == falls_back

@@ -11,14 +11,12 @@ from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, wait_until
 from benchmarks.harness.families import FAMILIES
-from p2pdiloco.spec import DEFAULTS
 from tests.support.accusations import is_accusation
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 KINDS = ("qwen3_5_text", "qwen4_text", "lfm2", "lfm3", "gpt_oss")
 SPEC = """
-defaults = "{defaults}"
 name = "families"
 model.checkpoint = "{base}"
 data.sequence_length = 128
@@ -48,7 +46,7 @@ def has_accepted_turns(dispatcher: NodeProcess, worker: NodeProcess) -> bool:
 def test_two_nodes_verify_each_other_and_answer_a_chat(kind: str, tmp_path: Path) -> None:
     base = write_checkpoint(tmp_path / "base", FAMILIES[kind].model(initializer_range=0.1))
     with ExitStack() as daemons:
-        boot = BootstrapProcess(tmp_path, spec=SPEC.format(defaults=DEFAULTS, base=base))
+        boot = BootstrapProcess(tmp_path, spec=SPEC.format(base=base))
         daemons.callback(boot.end)
         assert boot.spec.protocol_version >= 12
         anna = NodeProcess(tmp_path / "anna", boot.invite)

@@ -91,7 +91,7 @@ def checked_run(folder: Path, tools: str) -> RunSpec:
         "rl": files
         | {"num_groups": 2, "group_size": GROUP, "turns_max": 2, "answer_tokens_max": 40},
     }
-    draft = with_defaults(RunSpec.model_validate({"name": "a", "defaults": "0.4", **tables}))
+    draft = with_defaults(RunSpec.model_validate({"name": "a", **tables}))
     request = CheckRequest(draft=draft, directory=folder / "first", base=folder)
     return draft.with_genesis(try_draft(request).genesis)
 

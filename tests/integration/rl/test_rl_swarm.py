@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, wait_until
-from benchmarks.harness.small_run import SPEC_0_1
+from benchmarks.harness.small_run import FIXED_ROUNDS
 from benchmarks.harness.swarm import settle_on_one_lineage
 from p2pdiloco_daemon.status.view import JsonObject
 from tests.support.accusations import is_accusation
@@ -17,7 +17,7 @@ from tests.support.accusations import is_accusation
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 RL_SPEC = (
-    SPEC_0_1.replace("inner_steps = 8", "inner_steps = 3")
+    FIXED_ROUNDS.replace("inner_steps = 8", "inner_steps = 3")
     .replace("num_fragments = 3", "num_fragments = 1")
     .replace("sequence_length = 32", "sequence_length = 64")
     + """

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, NodeProcess, wait_until
-from benchmarks.harness.small_run import SPEC_0_1
+from benchmarks.harness.small_run import FIXED_ROUNDS
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
@@ -27,7 +27,7 @@ from p2pdiloco_daemon.storage.order_file import empty_log
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
-PACED = SPEC_0_1 + 'pacing = "pressure-gate"\nslack_steps = 4\n'
+PACED = FIXED_ROUNDS + 'pacing = "pressure-gate"\nslack_steps = 4\n'
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, is_running, wait_until
 from benchmarks.harness.launchers import EXECUTED
-from benchmarks.harness.small_run import SPEC_0_1
+from benchmarks.harness.small_run import FIXED_ROUNDS
 from tests.support.accusations import is_accusation
 
 pytestmark = [
@@ -24,7 +24,6 @@ pytestmark = [
 
 VLLM = ("--rollouts", "--rollout-backend", "vllm")
 RL_WITH_LORA = """
-defaults = "0.5"
 name = "served"
 model.checkpoint = "{base}"
 data.sequence_length = 128
@@ -93,7 +92,7 @@ def test_its_tokens_pass_verification_across_a_kill_of_the_server(tmp_path: Path
 
 @pytest.mark.parametrize(
     ("spec", "reason"),
-    [(SPEC_0_1, "this run trains all weights"), (RL_WITH_LORA, "vLLM ended with exit code 3")],
+    [(FIXED_ROUNDS, "this run trains all weights"), (RL_WITH_LORA, "vLLM ended with exit code 3")],
     ids=["unsuitable run", "broken server"],
 )
 def test_the_built_in_engine_takes_over_and_the_node_says_why(

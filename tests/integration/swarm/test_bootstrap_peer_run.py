@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import PATIENCE_S, BootstrapProcess, Daemon, NodeProcess, wait_until
-from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC, SPEC_0_1
+from benchmarks.harness.small_run import FIXED_ROUNDS, NUM_FRAGMENTS, SPEC
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 ENDING = f"{SPEC}[end]\nepochs = 100\n"
 """The test brings the end forward once it has seen enough."""
 RL_SPEC = (
-    SPEC_0_1.replace("inner_steps = 8", "inner_steps = 3")
+    FIXED_ROUNDS.replace("inner_steps = 8", "inner_steps = 3")
     .replace("num_fragments = 3", "num_fragments = 1")
     .replace("sequence_length = 32", "sequence_length = 64")
     + "[rl]\nnum_groups = 4\ngroup_size = 4\n"

@@ -14,7 +14,7 @@ from benchmarks.harness.chaos.episodes import NUM_NODES, START_S, play, settle_a
 from benchmarks.harness.chaos.faults import FAULTS_MAX, RESTARTS, Kind, draw
 from benchmarks.harness.chaos.swarm import running_chaos_swarm
 from benchmarks.harness.chaos.watch import Watch
-from benchmarks.harness.small_run import SPEC_0_1, SPEC_WITH_DATA
+from benchmarks.harness.small_run import FIXED_ROUNDS, SPEC_WITH_DATA
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -30,7 +30,7 @@ SEEDS = FIRST_SEEDS + MORE_SEEDS
     [
         pytest.param(SPEC_WITH_DATA, FIRST_SEEDS, id="new"),
         pytest.param(SPEC_WITH_DATA, MORE_SEEDS, id="new-more", marks=pytest.mark.exhaustive),
-        pytest.param(SPEC_0_1, (2,), id="0.1.0", marks=pytest.mark.exhaustive),
+        pytest.param(FIXED_ROUNDS, (2,), id="fixed", marks=pytest.mark.exhaustive),
     ],
 )
 def test_the_swarm_survives_agrees_and_leaves_nothing_behind(

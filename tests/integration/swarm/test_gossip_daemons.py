@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import NodeProcess, wait_until
-from benchmarks.harness.small_run import SPEC, SPEC_0_1
+from benchmarks.harness.small_run import FIXED_ROUNDS, SPEC
 from benchmarks.harness.swarm import Swarm, all_reached, settle_on_one_lineage
 from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
@@ -20,13 +20,13 @@ pytestmark = [
     pytest.mark.timeout(1800),
 ]
 
-BELOW_QUORUM = SPEC_0_1 + "quorum = 3\ngossip_below_quorum = true\n"
+BELOW_QUORUM = FIXED_ROUNDS + "quorum = 3\ngossip_below_quorum = true\n"
 SEVERAL_BYTES = 40_000
 """Of values: a fragment has 10,000 parameters, in int8."""
 COUNTED_TOKENS_MAX = 3 * STEPS_RATIO_MAX * 8 * 64
 """The most that counts of a member's work in one merge of each of the 3 fragments, with an H of 8
 and 64 tokens in a step. An idle machine trains more than that while the third member is away."""
-FACTORED = SPEC_0_1 + 'strategy = "factored"\nquorum = 2\n'
+FACTORED = FIXED_ROUNDS + 'strategy = "factored"\nquorum = 2\n'
 ADAPTIVE = SPEC + 'strategy = "gossip"\nnum_fragments = 3\n'
 
 

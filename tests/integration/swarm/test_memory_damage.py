@@ -37,7 +37,7 @@ NEEDLE_BYTES = 256
 FLIPS_MAX = 40
 
 
-@pytest.fixture(params=["new", "0.1.0"])
+@pytest.fixture(params=["default", "fixed"])
 def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
     with Swarm(tmp_path, SPECS[request.param]) as running:
         for number in range(NUM_NODES):

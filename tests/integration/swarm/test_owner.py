@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(900)]
 Command = Callable[..., str]
 
 
-@pytest.fixture(params=["new", pytest.param("0.1.0", marks=pytest.mark.exhaustive)])
+@pytest.fixture(params=["default", pytest.param("fixed", marks=pytest.mark.exhaustive)])
 def swarm(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Swarm]:
     with Swarm(tmp_path, SPECS[request.param]) as running:
         yield running

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.daemons import NodeProcess, wait_until
-from benchmarks.harness.small_run import NUM_FRAGMENTS, SPEC_0_1
+from benchmarks.harness.small_run import FIXED_ROUNDS, NUM_FRAGMENTS
 from benchmarks.harness.swarm import Swarm, all_reached, settle_on_one_lineage
 from p2pdiloco.protocol.signed.lineage import unpack_record
 from p2pdiloco_daemon.status.view import JsonObject
@@ -16,7 +16,7 @@ from p2pdiloco_daemon.storage.store import Store
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 H, SLACK = 8, 4
-PACED = SPEC_0_1 + f'quorum = 2\npacing = "calibrated"\nslack_steps = {SLACK}\n'
+PACED = FIXED_ROUNDS + f'quorum = 2\npacing = "calibrated"\nslack_steps = {SLACK}\n'
 """Nobody merges alone, so that a period is one of both learners."""
 NUM_MERGES = 6
 ANSWERS = 20

@@ -8,13 +8,11 @@ import pytest
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, wait_until
-from p2pdiloco.spec import DEFAULTS
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(600)]
 
-SPEC = f"""
+SPEC = """
 name = "seeded"
-defaults = "{DEFAULTS}"
 [model]
 checkpoint = "model"
 [adapter]

@@ -103,7 +103,7 @@ def test_a_learner_plans_with_the_optimizers_memory(site: Path) -> None:
 
 
 def test_an_owner_is_told_that_the_rate_is_not_tuned_for_the_optimizer(site: Path) -> None:
-    draft = parse_spec('name = "a"\ndefaults = "0.4"\ninner.optimizer = "my-diloco:momentum"', "")
+    draft = parse_spec('name = "a"\ninner.optimizer = "my-diloco:momentum"', "")
     assert with_defaults(draft).inner.optimizer == "my-diloco:momentum"
     assert draft_warnings(draft) == [
         'the defaults are not tuned for "my-diloco:momentum"; set inner.learning_rate'

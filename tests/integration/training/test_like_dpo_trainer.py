@@ -22,7 +22,7 @@ from p2pdiloco.models.hardware.sharding import shard_model
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.dpo import DpoTask
@@ -67,7 +67,6 @@ def begun(
     (folder / "a.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in ROWS[form]))
     tree = {
         "name": "pairs",
-        "defaults": DEFAULTS,
         "task": "dpo",
         "model": {"checkpoint": str(base)},
         "adapter": adapter,

@@ -8,16 +8,16 @@ from p2pdiloco.planning.gossip import DENSITY_USUAL, RETURNING_MAX, MixSizes
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.strategies.gossip import settings
 from p2pdiloco.strategies.gossip.topology import sweep_rounds
 
 
-def run_of(mix: str, defaults: str = DEFAULTS) -> tuple[RunSpec, GossipPlan, MixSizes]:
+def run_of(mix: str) -> tuple[RunSpec, GossipPlan, MixSizes]:
     sync = SyncSpec.model_validate({"strategy": "gossip", "mix": mix, "num_fragments": 1})
     tensors = (TensorLayout(name="weight", shape=(10**6,)),)
     genesis = GenesisSpec(num_parameters=10**6, tensors=tensors, state_digests=("0" * 64,))
-    spec = with_defaults(RunSpec(name="a", defaults=defaults, sync=sync)).with_genesis(genesis)
+    spec = with_defaults(RunSpec(name="a", sync=sync)).with_genesis(genesis)
     plan = settings.gossip_plan(spec, "run")
     assert plan and plan.sizes
     return spec, plan, plan.sizes
@@ -43,9 +43,3 @@ def test_the_estimates_are_those_of_the_busiest_member_in_swarms_of_all_sizes(mi
             sent_bytes.append(max(map(len, rounds)) * vector_bytes)
             assert min(num_distinct, capacity) <= settings.num_remembered(spec), num_members
         assert sizes.mix1_bytes(num_members, DENSITY_USUAL) == max(sent_bytes), num_members
-
-
-def test_a_run_of_0_6_keeps_its_period_and_the_memory_that_admits_a_node() -> None:
-    assert not run_of("exponential", "0.6")[2].sends_differences(6)
-    assert run_of("GlobalM1", "0.6")[2].num_partners(17) == 15
-    assert settings.num_remembered(run_of("hypercube", "0.6")[0]) == 3

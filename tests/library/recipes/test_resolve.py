@@ -1,6 +1,9 @@
-"""With the key `defaults`, each key that the owner sets changes that key alone."""
+"""A draft gets the recipe of its kind, and each key that it sets changes that key alone."""
 
+import json
+import tomllib
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -8,10 +11,8 @@ import tomlkit
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import draft_warnings, merge_rule_warning, with_defaults
-from p2pdiloco.spec import DEFAULTS, GenesisSpec, RunSpec, TensorLayout
-from p2pdiloco.spec.signed import canonical_bytes
-from p2pdiloco.spec.toml import differences, parse_spec
-from p2pdiloco.spec.versions import protocol_for_training
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.toml import differences, flatten, parse_spec
 
 Keys = dict[str, Any]
 
@@ -71,9 +72,11 @@ FORCED = {
 }
 """The parameters of an optimizer or codec come and go with it, and the period's keys must fit."""
 
+PINNED = tomllib.loads(Path(__file__).with_name("resolved.toml").read_text())
 
-def draft(keys: Keys, defaults: object = DEFAULTS) -> RunSpec:
-    keys = {"name": "run"} | ({"defaults": defaults} if defaults else {}) | keys
+
+def draft(keys: Keys) -> RunSpec:
+    keys = {"name": "run"} | keys
     lines = (f"{key} = {tomlkit.item(value).as_string()}" for key, value in keys.items())
     return parse_spec("\n".join(lines), "run.toml")
 
@@ -94,6 +97,15 @@ def other_values(key: str, value: object) -> list[Any]:
         case float():
             return [value / 2 or 0.5]
     return list(OTHER_VALUES.get(key, ()))
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("kind", PINNED["kinds"])
+def test_each_kind_of_draft_gets_its_pinned_settings(kind: str) -> None:
+    tables = dict(PINNED["kinds"][kind])
+    found = json.loads(json.dumps(resolved(flatten(tables.pop("draft")))))
+    expected = flatten(PINNED["usual"]) | flatten(tables)
+    assert {key: found[key] for key in expected} == expected
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -129,7 +141,6 @@ def test_pacing_changes_no_other_setting(kind: str) -> None:
     paced = KINDS[kind] | KINDS["paced"]
     assert resolved(paced) == resolved(KINDS[kind]) | KINDS["paced"]
     assert with_defaults(draft(paced)).rounds.autoscales == (kind != "script")
-    assert not with_defaults(draft(paced, "0.4")).rounds.autoscales
 
 
 @pytest.mark.parametrize("kind", ["text", "full", "lora", "vit", "script"])
@@ -146,7 +157,7 @@ def test_a_file_that_is_paced_after_its_run_has_started_still_resolves() -> None
     assert with_defaults(paced, with_defaults(draft({}))) == with_defaults(paced)
 
 
-def test_own_data_refuses_no_key_that_the_last_recipe_took() -> None:
+def test_the_recipe_of_own_data_gives_way_to_any_key() -> None:
     own = KINDS["own lora"]
     counts = ("sync.num_fragments", "sync.inner_steps", "sync.overlap_steps")
     changes: list[Keys] = [{key: num} for key in counts for num in (2, 3, 4, 8)]
@@ -161,22 +172,6 @@ def test_own_data_refuses_no_key_that_the_last_recipe_took() -> None:
 def test_a_period_too_short_for_pacing_is_blamed_on_the_key_that_was_given() -> None:
     with pytest.raises(UserError, match="inner_steps must be at least 2"):
         with_defaults(draft({"sync.pacing": "calibrated", "sync.inner_steps": 1}))
-
-
-@pytest.mark.parametrize("defaults", [None, "0.2", "0.3", "0.4", "0.5"])
-def test_earlier_defaults_still_need_the_window_of_a_paced_run(defaults: str | None) -> None:
-    with pytest.raises(UserError, match="slack_steps must be above 0 for pacing calibrated"):
-        with_defaults(draft({"sync.pacing": "calibrated"}, defaults))
-
-
-@pytest.mark.parametrize("kind", ["factored", "gossip"])
-def test_only_a_run_that_sets_the_wait_share_contains_it_and_needs_protocol_10(kind: str) -> None:
-    keys = KINDS[kind] | ({"sync.mix": "GlobalM1LocalM2"} if kind == "gossip" else {})
-    defaults = "0.5" if kind == "factored" else "0.6"  # Later runs always need 10 or more.
-    usual = with_defaults(draft(keys, defaults))
-    tuned = with_defaults(draft(keys | {"sync.mix2_wait_share": 0}, defaults))
-    assert b"mix2_wait_share" not in canonical_bytes(usual) and protocol_for_training(usual) < 8
-    assert b"mix2_wait_share" in canonical_bytes(tuned) and protocol_for_training(tuned) == 10
 
 
 @pytest.mark.parametrize(
@@ -235,81 +230,11 @@ def test_keys_that_cannot_fit_are_refused() -> None:
         with_defaults(draft({"sync.inner_steps": 1}))
 
 
-@pytest.mark.parametrize("defaults", ["0.9", "0.1", 0.2, 0.4, True])
-def test_unknown_defaults_are_refused(defaults: object) -> None:
-    with pytest.raises(UserError, match=r'run\.toml: defaults: expected "0\.8", in quotes'):
-        draft({}, defaults)
-
-
-@pytest.mark.parametrize("kind", NEW_MODELS)
-def test_the_key_alone_changes_no_signed_byte(kind: str) -> None:
-    def signed(spec: RunSpec) -> bytes:
-        tensors = (TensorLayout(name="a", shape=(6,)),)
-        digests = ("0" * 64,) * spec.sync.num_fragments
-        genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=digests)
-        return canonical_bytes(spec.model_copy(update={"genesis": genesis}))
-
-    keys = KINDS[kind] | ({"security.by_invite": False} if kind in ("script", "rl") else {})
-    new, old = (with_defaults(draft(keys, each)) for each in ("0.3", None))
-    assert signed(new) == signed(old) and b"defaults" not in signed(new)
-
-
-@pytest.mark.parametrize("model", [{}, LORA])
-def test_new_rl_runs_are_tolerant_and_those_of_older_files_exact(model: Keys) -> None:
-    tensors = (TensorLayout(name="a", shape=(6,)),)
-    genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
-    keys = model | {"rl.environment": "sums", "sync.num_fragments": 1}
-    new, old = (with_defaults(draft(keys, each)).with_genesis(genesis) for each in ("0.3", None))
-    assert new.protocol_version == 7 and b'"verification":"tolerant"' in canonical_bytes(new)
-    assert old.protocol_version < 6 and b"verification" not in canonical_bytes(old)
-    assert with_defaults(draft(keys), old).rl == old.rl
-
-
-@pytest.mark.parametrize("defaults", [None, "0.3", "0.4", "0.5", "0.6", "0.7", DEFAULTS])
-def test_a_common_start_does_not_change_how_rl_learns(defaults: str | None) -> None:
-    tensors = (TensorLayout(name="a", shape=(6,)),)
-    genesis = GenesisSpec(num_parameters=6, tensors=tensors, state_digests=("0" * 64,))
-    plain, waiting = (
-        with_defaults(draft(KINDS["rl"] | keys, defaults)).with_genesis(genesis)
-        for keys in ({}, {"sync.wait_for": 2})
-    )
-    assert waiting.features.follows_trl == plain.features.follows_trl
-    assert waiting.model_copy(update={"protocol_version": 8}).features.follows_trl  # by 0.4.0
-
-
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_recipe_is_complete_and_gets_no_warning(kind: str) -> None:
     run = with_defaults(draft(KINDS[kind]))
     assert with_defaults(run) == run == with_defaults(draft(KINDS[kind]), run)
     assert draft_warnings(draft(KINDS[kind])) == [] and merge_rule_warning(run) is None
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_run_of_0_6_differs_from_one_of_0_5_in_its_rules_and_an_adapters_keys(kind: str) -> None:
-    old, new = (with_defaults(draft(KINDS[kind], each)) for each in ("0.5", "0.6"))
-    assert not old.inner.critical_batch_size and protocol_for_training(old) <= 9
-    if new.rl or new.sync.strategy not in ("quorum", "factored"):
-        assert new == old
-        return
-    expected = {"sync.rules"}
-    if new.inner.critical_batch_size:
-        expected |= {"inner.critical_batch_size", "inner.betas", "sync.error_decay"}
-    assert {each.split()[0].rstrip(":") for each in differences(old, new)} == expected
-    assert protocol_for_training(new) == 10
-
-
-@pytest.mark.parametrize("strategy", ["quorum", "gossip", "factored", "diloco"])
-def test_every_strategy_gets_the_newest_rules(strategy: str) -> None:
-    keys = LORA | {"sync.strategy": strategy}
-    run = with_defaults(draft(keys))
-    assert run.sync.rules == "0.7"
-    assert run.features.has_one_rank and run.features.exports_best
-    assert not draft_warnings(draft(keys | {"sync.rules": "0.7"}))
-
-
-def test_rl_gets_the_newest_rules_unless_its_defaults_are_older() -> None:
-    rules = [with_defaults(draft(KINDS["rl"], each)).sync.rules for each in ("0.7", DEFAULTS)]
-    assert rules == ["0.5", "0.7"]
 
 
 def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:

@@ -35,7 +35,7 @@ from p2pdiloco.simulation.order_runs import simulate_defaults
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish, run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.quorum import turns
 from p2pdiloco.strategies.settings import config_from_spec
 
@@ -91,7 +91,7 @@ def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
     world = World(1, Swarm(num_machines=1).with_defaults(3))
     world.start(world.machines[name(0)])
     config, spec = world.node(name(0)).state.config, world.swarm.spec
-    draft = RunSpec(name="new", defaults=DEFAULTS, limits=spec.limits)
+    draft = RunSpec(name="new", limits=spec.limits)
     signed = config_from_spec(with_defaults(draft).with_genesis(spec.genesis), RUN_ID, name(0))
     differing = {key for key, value in vars(signed).items() if value != getattr(config, key)}
     assert differing == {"name", "genesis_donors", "owner", "credential"}

@@ -77,13 +77,6 @@ def test_every_key_that_an_owner_can_set_has_a_description() -> None:
             assert field.description or key in (*tables, "genesis"), key
 
 
-def test_a_run_does_not_carry_the_key_defaults() -> None:
-    run = complete_spec()
-    assert RunSpec(name="kjv", defaults="0.3").with_genesis(run.genesis) == run
-    with pytest.raises(PeerError, match="defaults belongs to a draft"):
-        spec_from_bytes(canonical_bytes(run.model_copy(update={"defaults": "0.3"})))
-
-
 def test_a_name_is_enough() -> None:
     spec = parse_spec('name = "kjv"', "run.toml")
     assert spec.model.preset == "tiny"
@@ -152,11 +145,11 @@ def test_lists_become_tuples() -> None:
             "run.toml: sync.quorum: expected greater than or equal to 1, got 0",
         ),
         (
-            'name = "a"\n[sync]\noverlap_steps = 12',
+            'name = "a"\n[sync]\ninner_steps = 12\noverlap_steps = 12',
             "run.toml: sync: overlap_steps must be smaller than inner_steps = 12, got 12",
         ),
         (
-            'name = "a"\n[sync]\npacing = "calibrated"',
+            'name = "a"\n[sync]\npacing = "calibrated"\nslack_steps = 0',
             "run.toml: sync: slack_steps must be above 0 for pacing calibrated, got 0",
         ),
         (
@@ -164,7 +157,7 @@ def test_lists_become_tuples() -> None:
             "run.toml: sync: slack_steps must be 0 for pacing fixed, got 3",
         ),
         (
-            'name = "a"\n[sync]\npacing = "calibrated"\nslack_steps = 12',
+            'name = "a"\n[sync]\npacing = "calibrated"\ninner_steps = 12\nslack_steps = 12',
             "run.toml: sync: slack_steps must be smaller than inner_steps = 12, got 12",
         ),
         (
@@ -172,7 +165,7 @@ def test_lists_become_tuples() -> None:
             "run.toml: sync.quorum must be at most limits.max_contributors = 64, got 65",
         ),
         (
-            'name = "a"\n[rl]',
+            'name = "a"\n[sync]\nnum_fragments = 6\n[rl]',
             (
                 "run.toml: rl needs sync.num_fragments 1, because a step is rolled out with one "
                 "version of the whole model, got 6"
@@ -265,7 +258,7 @@ def test_a_mistake_is_named(text: str, words: str) -> None:
         ('model = "gpt2"', 2, "write [model]"),
         ("seed = 1\n[dta]\nsplit = 1", 3, "did you mean data?"),
         ("data = {split = 1}", 2, "put it in quotes"),
-        ("[sync]\nquorum = 1\noverlap_steps = 12", 4, "smaller than inner_steps"),
+        ("[sync]\ninner_steps = 12\noverlap_steps = 12", 4, "smaller than inner_steps"),
         ("[sync]\ninner_steps = 20\nquorum = 65", 4, "at most limits.max_contributors"),
     ],
 )
@@ -283,7 +276,7 @@ def test_a_shown_line_is_short_and_escaped_and_never_that_of_a_key_file() -> Non
 
 
 def test_more_fragments_than_steps_are_refused() -> None:
-    words = refusal('name = "a"\n[sync]\nnum_fragments = 25')
+    words = refusal('name = "a"\n[sync]\ninner_steps = 12\nnum_fragments = 25')
     assert words.startswith("run.toml: sync: num_fragments must be at most inner_steps = 12")
 
 

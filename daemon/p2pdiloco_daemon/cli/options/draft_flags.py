@@ -233,7 +233,7 @@ def _assignment(word: str) -> tuple[str, object]:
     key, sign, text = map(str.strip, word.partition("="))
     if not (key and sign and text):
         raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
-    value = text if key in ("name", "defaults") else _toml_value(text)
+    value = text if key == "name" else _toml_value(text)
     return key.replace("-", "_"), value
 
 

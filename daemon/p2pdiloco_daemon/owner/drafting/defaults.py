@@ -1,6 +1,6 @@
 """Fills in the defaults of a draft before it is checked."""
 
-from p2pdiloco.recipes import draft_warnings, release_warning, with_defaults
+from p2pdiloco.recipes import draft_warnings, with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.terminal import warn
 
@@ -9,13 +9,10 @@ def resolve_draft(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     """Returns the draft with its defaults filled in, and prints the warnings about its settings.
 
     `started` is the signed spec if the run has already started. Advice on tuning would then come
-    too late, and is left out for a draft that names its `defaults`.
+    too late, and is left out.
     """
     resolved = with_defaults(draft, started)
-    warnings = [] if started and draft.defaults else draft_warnings(draft)
-    changes = None if started else release_warning(draft)
-    if changes:
-        warnings.append(changes)
-    for warning in warnings:
-        warn(warning)
+    if not started:
+        for warning in draft_warnings(draft):
+            warn(warning)
     return resolved

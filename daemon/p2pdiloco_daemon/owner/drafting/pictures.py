@@ -17,8 +17,7 @@ from p2pdiloco.data.tables.columns import ColumnChoice, Keys, as_flags, names_in
 from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import DEFAULTS, DataSpec
-from p2pdiloco.spec.run import defaults_since
+from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.owner.drafting.drafts import config_of, data_of, suggests_vision
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
@@ -115,8 +114,7 @@ def picture_columns(
 def _data(options: DraftOptions) -> DataSpec:
     """Returns the table [data] with the rules that the draft will get from its recipe."""
     data = data_of(options.data, None, is_own=options.own_data)
-    release = options.settings.get("data.rules", options.settings.get("defaults", DEFAULTS))
-    has_rules_of_0_7 = str(release) in defaults_since("0.7")
+    has_rules_of_0_7 = options.settings.get("data.rules", "0.7") == "0.7"
     return data.model_copy(update={"rules": "0.7"}) if has_rules_of_0_7 else data
 
 

@@ -24,7 +24,7 @@ from p2pdiloco.models.memory.fit import Precision, Preferences
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.recipes import fine_tuning, for_rl, with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, DataSpec, InnerSpec, ModelSpec, Preset, RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, ModelSpec, Preset, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
@@ -155,7 +155,7 @@ def text(folder: Path, config: Config = TINY) -> RunSpec:
     """Drafts the pretraining of a new language model, which uses Muon."""
     (folder / "text.txt").write_text("\n".join(" ".join(each) for each in _counting()))
     data = DataSpec(source="files", paths=("text.txt",), sequence_length=64)
-    return RunSpec(name="text", defaults=DEFAULTS, model=ModelSpec(config=dict(config)), data=data)
+    return RunSpec(name="text", model=ModelSpec(config=dict(config)), data=data)
 
 
 def experts(folder: Path) -> RunSpec:
@@ -179,7 +179,6 @@ def dpo(folder: Path) -> RunSpec:
     (folder / "pairs.jsonl").write_text("\n".join(rows))
     return RunSpec(
         name="dpo",
-        defaults=DEFAULTS,
         task="dpo",
         model=ModelSpec(checkpoint=_write_checkpoint(folder, TINY)),
         adapter=AdapterSpec(),
@@ -196,7 +195,6 @@ def pictures(folder: Path) -> RunSpec:
     (folder / "pictures.jsonl").write_text("\n".join(rows))
     return RunSpec(
         name="pictures",
-        defaults=DEFAULTS,
         task="pictures",
         model=ModelSpec(checkpoint=_write_picture_checkpoint(folder)),
         adapter=AdapterSpec(),
@@ -222,7 +220,6 @@ def vit(folder: Path, preset: Preset = "tiny-vit") -> RunSpec:
     _write_images(folder)
     return RunSpec(
         name="vision",
-        defaults=DEFAULTS,
         task="vision",
         model=ModelSpec(preset=preset),
         data=DataSpec(source="files", paths=("images",)),

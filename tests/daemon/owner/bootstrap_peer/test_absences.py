@@ -13,14 +13,14 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.events import DataCounted
 from p2pdiloco.protocol.signed.orders import DataSize
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, DataSpec, RunSpec
+from p2pdiloco.spec import DataSpec, RunSpec
 
 NAMES = ("anna", "ben", "carl")
 
 
 @pytest.mark.slow
 def test_merges_before_an_absence_is_noticed_are_not_kept(tmp_path: Path) -> None:
-    spec = with_defaults(RunSpec(name="a", defaults=DEFAULTS, data=DataSpec(source="own")))
+    spec = with_defaults(RunSpec(name="a", data=DataSpec(source="own")))
     tables = {name: getattr(spec, name) for name in ("inner", "outer", "security", "data")}
     swarm = drifting_swarm(tmp_path, dict(spec.sync) | {"num_fragments": 1}, **tables)
     counted = DataCounted(DataSize(100, 1000))

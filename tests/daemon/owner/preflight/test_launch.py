@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import psutil
 import pytest
 
-from p2pdiloco.spec import DEFAULTS, RunSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.owner.preflight import launch
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, SurveyRequest
@@ -18,7 +18,7 @@ from p2pdiloco_daemon.system.processes.call import _decode, _encode
 )
 def test_a_key_that_only_fits_with_the_recipe_reaches_the_survey(tmp_path: Path, line: str) -> None:
     path = tmp_path / "run.toml"
-    path.write_text(f'defaults = "{DEFAULTS}"\nname = "run"\n[sync]\n{line}\n')
+    path.write_text(f'name = "run"\n[sync]\n{line}\n')
     request = SurveyRequest(draft=read_spec_file(path), base=tmp_path)
 
     arrived = _decode(SurveyRequest, _encode(SurveyRequest, request, exclude_unset=True))

@@ -6,7 +6,6 @@ import pytest
 
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import (
-    DEFAULTS,
     AdapterSpec,
     EndSpec,
     GenesisSpec,
@@ -52,16 +51,19 @@ def test_a_prospect_can_be_of_any_group() -> None:
 
 
 def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch() -> None:
-    for cost in merge_costs(run_of(20 * NUM), CARDS):
+    slow, usual, fast = merge_costs(run_of(20 * NUM), CARDS)
+    for cost in (slow, usual):
         share = 8 * cost.payload_bytes / (cost.inner_steps_min * CARD_S * cost.uplink_mbit * 1e6)
         assert 0.1 < share < 0.3
-    assert merge_costs(run_of(20 * NUM), CARDS)[0].batch_factor > 1
+    assert slow.batch_factor > 1
+    assert fast.payload_bytes > usual.payload_bytes
+    assert fast.inner_steps_min > usual.inner_steps_min, "larger merges take more processor time"
 
 
-def adapter_run(steps: int, defaults: str = DEFAULTS, **sync: object) -> RunSpec:
+def adapter_run(steps: int, **sync: object) -> RunSpec:
     """Rank 8 on a model of 8 B, for so many steps of each of four members."""
     model, end = ModelSpec(checkpoint="base"), EndSpec(tokens=4 * steps * STEP_TOKENS)
-    draft = RunSpec(name="a", defaults=defaults, model=model, adapter=AdapterSpec(), end=end)
+    draft = RunSpec(name="a", model=model, adapter=AdapterSpec(), end=end)
     given = SyncSpec.model_validate(sync, context=AWAITS_RECIPE)
     spec = with_defaults(draft.model_copy(update={"sync": given}))
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1_750_000,)) for i in range(12))
@@ -87,8 +89,6 @@ def test_the_forecast_takes_the_batch_that_the_overhead_calls_for() -> None:
     expected = forecast(run, group)
     assert expected.cost.batch_factor == 16
     assert prospect.run_s == expected.pace.run_s > prospect.alone_s / 4
-    earlier = prospect_of(adapter_run(600, "0.5"), "cards", group)
-    assert earlier.alone_s == 2400
 
 
 def test_a_run_that_is_too_short_for_slow_links_names_faster_ones() -> None:
@@ -99,7 +99,7 @@ def test_a_run_that_is_too_short_for_slow_links_names_faster_ones() -> None:
 
 
 def test_other_runs_get_no_forecast_that_was_not_fitted_to_them() -> None:
-    for run in (run_of(20 * NUM), adapter_run(600, "0.3")):
+    for run in (run_of(20 * NUM), adapter_run(600, wire="int8")):
         assert prospect_of(run, "cards", SLOW_CARDS).forecasts == []
 
 

@@ -67,17 +67,13 @@ def test_the_rate_and_the_advice_on_it_follow_the_width(width: int | None, rate:
     assert bool(learning_rate_warning(run, 4096)) == (width != 4096)
 
 
-@pytest.mark.parametrize(
-    ("defaults", "key", "limit", "protocol"),
-    [("0.8", "", 900, 12), ("0.8", "answer_tokens_max = 20", 20, 11), ("0.7", "", 1, 9)],
-)
+@pytest.mark.parametrize(("key", "limit"), [("", 900), ("answer_tokens_max = 20", 20)])
 def test_an_answer_gets_the_whole_length_unless_its_file_says_otherwise(
-    defaults: str, key: str, limit: int, protocol: int
+    key: str, limit: int
 ) -> None:
-    top = f'name = "a"\ndefaults = "{defaults}"\nmodel.checkpoint = "base"'
+    top = 'name = "a"\nmodel.checkpoint = "base"'
     run = with_defaults(parse_spec(f"{top}\ndata.sequence_length = 900\n[rl]\n{key}", "run.toml"))
     assert limits_of(run).answer_tokens_max == limit
-    assert protocol_to_sign(run, llama().genesis) == protocol
 
 
 @pytest.mark.parametrize(
@@ -179,6 +175,6 @@ def test_the_key_is_advised_where_a_large_run_lacks_it(has_key: bool) -> None:
     [("[rl]", "under an adapter"), ('[adapter]\n[rl]\nverification = "exact"', "tolerant")],
 )
 def test_the_key_needs_an_adapter_and_tolerance(tables: str, problem: str) -> None:
-    top = 'name = "a"\ndefaults = "0.8"\nmodel.checkpoint = "base"'
+    top = 'name = "a"\nmodel.checkpoint = "base"'
     with pytest.raises(UserError, match=problem):
         parse_spec(f"{top}\n{tables}\nload_in_4bit = true", "run.toml")

@@ -28,6 +28,7 @@ NUM = 600_000_000
 TENSORS = tuple(TensorLayout(name=name, shape=(NUM // 6,)) for name in "abcdef")
 GENESIS = GenesisSpec(num_parameters=NUM, tensors=TENSORS, state_digests=("0" * 64,) * 6)
 SPEC = RunSpec(name="large", genesis=GENESIS)
+NEW_RUN = with_defaults(RunSpec(name="large", sync=SyncSpec(num_fragments=6))).with_genesis(GENESIS)
 
 CGROUP_V2 = {
     "proc/self/cgroup": "0::/a/b\n",
@@ -131,7 +132,7 @@ def test_a_full_disk_stops_only_a_new_node(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_the_defaults_of_new_runs_need_snapshots_in_memory_and_less_disk() -> None:
-    spec = with_defaults(SPEC)
+    spec = NEW_RUN
     assert estimates.daemon_bytes(spec) > 4 * NUM
     with_end = spec.model_copy(update={"end": EndSpec(tokens=10**9)})
     assert estimates.disk_bytes(with_end) < estimates.disk_bytes(SPEC)
@@ -142,7 +143,7 @@ def test_the_defaults_of_new_runs_need_snapshots_in_memory_and_less_disk() -> No
 def test_only_memory_that_is_free_and_within_the_limit_spares_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    spec = with_defaults(SPEC)
+    spec = NEW_RUN
     options = ComputeOptions()
     needed, found = resources.memory_to_join(spec, options).host_bytes, []
     for room in (needed + per_parameter * NUM for per_parameter in (0, 20, 50)):
@@ -160,9 +161,9 @@ def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
     fixed = SPEC.model_copy(update={"sync": SyncSpec(wire="sparse")})
     group = Group(step_tokens=4096, step_s=1.0)
     assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, group))
-    slow, _, fast = merge_costs(with_defaults(SPEC), group)
+    slow, _, fast = merge_costs(NEW_RUN, group)
     assert slow.payload_bytes < fast.payload_bytes
-    assert slow.inner_steps_min > fast.inner_steps_min >= with_defaults(SPEC).sync.inner_steps
+    assert slow.inner_steps_min > fast.inner_steps_min >= NEW_RUN.sync.inner_steps
 
 
 def test_sharding_fits_a_model_that_no_single_gpu_holds(
@@ -181,7 +182,7 @@ def test_sharding_fits_a_model_that_no_single_gpu_holds(
 
 
 def test_check_says_what_a_crash_of_all_can_lose_and_a_limit_shortens_it() -> None:
-    writes = writes_of(spec := with_defaults(SPEC))
+    writes = writes_of(NEW_RUN)
     assert writes.save_period_s == pytest.approx(86_400 * 8 * NUM / 30e9)
     assert f"can then lose {duration(writes.save_period_s)} of training" in writes.lines()[1]
-    assert estimates.save_period_s(spec, 500 * 10**9) == pytest.approx(writes.save_period_s / 10)
+    assert estimates.save_period_s(NEW_RUN, 500 * 10**9) == pytest.approx(writes.save_period_s / 10)

@@ -12,11 +12,9 @@ from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP, distance, drift
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, EndSpec, ModelSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec
 
-NEW = with_defaults(
-    RunSpec(name="a", defaults=DEFAULTS, model=ModelSpec(checkpoint="b"), adapter=AdapterSpec())
-)
+NEW = with_defaults(RunSpec(name="a", model=ModelSpec(checkpoint="b"), adapter=AdapterSpec()))
 INNER_OF_0_5 = NEW.inner.model_copy(update={"critical_batch_size": 0})
 NO_TREND = NEW.outer.model_copy(update={"trend_decay": 0.0})
 

@@ -14,11 +14,9 @@ from p2pdiloco.planning.adaptive import RoundPlan
 from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.planning.merge_work import COSTS_NS, MergeWork, Terms
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, EndSpec, ModelSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec
 
-NEW = with_defaults(
-    RunSpec(name="a", defaults=DEFAULTS, model=ModelSpec(checkpoint="b"), adapter=AdapterSpec())
-)
+NEW = with_defaults(RunSpec(name="a", model=ModelSpec(checkpoint="b"), adapter=AdapterSpec()))
 FRAGMENT_VALUES = 5_000_000
 PERIOD_S = 4.0
 

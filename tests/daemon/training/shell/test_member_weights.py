@@ -13,7 +13,6 @@ from p2pdiloco.protocol.events import DataCounted
 from p2pdiloco.protocol.signed.orders import DataSize
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import (
-    DEFAULTS,
     AdapterSpec,
     DataSpec,
     ModelSpec,
@@ -25,9 +24,9 @@ from p2pdiloco.spec import (
 TARGETS = np.random.default_rng(0).standard_normal((3, TARGET.size), np.float32) / np.float32(10)
 
 
-def spec_of(defaults: str = DEFAULTS, **tables: object) -> RunSpec:
+def spec_of(**tables: object) -> RunSpec:
     model = {"model": ModelSpec(checkpoint="b"), "adapter": AdapterSpec()}
-    tree = {"name": "a", "defaults": defaults, "data": DataSpec(source="own"), **model, **tables}
+    tree = {"name": "a", "data": DataSpec(source="own"), **model, **tables}
     return with_defaults(RunSpec.model_validate(tree))
 
 
@@ -60,7 +59,6 @@ def influences(
 @pytest.mark.exhaustive
 def test_slow_members_keep_their_influence(tmp_path: Path) -> None:
     group = (1, 3, 10), (300, 300, 300)
-    assert influences(tmp_path / "old", spec_of("0.6"), *group)[2] < 0.15
     _, slow, slowest = influences(tmp_path / "new", spec_of(), *group)
     assert slow == pytest.approx(1, rel=0.15)
     assert 0.5 < slowest < 1  # All of its work is in flight during a merge, and so counts less.
@@ -77,4 +75,4 @@ def test_one_key_gives_the_settings_for_shared_data() -> None:
     shared = spec_of(data=DataSpec(paths=("chats",), source="files"))
     alike = spec_of(sync=SyncSpec(weighting="tokens"))
     assert (dict(alike.sync), dict(alike.outer)) == (dict(shared.sync), dict(shared.outer))
-    assert spec_of("0.6").sync.weighting == shared.sync.weighting == "tokens"
+    assert shared.sync.weighting == "tokens"

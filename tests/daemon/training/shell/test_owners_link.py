@@ -5,19 +5,15 @@ from pathlib import Path
 
 import pytest
 from machines import start
-from tiny_run import Swarm, new_run, play_swarm
+from tiny_run import Swarm, play_swarm
 
 from benchmarks.harness.virtual_network import VirtualExchange
-from p2pdiloco.spec import DEFAULTS
 from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_daemon.network.client import Chunk
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("defaults", [DEFAULTS, None], ids=["tree", "no tree"])
-def test_a_merge_crosses_the_link_once(
-    defaults: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_merge_crosses_the_link_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     machine: set[str] = set()
     crossings: Counter[str] = Counter()
     real_stream, real_fetch = VirtualExchange.stream, VirtualExchange.fetch_chunk
@@ -47,4 +43,4 @@ def test_a_merge_crosses_the_link_once(
 
     monkeypatch.setattr(VirtualExchange, "stream", stream)
     monkeypatch.setattr(VirtualExchange, "fetch_chunk", fetch_chunk)
-    play_swarm(tmp_path, scenario, new_run(defaults=defaults))
+    play_swarm(tmp_path, scenario)

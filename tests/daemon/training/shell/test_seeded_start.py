@@ -13,7 +13,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.seeded_adapter import seeded_anchor
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, GenesisSpec, ModelSpec, RunSpec, TensorLayout
+from p2pdiloco.spec import AdapterSpec, GenesisSpec, ModelSpec, RunSpec, TensorLayout
 
 TENSORS = tuple(
     TensorLayout(name=f"layers.{i}.lora_{half}.default.weight", shape=(32, 32))
@@ -23,7 +23,7 @@ TENSORS = tuple(
 
 
 def swarm_of(directory: Path, is_seeded: bool = True, **tables: Any) -> VirtualSwarm:
-    tables = {"defaults": DEFAULTS, "model": ModelSpec(checkpoint="b")} | tables
+    tables = {"model": ModelSpec(checkpoint="b")} | tables
     draft = with_defaults(RunSpec(name="a", adapter=AdapterSpec(), **tables))
     digests = ("0" * 64,) * draft.sync.num_fragments
     layout = GenesisSpec(num_parameters=8 * 32 * 32, tensors=TENSORS, state_digests=digests)
@@ -79,10 +79,6 @@ def chunks_later(swarm: VirtualSwarm, **options: Any) -> int:
 def test_a_friend_fetches_no_untrained_adapter(tmp_path: Path, strategy: str) -> None:
     sync = {"strategy": strategy, "num_fragments": 1 if strategy == "diloco" else 2}
     assert chunks_at_start(swarm_of(tmp_path, sync=sync)) == 0
-
-
-def test_a_new_run_with_an_older_hash_is_derived_too(tmp_path: Path) -> None:
-    assert chunks_at_start(swarm_of(tmp_path, defaults="0.5")) == 0
 
 
 def test_a_late_friend_replays_the_merges_on_the_derived_adapter(tmp_path: Path) -> None:

@@ -21,15 +21,13 @@ from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, AdapterSpec, EndSpec, ModelSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec
 from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.states import LearnerState
 from tests.daemon.training.reporting.test_status import report_of
 
-NEW = with_defaults(
-    RunSpec(name="a", defaults=DEFAULTS, model=ModelSpec(checkpoint="b"), adapter=AdapterSpec())
-)
+NEW = with_defaults(RunSpec(name="a", model=ModelSpec(checkpoint="b"), adapter=AdapterSpec()))
 PERIOD_S = 6.0
 """Four steps of the fastest members."""
 FAST = (1.5, 20.0)

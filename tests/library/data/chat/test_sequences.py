@@ -26,7 +26,7 @@ from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.prompt_check import prompt_warnings
-from p2pdiloco.spec import DEFAULTS, DataSpec
+from p2pdiloco.spec import DataSpec
 
 SYSTEM: Row = {"role": "system", "content": "Be brief."}
 USUAL = ("qwen3", "qwen3_5_think", "deepseek_r1_distill", "gptoss", "gemma4", "glm4_7", "mistral")
@@ -100,23 +100,23 @@ def test_a_chat_is_one_example_that_has_its_common_start_once(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("name", FAMILY_TEMPLATES)
-def test_a_run_of_0_7_learns_each_answer_behind_its_prompt_without_trees(
+def test_a_run_learns_each_answer_behind_its_prompt_without_trees(
     name: str, tmp_path: Path
 ) -> None:
     family = FAMILY_TEMPLATES[name]
     for kind in (each for each in KINDS if family.has_tools or "tools" not in each):
-        trained = train(family.tokenizer(), [row_of(kind)], tmp_path, defaults="0.7")
+        trained = train(family.tokenizer(), [row_of(kind)], tmp_path, prefix_trees=False)
         assert list(faults(trained, row_of(kind))) == [], kind
         assert trained.warnings == [], kind
         assert not any(each.forks for each in trained.examples), kind
 
 
-@pytest.mark.parametrize("defaults", ["0.7", DEFAULTS])
+@pytest.mark.parametrize("has_trees", [False, True])
 @pytest.mark.parametrize("length", [400, 700, 1500, 3000])
 def test_each_answer_is_learnt_once_with_its_reasoning_at_any_length(
-    length: int, defaults: str, tmp_path: Path
+    length: int, has_trees: bool, tmp_path: Path
 ) -> None:
-    trained = train(QWEN3.tokenizer(), [reasoning_chat(12, 100)], tmp_path, length, defaults)
+    trained = train(QWEN3.tokenizer(), [reasoning_chat(12, 100)], tmp_path, length, has_trees)
     expected = "".join(f"t{number};a{number};" for number in range(12))
     assert "".join(filter("ta0123456789;".__contains__, _without_tags(trained))) == expected
     assert max(len(each.tokens) for each in trained.sequences()) <= length

@@ -20,7 +20,7 @@ from p2pdiloco.data.sharding.shards import Shard, write_shards
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, DataSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import DataSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD
 
 TOKENIZER = small_tokenizer("{{ 'TOOLS' if tools }}" + chatml("{{ m.content }}" + CALLS))
@@ -291,13 +291,11 @@ def test_saved_segments_keep_the_pieces(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("strategy", ["quorum", "diloco", "gossip", "factored"])
-def test_only_new_runs_split_by_default(strategy: str) -> None:
-    def long_rows(defaults: str | None, data: DataSpec) -> str:
+def test_runs_split_by_default(strategy: str) -> None:
+    def long_rows(data: DataSpec) -> str:
         sync = SyncSpec.model_validate({"strategy": strategy, "num_fragments": 1})
-        draft = RunSpec(name="run", defaults=defaults, data=data, sync=sync)
+        draft = RunSpec(name="run", data=data, sync=sync)
         return with_defaults(draft).data.long_rows
 
-    own = DataSpec(source="own")
-    assert long_rows(DEFAULTS, own) == long_rows("0.7", own) == "split"
-    assert {long_rows(earlier, own) for earlier in (None, "0.2", "0.5", "0.6")} == {"truncate"}
-    assert long_rows(DEFAULTS, DataSpec(source="own", long_rows="truncate")) == "truncate"
+    assert long_rows(DataSpec(source="own")) == "split"
+    assert long_rows(DataSpec(source="own", long_rows="truncate")) == "truncate"

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.strategies.gossip.settings import (
     blocking_mix,
     gossip_plan,
@@ -49,7 +49,7 @@ def test_a_wait_share_of_0_leaves_out_mix2_and_its_memory() -> None:
 
 def factored_run(**sync: object) -> RunSpec:
     settings = SyncSpec.model_validate({"strategy": "factored", **sync})
-    return with_defaults(RunSpec(name="a", defaults=DEFAULTS, sync=settings))
+    return with_defaults(RunSpec(name="a", sync=settings))
 
 
 def test_a_factored_run_has_its_mix2_with_partners_which_needs_less_memory() -> None:

@@ -47,20 +47,15 @@ def test_a_steps_tasks_are_everybodys_and_of_one_version() -> None:
     assert book.policy.stop_token == ord("\n")
 
 
-def seeds_of(run_id: str, defaults: str, seed: int = 0) -> tuple[int, int]:
-    spec = with_defaults(spec_of().model_copy(update={"defaults": defaults, "seed": seed}))
+def seeds_of(run_id: str, seed: int = 0) -> tuple[int, int]:
+    spec = with_defaults(spec_of().model_copy(update={"seed": seed}))
     tasks = rulebook_of(spec, task_key(spec, run_id), 7).tasks
     return tasks.environment_seed(0), tasks.noise_seed()
 
 
 def test_a_seed_repeats_the_tasks_of_a_new_run() -> None:
-    assert seeds_of("one", "0.5") == seeds_of("other", "0.5")
-    assert not {*seeds_of("one", "0.5")} & {*seeds_of("one", "0.5", seed=1)}
-
-
-@pytest.mark.parametrize("defaults", ["0.3", "0.4"])
-def test_a_run_of_an_earlier_release_keeps_its_tasks(defaults: str) -> None:
-    assert seeds_of("one", defaults) == (3142836332420841172, 2580442668244039195)
+    assert seeds_of("one") == seeds_of("other")
+    assert not {*seeds_of("one")} & {*seeds_of("one", seed=1)}
 
 
 def test_its_conversations_ask_the_environment() -> None:

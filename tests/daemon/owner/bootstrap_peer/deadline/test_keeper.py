@@ -81,7 +81,6 @@ async def all_pause_for_a_while(nodes: VirtualSwarm, members: Members) -> None:
     ("story", "tables"),
     [
         (fastest_leaves, {}),
-        (fastest_leaves, {"defaults": "0.8"}),
         pytest.param(fastest_comes_late, {}, marks=pytest.mark.exhaustive),
         pytest.param(all_pause_for_a_while, {}, marks=pytest.mark.exhaustive),
         pytest.param(friend_never_comes, {"sync": {"wait_for": 3}}, marks=pytest.mark.exhaustive),

@@ -24,7 +24,7 @@ from p2pdiloco.optim.merge import norm
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import DEFAULTS, EndSpec, InnerSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import EndSpec, InnerSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.network.client import IDLE_TIMEOUT_S, Unreachable
 from p2pdiloco_daemon.status.plan import Plan
 
@@ -35,7 +35,7 @@ STEP_S = 0.25
 def new_swarm(directory: Path, steps: int | None = None, **sync: Any) -> VirtualSwarm:
     """The run ends after so many `steps` of all members together."""
     settings = SyncSpec(**{"strategy": "gossip", **sync})
-    spec = with_defaults(RunSpec(name="new", defaults=DEFAULTS, sync=settings))
+    spec = with_defaults(RunSpec(name="new", sync=settings))
     end = EndSpec(tokens=steps and steps * TOKENS_PER_STEP)
     tables = {"inner": InnerSpec(schedule="linear"), "end": end}
     return drifting_swarm(directory, dict(spec.sync), outer=spec.outer, **tables)
@@ -107,7 +107,7 @@ def test_factored_blocks_in_each_round_where_that_is_cheap(
 def steps_and_disagreement(directory: Path, wait_share: float, **keys: Any) -> tuple[int, float]:
     """Returns a learner's steps in 40 s of pure noise, and the distance between the members' starts
     of a round in the second half of that time."""
-    spec = with_defaults(RunSpec(name="new", defaults=DEFAULTS, sync=SyncSpec(strategy="factored")))
+    spec = with_defaults(RunSpec(name="new", sync=SyncSpec(strategy="factored")))
     sync = dict(spec.sync) | keys | {"mix2_wait_share": wait_share}
     tables = {"inner": InnerSpec(schedule="linear")}
     swarm = drifting_swarm(directory, sync, outer=spec.outer, **tables)
