@@ -57,7 +57,7 @@ from p2pdiloco.strategies.quorum.transfer import adopted_chain, plan_catch_up
 from p2pdiloco.strategies.quorum.validation import check_new
 
 NEWS_S = 1.0
-"""In a large swarm, a node waits this long for an announced record before it asks for it."""
+"""A node waits this long for an announced record before it asks for it."""
 MAKER_NEWS_S = 8.0
 """Replaces `NEWS_S` if the news came from the synchronizer, which should serve only a few."""
 STREAM_COPIES = 4

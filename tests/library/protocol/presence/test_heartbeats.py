@@ -5,7 +5,6 @@ from collections import Counter
 import pytest
 from protocol_builders import TIMES, B, C, D, Script, training
 
-from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Send
 from p2pdiloco.protocol.ids import PeerId
@@ -15,8 +14,8 @@ from p2pdiloco.protocol.wire import Heartbeat
 SLOW, FAST = 0.015, 1.0
 
 
-def swarm(own_mb_s: float, version: int = 6) -> Script:
-    script = training(B, C, D, protocol=version, adaptive=Payloads(num_values=1000, density=0.1))
+def swarm(own_mb_s: float) -> Script:
+    script = training(B, C, D)
     state = script.node.state
     state.uplink_mb_s = own_mb_s
     return script
@@ -34,13 +33,11 @@ def beats(script: Script, seconds: int, their_mb_s: float) -> Counter[PeerId]:
 
 
 @pytest.mark.parametrize(
-    ("own", "theirs", "version", "expected"),
-    [(SLOW, FAST, 6, 4), (FAST, SLOW, 6, 4), (0.064, FAST, 6, 12), (0, 0, 6, 12), (SLOW, 0, 5, 12)],
+    ("own", "theirs", "expected"),
+    [(SLOW, FAST, 4), (FAST, SLOW, 4), (0.064, FAST, 12), (0, 0, 12), (SLOW, 0, 4)],
 )
-def test_the_slower_end_sets_the_period(
-    own: float, theirs: float, version: int, expected: int
-) -> None:
-    assert beats(swarm(own, version), 12, theirs) == dict.fromkeys((B, C, D), expected)
+def test_the_slower_end_sets_the_period(own: float, theirs: float, expected: int) -> None:
+    assert beats(swarm(own), 12, theirs) == dict.fromkeys((B, C, D), expected)
 
 
 def test_a_slow_peer_may_miss_as_many_heartbeats_as_any() -> None:

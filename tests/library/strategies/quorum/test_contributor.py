@@ -29,6 +29,7 @@ from p2pdiloco.protocol.signed.lineage import Record, Refused
 from p2pdiloco.protocol.wire import Head, RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.contributor import ATTEMPT_LEAP_MAX, NOT_IN_TIME
+from p2pdiloco.strategies.quorum.follower import NEWS_S
 from p2pdiloco.strategies.quorum.timing import IMPATIENT_MIN_S
 
 FIRST = opened(None)
@@ -350,6 +351,8 @@ def adopt(script: Script, lineage: list[Record]) -> list[Action]:
     snapshot = events.SnapshotInfo(head.version, head.state_digest)
     script.now += 1
     heads = (Head(head.version, head.digest, head.tokens_total), Head(0, digest("genesis", 1), 0))
+    script.beat(B, heads=heads)
+    script.now += NEWS_S + 0.1  # A node first waits to be sent the next merge.
     script.beat(B, heads=heads)
     page = events.RecordsFetched(B, 0, tuple(lineage), (snapshot,))
     done = script.do(page)

@@ -41,6 +41,7 @@ from p2pdiloco.protocol.state import RETRY_MAX_S, UNBELIEVED_AFTER
 from p2pdiloco.protocol.state_fetcher import ANSWER_S, REPLAY_TRIES
 from p2pdiloco.protocol.wire import Committed, RoundDeclined
 from p2pdiloco.strategies.quorum.election import term_of
+from p2pdiloco.strategies.quorum.follower import MAKER_NEWS_S
 
 ZERO = SnapshotInfo(0, GENESIS[0])
 NEXT = make_record()
@@ -58,8 +59,13 @@ def register(script: Script) -> FragmentProgress:
 
 
 def announce(script: Script, peer: PeerId, lineage: Sequence[Record]) -> list[Action]:
-    """The heartbeat of a peer that stands on this lineage of fragment 0."""
+    """The heartbeat of a peer that stands on this lineage of fragment 0.
+
+    The node has already waited in vain to be sent that head; `test_spreading.py` covers the wait.
+    """
     script.now += 0.01
+    register(script).news_of = lineage[-1].version if lineage else 0
+    register(script).news_at = script.now - MAKER_NEWS_S
     heads = (head_of(lineage[-1] if lineage else None), NO_HEAD)
     sequence = int(script.now * 100) + 1
     return script.hear(peer, make_heartbeat(sequence, heads=heads))

@@ -151,14 +151,14 @@ def test_a_round_opens_when_the_median_learner_is_due() -> None:
     ]
 
 
-def test_only_members_that_stand_on_the_base_are_invited() -> None:
+def test_ready_members_are_invited_whatever_head_they_last_announced() -> None:
     script = mine(B, C, D)
     script.now = 1.0
     script.beat(B, local_steps=(H, H))
     script.beat(C, local_steps=(H, H), ready=False)
     script.beat(D, local_steps=(H, H), heads=(make_heartbeat().heads[0]._replace(version=-1),) * 2)
     step(script, H)
-    assert round_of(script).invited == (A, B)
+    assert round_of(script).invited == (A, B, D)
 
 
 def test_a_peer_whose_bytes_were_wrong_is_not_invited() -> None:
@@ -243,27 +243,31 @@ def test_the_round_closes_when_all_have_answered() -> None:
 
 def test_a_silent_peer_is_left_out_when_grace_is_over() -> None:
     script, id_ = due(B, C)
-    report(script, A)
-    assert script.wait(2.5) == [PullContribution(id_, A)]
+    assert report(script, A) == [PullContribution(id_, A)], "downloads overlap the grace window"
+    assert not round_of(script).admitted
+    script.wait(2.5)
+    assert round_of(script).admitted == (A,)
 
 
 def test_a_member_that_declines_is_not_waited_for() -> None:
     script, id_ = due(B)
     report(script, A)
-    assert script.hear(B, RoundDeclined(id_, "on another lineage")) == [PullContribution(id_, A)]
+    script.hear(B, RoundDeclined(id_, "on another lineage"))
+    assert round_of(script).admitted == (A,)
 
 
 def test_a_member_that_leaves_is_not_waited_for() -> None:
-    script, id_ = due(B)
+    script, _ = due(B)
     report(script, A)
-    assert script.hear(B, Left()) == [PullContribution(id_, A)]
+    script.hear(B, Left())
+    assert round_of(script).admitted == (A,)
 
 
 def test_our_own_learner_may_fail_too() -> None:
     script, id_ = due(B)
     report(script, B)
-    failed = events.ContributionFailed(id_, "the learner died")
-    assert script.do(failed) == [PullContribution(id_, B)]
+    script.do(events.ContributionFailed(id_, "the learner died"))
+    assert round_of(script).admitted == (B,)
     assert round_of(script).refused == {A: "the learner died"}
 
 
@@ -421,7 +425,7 @@ def test_a_merge_is_committed_told_and_given_to_the_learner() -> None:
     script.do(pulled(id_, A), pulled(id_, B))
     done = script.do(merged(id_))
     record = commit(done)
-    assert done == [CommitRecord(record), Send(B, Committed(record)), *done[2:]]
+    assert done[:2] == [CommitRecord(record), Send(B, Committed(record, route="stream"))]
     assert InstallFragment(0, 1) in done
     check_record(record, RUN, FakeSigner(A))
     assert (record.version, record.parent, record.tokens_total) == (1, GENESIS[0], 2000)
@@ -527,7 +531,9 @@ def test_a_member_that_never_catches_up_does_not_stop_the_merges() -> None:
     step(script, H // 2)
     assert script.node.state.registers[0].asked == B, "its records are asked for"
     script.do(events.RecordsFailed(B, 0, "silent"))
-    assert round_of(script).invited == (A,)
+    report(script, A)
+    script.wait(2.5)
+    assert round_of(script).admitted == (A,)
 
 
 # -------------------------------------------------------------------- coming to an agreement
