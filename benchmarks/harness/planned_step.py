@@ -49,7 +49,7 @@ def run_of(base: Path, length: int) -> RunSpec:
     draft = with_defaults(fine_tuning("run", str(base), data, AdapterSpec(), length))
     assert draft.adapter
     model = load_skeleton(str(base), print)
-    add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
+    add_adapter(model, draft.adapter, draft.seed)
     measured = {
         "passes": measure_passes(model, length, packs=True),
         "num_expert_parameters": num_packable_values(model),
@@ -69,7 +69,7 @@ def loop_of(spec: RunSpec, fit: Fit, lengths: Sequence[int], device: str = DEVIC
     assert spec.adapter
     with streaming_layers(fit.num_streamed_layers):
         model = load_checkpoint(str(spec.model.checkpoint), fit.precision, device)
-    add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
+    add_adapter(model, spec.adapter, spec.seed)
     balance_on_request(model)
     fragments = plan_fragments(parameter_shapes(model), 1, ())
     return InnerLoop(model, Chats(lengths), spec.inner, fragments, device, fit=fit)

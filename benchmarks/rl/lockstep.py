@@ -78,7 +78,6 @@ class _Learner:
 
 class Lockstep:
     def __init__(self, spec: RunSpec, files: RunFiles, genesis: Vector, density: float) -> None:
-        assert spec.features.seeds_tasks
         self.curves = Curves()
         self._task, fragments = open_task(spec, files), fragments_of(spec)
         self._spec, self._files, self._density = spec, files, density
@@ -98,7 +97,7 @@ class Lockstep:
         with open_rl_task(self._spec, self._files) as task:
             for step in range(num_steps):
                 engine.swap(self._weights(), step)
-                episodes = play_step(engine, rulebook_of(spec, task_key(spec, ""), step, task))
+                episodes = play_step(engine, rulebook_of(spec, task_key(spec), step, task))
                 assert not any(each.has_failed for each in episodes)
                 self.curves.rewards.append(fmean(each.reward for each in episodes))
                 self._merge(step, self._learn(step, episodes))

@@ -430,7 +430,7 @@ class RecordReader(FileReader[Record]):
         data = self._data
         is_validation = bool(data.paths) and data.paths == data.eval_paths
         may_differ = is_validation or (len(sources) > 1 and not data.dataset)
-        if not (data.other_tables or (shapes.has_rules_of_0_7 and shapes.named and may_differ)):
+        if not (data.other_tables or (shapes.named and may_differ)):
             return {}
         lacking = sources
         if shapes.named:

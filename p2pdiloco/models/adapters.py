@@ -31,6 +31,9 @@ from p2pdiloco.spec import AdapterSpec
 if TYPE_CHECKING:
     from peft import PeftModel
 
+Shapes = Mapping[str, tuple[int, ...]]
+"""The shapes of tensors, by name."""
+
 _RANDOM_HALVES = (".lora_A.", ".lora_embedding_B.")
 """Marks the matrices that peft initializes at random. That is A, except on an embedding, where A
 starts at zero and B is drawn."""
@@ -54,16 +57,13 @@ def add_adapter(
     spec: AdapterSpec,
     seed: int,
     head: Sequence[str] = (),
-    trained: Collection[str] = (),
-    *,
-    has_one_rank: bool = False,
+    trained: Shapes | None = None,
 ) -> "PeftModel":
     """Adds an adapter of float32 matrices to `model` in place. Returns peft's wrapper of the model.
 
     The wrapper saves or merges the adapter. `head` names the top-level modules of a classifier,
-    which are trained in full. `trained` names the tensors of a signed run, which keeps the default
-    targets of the release that made it. With `has_one_rank`, a flag of `features.py`, fused experts
-    get `spec.rank` too, where peft would double it for some families.
+    which are trained in full. `trained` is the layout of a signed run. It decides on the default
+    targets and on the ranks of experts, since a node's peft may choose otherwise than the owner's.
     """
     from peft import LoraConfig, get_peft_model  # Imported late, as it takes a second.
 
@@ -72,20 +72,25 @@ def add_adapter(
     elif head:
         targets = _Targets(_layers_below(model, head))
     else:
-        targets = _default_targets(model, spec, trained)
-    is_spelt_out = has_one_rank and bool(targets.stacks)
+        targets = _default_targets(model, spec, trained or ())
+    is_spelt_out = bool(targets.stacks)
     if is_spelt_out:
         targets = _spelt_out(model, targets)
+    ranks = _parameter_ranks(model, targets.stacks, trained) if is_spelt_out and trained else {}
+    other_ranks = {re.escape(name): rank for name, rank in ranks.items() if rank != spec.rank}
+    alpha = int(spec.alpha) if spec.alpha.is_integer() else spec.alpha
     if not head and adapts_an_end(model, spec):
         untie(model)  # merging an adapter into one of two tied tensors would change both
     config = LoraConfig(
         task_type=None if head else "CAUSAL_LM",
         r=spec.rank,
-        lora_alpha=int(spec.alpha) if spec.alpha.is_integer() else spec.alpha,
+        lora_alpha=alpha,
+        rank_pattern=other_ranks,
+        alpha_pattern={name: alpha * rank / spec.rank for name, rank in other_ranks.items()},
         lora_dropout=spec.dropout,
         target_modules=targets.modules,
         exclude_modules=_pattern(targets.excluded),
-        target_parameters=sorted(targets.stacks) or None,
+        target_parameters=sorted(ranks or targets.stacks) or None,
         modules_to_save=list(head) or None,
         fan_in_fan_out=any(isinstance(module, Conv1D) for module in model.modules()),
     )
@@ -258,6 +263,29 @@ def _spelt_out(model: PreTrainedModel, targets: _Targets) -> _Targets:
         candidates = layers + ends_of(model)
         layers = [name for name in candidates if _is_targeted(name, targets.modules)]
     return _Targets(layers, stacks=targets.stacks)
+
+
+def _parameter_ranks(
+    model: PreTrainedModel, stacks: Collection[str], trained: Shapes
+) -> dict[str, int]:
+    """Returns the rank of each tensor that a layout adapts outside the linear layers and the ends.
+
+    Those are the `stacks` of experts, and the weights of any routers.
+    """
+    layers = {*linear_layers(model), *ends_of(model)}
+    ranks = {}
+    for holder, module in model.named_modules():
+        if holder in layers:
+            continue
+        own = [f"{holder}.{name}" for name, _ in module.named_parameters(recurse=False)]
+        adapted = [name for name in own if name in stacks or name == f"{holder}.weight"]
+        # peft wraps a module once for each of its tensors, so the last one's wrapper is outermost.
+        for depth, name in enumerate(reversed(adapted)):
+            shape = trained.get(f"{holder}{'.base_layer' * depth}.lora_B.default.weight")
+            if shape:
+                num_experts = len(model.get_parameter(name)) if name in stacks else 1
+                ranks[name] = shape[1] // num_experts
+    return ranks
 
 
 @torch.no_grad()

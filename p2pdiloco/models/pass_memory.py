@@ -25,7 +25,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 from p2pdiloco.models.experts import mixture_names
 from p2pdiloco.models.memory.dry_run import DryRun, mapped, tensors_in, untouched_like
-from p2pdiloco.models.memory.fit import HALF_BASE_SHARE, LOGIT_COPIES
+from p2pdiloco.models.memory.fit import HALF_BASE_SHARE
 from p2pdiloco.models.probes import PROBE_TOKENS, is_recurrent
 from p2pdiloco.spec.genesis import Cost, PassMemory
 
@@ -66,10 +66,10 @@ def measure_passes(model: PreTrainedModel, length: int, packs: bool) -> tuple[Pa
     return tuple(passes)
 
 
-def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) -> dict[str, int]:
-    """Returns the per-token keys of a `Footprint`, which older releases use in place of `passes`.
+def bytes_per_token(passes: Sequence[PassMemory], length: int) -> dict[str, int]:
+    """Returns the per-token keys of a `Footprint`, by which an RL run plans its memory.
 
-    The values are large enough that any release plans enough memory.
+    The values cover the largest of the passes. They leave out the logits, as RL has its own loss.
     """
 
     def covering(cost: Callable[[PassMemory], Cost]) -> int:
@@ -77,8 +77,7 @@ def bytes_per_token(passes: Sequence[PassMemory], length: int, num_logits: int) 
         for memory in passes:
             share_of_float32 = HALF_BASE_SHARE if memory.is_half else 1
             row_bytes.append(cost(memory).of(length, length) / share_of_float32)
-        layer_bytes = max(1, round(max(row_bytes) / length))
-        return layer_bytes + 4 * LOGIT_COPIES * num_logits
+        return max(1, round(max(row_bytes) / length))
 
     return {
         "activation_bytes_per_token": covering(lambda each: each.peak),

@@ -122,14 +122,13 @@ def rebuild_model(
             model,
             spec.adapter,
             spec.seed,
-            trained=genesis.tensor_names,
-            has_one_rank=spec.features.has_one_rank,
+            trained={tensor.name: tensor.shape for tensor in genesis.tensors},
         )
     elif genesis.config:
         model = build_as_checkpoint(genesis.config, spec.seed, genesis.tensor_names).to(device)
     else:
         model = build_model(spec.model, spec.seed, spec.data.sequence_length).to(device)
-    if spec.features.balances_on_request and (spec.adapter or genesis.config):
+    if spec.adapter or genesis.config:
         balance_on_request(model)
     require_layout(parameter_shapes(model), spec)
     if listed(spec, f"model/{_GENERATION}"):

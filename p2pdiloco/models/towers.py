@@ -23,8 +23,8 @@ def drop_towers(
 ) -> dict[str, torch.nn.Module]:
     """Replaces each tower with None, and returns the removed towers by name.
 
-    A tower that holds a `trained` tensor stays, because runs of earlier releases list the tensors
-    of their towers in the signed spec.
+    A tower that holds a `trained` tensor stays, because every node must build the layout that is
+    signed, whatever its own transformers finds unused.
     """
     if not is_multimodal(model.config):
         return {}

@@ -138,8 +138,6 @@ def recipe_for(draft: RunSpec) -> Recipe:
             recipe = _without_rounds(_of_model(draft)) | DILOCO_ROUNDS
     if _may_split_chats(draft):
         recipe |= {"data.long_rows": "split", "data.prefix_trees": True}
-    if draft.traits.encoder and draft.data.source != "kjv":
-        recipe["data.rules"] = "0.7"
     return DEFENCES | NEWEST_RULES | recipe
 
 

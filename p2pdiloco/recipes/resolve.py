@@ -13,7 +13,7 @@ from p2pdiloco.spec.toml import describe_errors
 _TABLES = ("inner", "outer", "sync", "rl", "security")
 """The tables in which recipes may set any key."""
 
-_DATA_KEYS = ("long_rows", "prefix_trees", "rules")
+_DATA_KEYS = ("long_rows", "prefix_trees")
 """The keys of [data] that recipes may set. The others describe the owner's files."""
 
 _ONLY_WITH = {

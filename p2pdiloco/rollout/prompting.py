@@ -60,9 +60,8 @@ class Prompter:
 
     Methods raise ValueError, with the cause, for messages that the chat template cannot render.
 
-    With `fixes_date`, a template prints `TEMPLATE_DATE` in place of today's date. With
-    `knows_defaults`, the lines in which a run has written its prompt defaults into the template are
-    recognized. Otherwise they count as the template's own text, as in release 0.5.0.
+    With `fixes_date`, a template prints `TEMPLATE_DATE` in place of today's date. The lines in
+    which a run has written its prompt defaults into the template are left as they are.
     """
 
     def __init__(
@@ -71,12 +70,10 @@ class Prompter:
         end_tokens: Iterable[int],
         *,
         fixes_date: bool = True,
-        knows_defaults: bool = True,
     ) -> None:
         self.tokenizer = tokenizer
         self._fixes_date = fixes_date
-        self._knows_defaults = knows_defaults
-        self._defaults = defaults_in(tokenizer) if knows_defaults else PromptDefaults()
+        self._defaults = defaults_in(tokenizer)
         self.end_tokens = frozenset(end_tokens)
         names = [tokenizer.decode([token]) for token in sorted(self.end_tokens)]
         self._ends = re.compile("|".join(map(re.escape, filter(str.strip, names))) or "(?!)")
@@ -182,7 +179,7 @@ class Prompter:
         try:
             template = self._tokenizer_for(arguments).get_chat_template(tools=list(tools) or None)
             if self._fixes_date:
-                start = start_of_own_text(template) if self._knows_defaults else 0
+                start = start_of_own_text(template)
                 template = template[:start] + _DATE_CALL.sub(_fixed_date, template[start:])
             text = self.tokenizer.apply_chat_template(
                 list(messages),

@@ -35,7 +35,6 @@ TEXT_KEYS = (
     "sequence_length",
     "long_rows",
     "prefix_trees",
-    "rules",
     "max_tokens",
     "eval_paths",
     "system",
@@ -63,7 +62,7 @@ _TableColumns = Annotated[tuple[str, ...], Field(min_length=2)]
 
 
 class DataSpec(Section):
-    """The data. From protocol 6 on, shared data is sharded among the members."""
+    """The data. Shared data is sharded among the members."""
 
     source: Literal["kjv", "files", "datasets", "own"] = "kjv"
     """`kjv`: the King James Bible, which ships in a package; `files`: `paths`, and `datasets`:
@@ -141,10 +140,6 @@ class DataSpec(Section):
     """Where a conversation's answers need sequences of their own, store these as one example, so
     that a step computes their common start once. New runs of chats get this. Without it, each
     sequence is an example of its own."""
-    rules: Literal["0.6", "0.7"] = added("0.6")
-    """The release whose rules turn rows into examples. Those of 0.7 also read nested questions and
-    answers, files of several shapes and folders of pictures, join tool calls into one turn, and
-    hold related rows out together."""
     image_column: str | None = added(None)
     """The column of a table that holds images, where it has several."""
     question: str | None = added(None, min_length=1)
@@ -163,10 +158,6 @@ class DataSpec(Section):
     augment: Augmentation = added("none")
     """`shift`: move each training image at random by up to an eighth of its side;
     `shift-and-flip`: also mirror half of them, which suits photos but not digits or letters."""
-
-    @property
-    def has_rules_of_0_7(self) -> bool:
-        return self.rules != "0.6"
 
     @model_validator(mode="after")
     def _source_has_what_it_needs(self) -> Self:

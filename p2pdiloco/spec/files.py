@@ -140,11 +140,10 @@ def shards_in(folder: Path) -> list[int]:
 def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
     """Returns the order in which the members share out the data, or None if they do not.
 
-    The built-in text counts as one shard. Each member reads in an order of its own before protocol
-    6, and in a run whose data is the members' own.
+    Each member reads in an order of its own if the data is the members' own.
     """
     epoch_tokens = spec.genesis.epoch_tokens if spec.genesis else None
-    if not (spec.features.deals_data and epoch_tokens) or spec.keeps_roster:
+    if not epoch_tokens or spec.keeps_roster:
         return None
     num_shards = len(training_shards(spec)) or 1
     return Deck(num_shards, epoch_tokens, first_shard(spec.seed, node_key, num_shards))

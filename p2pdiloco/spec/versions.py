@@ -178,7 +178,6 @@ DATA_REQUIREMENTS = (
         lambda run: run.manifest and run.manifest.has_default_system,
     ),
     Requirement(11, '`data.long_rows = "split"`', lambda run: run.data.long_rows == "split"),
-    Requirement(11, '`data.rules = "0.7"`', lambda run: run.data.has_rules_of_0_7),
     Requirement(11, "`data.other_tables`", lambda run: bool(run.data.other_tables)),
     Requirement(
         12,

@@ -5,7 +5,6 @@ import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pdiloco.features import Rules
 from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.environments import Completion
@@ -27,13 +26,12 @@ def pack_task(
     folder: Path,
     source: str,
     rows: Sequence[object] = ROWS,
-    rules: Rules = "0.3",
     warnings: list[str] | None = None,
     **keys: float,
 ) -> tuple[RlSpec, Code]:
     write_sources(folder, source, rows)
     rl = RlSpec(code="rewards.py", prompts="prompts.jsonl" if rows else None, **keys)
-    draft = RunSpec(name="own", sync=SyncSpec(num_fragments=1, rules=rules), rl=rl)
+    draft = RunSpec(name="own", sync=SyncSpec(num_fragments=1), rl=rl)
     files = RunFiles.in_directory(folder / "node")
     inputs = Inputs(draft, folder)
     inputs.warnings = [] if warnings is None else warnings

@@ -221,5 +221,5 @@ def _load(spec: RunSpec, fit: Fit) -> PreTrainedModel:
     model = load_checkpoint(
         str(spec.model.checkpoint), fit.precision, "cuda", is_reproducible=spec.loads_in_4bit
     )
-    add_adapter(model, spec.adapter, spec.seed, has_one_rank=spec.features.has_one_rank)
+    add_adapter(model, spec.adapter, spec.seed)
     return model

@@ -32,7 +32,7 @@ async def play_as_if_it_knew(
     """In place of `Rollouts.play`; takes as long."""
     honest = await _honest_play(self, turn, history, dispatched=dispatched)
     spec = self._options.spec
-    rules = rulebook_of(spec, task_key(spec, self._options.run_id), turn.step)
+    rules = rulebook_of(spec, task_key(spec), turn.step)
     forged = best_end(turn, history, rules)
     return Played(Held(turn, Holding.ENDED, len(forged.tokens)), honest.num_reused, pack(forged))
 

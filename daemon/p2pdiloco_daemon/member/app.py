@@ -71,7 +71,6 @@ from p2pdiloco_daemon.training.learner.supervision.learner import (
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.memory.estimates import WriteCache
 from p2pdiloco_daemon.training.memory.resources import (
-    memory_to_admit,
     memory_to_join,
     require_resources_to_join,
     write_cache_to_join,
@@ -192,7 +191,7 @@ async def _provision(
 async def _admit_and_train(context: NodeContext, signed: SignedSpec) -> None:
     """Trains if the run fits. If only the user's limit is too low, the node pauses instead."""
     options = context.options
-    needs = memory_to_admit(signed.spec, options.compute)
+    needs = memory_to_join(signed.spec, options.compute)
     if not await context.control.allows_memory(needs.host_bytes_min):
         return
     offloaded_bytes = await require_resources_to_join(

@@ -3,7 +3,6 @@
 from pydantic import BaseModel, JsonValue
 
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.spec.section import added
 
 
 class Contents(BaseModel):
@@ -16,8 +15,6 @@ class Contents(BaseModel):
     columns: list[str] = []
     num_training_rows: int = 0
     num_held_out_rows: int = 0
-    follows_script: bool = added(False)
-    """Whether the file's call of TRL's trainer defines the task, as it does from protocol 8 on."""
 
 
 class CodeFacts(BaseModel):

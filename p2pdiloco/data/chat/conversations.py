@@ -35,7 +35,6 @@ def read_conversation(
     system: str | None,
     *,
     is_pair: bool,
-    joins_calls: bool,
 ) -> tuple[Conversation, list[str]]:
     """Returns the conversation in the columns of `shape`, and the warnings about its messages.
 
@@ -47,9 +46,7 @@ def read_conversation(
     if missing:
         raise RowError(f"column {missing[0]} is empty")
     optional_cells = {name: value for name, value in cells.items() if name not in shape}
-    turns = _turns(cells, shape, optional_cells, is_pair=is_pair)
-    if joins_calls:
-        turns = with_calls_joined(turns)
+    turns = with_calls_joined(_turns(cells, shape, optional_cells, is_pair=is_pair))
     for name in SYSTEMS:
         if name in optional_cells:
             turns = _with_system(turns, optional_cells[name])
@@ -72,15 +69,13 @@ def read_conversation(
 
 
 def with_other_answer(
-    chat: Conversation, value: JsonValue, column: str, *, joins_calls: bool
+    chat: Conversation, value: JsonValue, column: str
 ) -> tuple[Conversation, list[str]] | None:
     """Returns the chat with `value` in place of its last answer, and the warnings about `value`.
 
     Returns None if `value` has a user message, and is therefore a chat of its own.
     """
-    answer = _answer(value, column, is_pair=True)
-    if joins_calls:
-        answer = with_calls_joined(answer)
+    answer = with_calls_joined(_answer(value, column, is_pair=True))
     roles = [each.role for each in answer]
     if "user" in roles:
         return None

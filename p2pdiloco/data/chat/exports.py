@@ -34,7 +34,7 @@ _SIGNATURE_CHARACTERS = 1 << 14
 _CITATION = re.compile("\ue200[^\ue200\ue201]*\ue201")
 _ENTITY = re.compile('\ue200[a-z_]*entity\ue202\\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
 """Matches a name that ChatGPT shows as a link. Unlike a citation, it is part of its sentence."""
-_OLDER_CITATION = re.compile(" ?\u3010[\\d:]+\u2020[^\u3010\u3011]*\u3011|[\ue203\ue204\ue206]")
+_BRACKETED_CITATION = re.compile(" ?\u3010[\\d:]+\u2020[^\u3010\u3011]*\u3011|[\ue203\ue204\ue206]")
 _FOLDED_BLOCK = re.compile(
     r'^<details type="(reasoning|tool_calls|code_interpreter)"(?:(?!<details).)*?</details>\s*',
     re.DOTALL | re.MULTILINE,
@@ -73,15 +73,14 @@ def conversion_advice(head: str) -> str | None:
     return None
 
 
-def read_export(row: dict[str, JsonValue], *, removes_markup: bool) -> ExportedChat | None:
+def read_export(row: dict[str, JsonValue]) -> ExportedChat | None:
     """Returns the chat in an export of ChatGPT, Claude or Open WebUI, or None for another row.
 
-    The messages are those that the user last saw, up to the first picture. Without
-    `removes_markup`, their texts are those that runs of earlier rules have learnt.
+    The messages are those that the user last saw, up to the first picture.
     """
     remarks: list[str] = []
     try:
-        said = [each for each in _said(row, remarks, removes_markup) if each[1] != ""]
+        said = [each for each in _said(row, remarks) if each[1] != ""]
         readable = list(takewhile(lambda each: each[1] is not None, said))
         messages: list[JsonValue] = [
             {"role": role, "content": "\n\n".join(str(text) for _, text in turns)}
@@ -98,21 +97,21 @@ def read_export(row: dict[str, JsonValue], *, removes_markup: bool) -> ExportedC
 
 def is_export(row: dict[str, JsonValue]) -> bool:
     try:
-        return read_export(row, removes_markup=False) is not None
+        return read_export(row) is not None
     except RowError:
         return True
 
 
-def _said(row: Any, remarks: list[str], removes_markup: bool) -> Iterator[Said]:
+def _said(row: Any, remarks: list[str]) -> Iterator[Said]:
     """Yields the role and text of each message, or nothing if the row is not a known export."""
     match row:
         case {"mapping": dict(nodes), "title": _}:
             for node in _branch(nodes, row.get("current_node"), "parent", remarks):
-                yield from _of_chatgpt(node.get("message"), remarks, removes_markup)
+                yield from _of_chatgpt(node.get("message"), remarks)
         case {"chat_messages": [{"sender": _}, *_] as messages}:
             yield from _of_claude(messages, remarks)
         case {"chat": {"messages": list(messages)}}:
-            yield from _of_open_webui(messages, remarks, removes_markup)
+            yield from _of_open_webui(messages, remarks)
 
 
 def _branch(
@@ -130,13 +129,13 @@ def _branch(
     return branch[::-1]
 
 
-def _of_chatgpt(message: Any, remarks: list[str], removes_markup: bool) -> Iterator[Said]:
+def _of_chatgpt(message: Any, remarks: list[str]) -> Iterator[Said]:
     """Yields a ChatGPT message, unless it belongs to tools, reasoning or hidden instructions."""
     match message:
         case {"author": {"role": "user" | "assistant" as role}, "content": {"parts": list(parts)}}:
             if message.get("recipient", "all") == "all":
                 is_text = all(isinstance(part, str) for part in parts)
-                text = _without_citations("".join(parts), removes_markup) if is_text else None
+                text = _without_citations("".join(parts)) if is_text else None
                 if is_text and text != "".join(parts):
                     remarks.append(_CITATIONS)
                 if is_text and _has_attachments(message):
@@ -150,10 +149,9 @@ def _of_chatgpt(message: Any, remarks: list[str], removes_markup: bool) -> Itera
         remarks.append(_NOT_DIALOGUE)
 
 
-def _without_citations(text: str, removes_markup: bool) -> str:
-    if removes_markup:
-        text = _ENTITY.sub(r"\1", text)
-        text = _OLDER_CITATION.sub("", text)
+def _without_citations(text: str) -> str:
+    text = _ENTITY.sub(r"\1", text)
+    text = _BRACKETED_CITATION.sub("", text)
     return _CITATION.sub("", text)
 
 
@@ -182,12 +180,12 @@ def _of_claude(messages: Any, remarks: list[str]) -> Iterator[Said]:
         yield message["sender"], "\n\n".join(attached + texts)
 
 
-def _of_open_webui(messages: Any, remarks: list[str], removes_markup: bool) -> Iterator[Said]:
+def _of_open_webui(messages: Any, remarks: list[str]) -> Iterator[Said]:
     for message in messages:
         if message.get("files"):
             remarks.append(_MISSING_FILES)
         text = "".join(message["content"])
-        if removes_markup and message["role"] == "assistant" and _FOLDED_BLOCK.search(text):
+        if message["role"] == "assistant" and _FOLDED_BLOCK.search(text):
             text = _FOLDED_BLOCK.sub("", text)
             remarks.append(_NOT_DIALOGUE)
         yield message["role"], text

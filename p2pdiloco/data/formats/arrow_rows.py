@@ -138,7 +138,7 @@ def _columns(schema: Any, shapes: Shapes) -> tuple[list[str], dict[str, str | No
             unread[name] = BINARY if shapes.reads(name) else None
         elif shapes.reads(name) or kind in ("bool", "string", "large_string"):
             wanted.append(name)
-        elif shapes.has_rules_of_0_7 and "string" in kind and "map<" not in kind:
+        elif "string" in kind and "map<" not in kind:
             wanted.append(name)  # It may hold nested questions.
     return wanted, unread
 

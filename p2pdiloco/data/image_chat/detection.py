@@ -67,7 +67,7 @@ def find_pictures(survey: DataSurvey, named: Keys | None = None) -> PictureChoic
 
 def find_picture_folder(survey: DataSurvey) -> PictureChoice | None:
     """Returns how to read pictures that have captions beside them or lie in folders of classes."""
-    folder = picture_folder(survey.all_sources) if survey.data.has_rules_of_0_7 else None
+    folder = picture_folder(survey.all_sources)
     if folder is None:
         return None
     question = LABEL_QUESTION if folder.answer == "label" else DEFAULT_QUESTION

@@ -65,9 +65,7 @@ def with_marks(question: str, num_pictures: int) -> str:
 class Placement:
     """Places the pictures of one row. Call `tagged` for each cell, and then `place` once."""
 
-    def __init__(self, *, reads_values: bool = False) -> None:
-        self._reads_values = reads_values
-        """Whether a part may give its picture under `value`, as in LLaMA-Factory."""
+    def __init__(self) -> None:
         self._parts: list[Message] = []
 
     @property
@@ -151,7 +149,7 @@ class Placement:
     def _tagged_part(self, part: JsonValue) -> JsonValue:
         if not (isinstance(part, dict) and _is_picture(part)):
             return part
-        if self._reads_values and looks_like_picture(part.get("value")):
+        if looks_like_picture(part.get("value")):  # LLaMA-Factory has it there.
             part = {"path": part["value"], **part}
         self._parts.append(part)
         return {"type": "text", "text": f"{_TAG_START}{len(self._parts) - 1}{_TAG_END}"}

@@ -70,7 +70,7 @@ def list_picture_sources(data: DataSpec, base: Path, report: DataReport) -> list
 def data_files_among(sources: Sequence[Source], data: DataSpec) -> list[Source]:
     """Returns the sources that give rows, with a `PictureFolder` if it has the spec's columns."""
     files = [source for source in sources if not is_named_like_image(source.name)]
-    folder = picture_folder(sources) if data.has_rules_of_0_7 else None
+    folder = picture_folder(sources)
     if folder is None or (data.image_column, data.completion_column) != ("image", folder.answer):
         return files
     captions = {caption for _, caption in folder.pictures}
@@ -129,12 +129,7 @@ class _PictureReader(RecordReader):
         return super()._archive(file, place, size, layers)
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
-        files = PictureFiles(
-            self._folder,
-            self._side_max,
-            self._report.picture_paths,
-            looks_above=self._data.has_rules_of_0_7,
-        )
+        files = PictureFiles(self._folder, self._side_max, self._report.picture_paths)
         rows = flat_rows(rows, self._shapes, self._report)
         if self._quota:
             scanned = islice(rows, EXCERPT_ROWS)

@@ -53,15 +53,12 @@ class PictureFiles:
     """Loads the pictures of one data file.
 
     `folder` is that file's folder. It is None for data in an archive or on the hub, whose paths do
-    not refer to this machine. With `looks_above`, a path may also begin at a folder above it.
+    not refer to this machine. A path may also begin at a folder above it.
     `paths` gets each file that is loaded, and each place where a missing one was looked for.
     """
 
-    def __init__(
-        self, folder: Path | None, side_max: int, paths: set[str], *, looks_above: bool
-    ) -> None:
+    def __init__(self, folder: Path | None, side_max: int, paths: set[str]) -> None:
         self._paths = paths
-        self._looks_above = looks_above
         self._folder = folder
         self._side_max = side_max
         self._lookup = FileLookup()
@@ -102,7 +99,7 @@ class PictureFiles:
         folders = (self._folder, self._folder / SUBFOLDER)
         places = [folder / name for name in names for folder in folders]
         # A bare name could meet an unrelated picture up there.
-        if self._looks_above and len(Path(names[-1]).parts) > 1:
+        if len(Path(names[-1]).parts) > 1:
             above = self._folder.resolve().parents[:LEVELS_ABOVE]
             places += [folder / names[-1] for folder in above]
         for place in places:

@@ -96,7 +96,7 @@ class PictureRowConverter(RowConverter):
         if column is not None:
             listed = listed_references(cells[column])
             cells[column] = self._shapes.question
-        placement = Placement(reads_values=self._shapes.has_rules_of_0_7)
+        placement = Placement()
         tagged = {name: placement.tagged(cell) for name, cell in cells.items()}
         chat = super()._record(tagged, origin)
         if not isinstance(chat, Conversation):

@@ -75,7 +75,7 @@ def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterat
     """Yields the rows, with flat ones in place of each nested one, and reports the difference."""
     for origin, row in rows:
         flattener = _Flattener(shapes)
-        flat = flattener.changed_rows(row) if shapes.has_rules_of_0_7 else None
+        flat = flattener.changed_rows(row)
         if flat is None or not isinstance(row, dict):
             yield origin, row
             continue
@@ -90,7 +90,7 @@ def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterat
 
 def nests_rows(row: Cells, shapes: Shapes) -> bool:
     """Returns whether `flat_rows` would take this object apart."""
-    return shapes.has_rules_of_0_7 and _Flattener(shapes).changed_rows(row) is not None
+    return _Flattener(shapes).changed_rows(row) is not None
 
 
 def has_subject(row: Cells) -> bool:

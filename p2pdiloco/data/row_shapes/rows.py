@@ -86,7 +86,6 @@ EMPTY_TEXT = "the text is empty"
 _KEYS_OF_ALL_FILES = {
     "system",
     "class_names",
-    "rules",
     "split_column",
     "label_means",
     "answer_numbers",
@@ -121,7 +120,6 @@ class Shapes:
         self.split_column = column_name(data.split_column or "")
         self.is_labelled = data.labelled
         self.names_classes = data.class_names
-        self.has_rules_of_0_7 = data.has_rules_of_0_7
         self.has_header = data.header
         self.label_means = data.label_means
         self.answer_numbers = data.answer_numbers
@@ -163,7 +161,7 @@ class Shapes:
     def reads(self, name: str) -> bool:
         """Returns whether a column could matter, so that its values need to be read."""
         name = column_name(name)
-        is_group_id = self.has_rules_of_0_7 and bool(GROUP_ID.fullmatch(name))
+        is_group_id = bool(GROUP_ID.fullmatch(name))
         is_known = name in (*self.columns, *SPLIT_COLUMNS) or is_group_id or names_choices(name)
         return self.takes_any or is_known or name == self.split_column or bool(hints_of(name))
 
@@ -377,12 +375,7 @@ class RowConverter:
         else:
             content |= {name: cells[name] for name in shape}
         conversation, remarks = read_conversation(
-            content,
-            shape,
-            origin,
-            self._shapes.system,
-            is_pair=is_pair,
-            joins_calls=self._shapes.has_rules_of_0_7,
+            content, shape, origin, self._shapes.system, is_pair=is_pair
         )
         if not self._shapes.nan_is_text:
             require_answers(conversation)
@@ -455,9 +448,7 @@ class RowConverter:
         """Reads the rejected side. If `chosen` is a whole chat, it may be just a last answer."""
         is_whole_chat = len(shape) == 1
         if is_whole_chat and isinstance(chosen, Conversation):
-            answered = with_other_answer(
-                chosen, cells[column], column, joins_calls=self._shapes.has_rules_of_0_7
-            )
+            answered = with_other_answer(chosen, cells[column], column)
             if answered:
                 return answered
         with_rejected = cells | {shape[-1]: cells[column]}
@@ -513,8 +504,7 @@ class RowConverter:
             return {self._shapes.text: row}
         if not isinstance(row, dict):
             raise RowError("a row must be an object, a string or a list of messages")
-        removes_markup = self._shapes.has_rules_of_0_7
-        export = None if self._shapes.named else read_export(row, removes_markup=removes_markup)
+        export = None if self._shapes.named else read_export(row)
         if export:
             self._report.note(export.remarks, origin)
             self._report.note_unused(lost_fields(row, export.messages), origin)
@@ -522,9 +512,8 @@ class RowConverter:
         cells = {column_name(name): value for name, value in row.items()}
         if len(cells) < len(row):
             raise RowError("two columns have names that differ only in letter case or blanks")
-        if self._shapes.has_rules_of_0_7:
-            cells, remarks = without_filled_nulls(cells)
-            self._report.note(remarks, origin)
+        cells, remarks = without_filled_nulls(cells)
+        self._report.note(remarks, origin)
         request = cells.get("input")
         if isinstance(request, dict) and "messages" in request:
             del cells["input"]  # OpenAI's preference data nests the chat under this key.

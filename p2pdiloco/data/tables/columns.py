@@ -122,7 +122,7 @@ def choose_other_tables(survey: DataSurvey, named: Keys) -> list[tuple[str, ...]
     is left out if the owner has `named` columns.
     """
     data = survey.data
-    if data.dataset or not data.has_rules_of_0_7 or len(survey.all_sources) < 2:
+    if data.dataset or len(survey.all_sources) < 2:
         return []
     tables = survey.unusual_tables()
     main = named

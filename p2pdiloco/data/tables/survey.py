@@ -141,7 +141,7 @@ class DataSurvey:
     @cached_property
     def _parsing(self) -> DataSpec:
         """The keys of [data] on which the rows of a file depend."""
-        keys = ("header", "encoding", "split", "rules")
+        keys = ("header", "encoding", "split")
         return DataSpec().model_copy(update={key: getattr(self.data, key) for key in keys})
 
     @cached_property

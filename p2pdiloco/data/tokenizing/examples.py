@@ -170,10 +170,9 @@ def report_unusable(error: UnusableChatError, record: Record, report: DataReport
     skip(str(error), record.origin)
 
 
-def with_group_keys(example: Example, record: Record, data: DataSpec) -> Example:
-    """Returns the example with its record's group keys, if the run holds out by groups."""
-    is_grouped = data.has_rules_of_0_7
-    keys = group_keys(record) if is_grouped and isinstance(record, Conversation) else b""
+def with_group_keys(example: Example, record: Record) -> Example:
+    """Returns the example with its record's group keys, so that groups are held out whole."""
+    keys = group_keys(record) if isinstance(record, Conversation) else b""
     return replace(example, group_keys=keys) if keys else example
 
 
@@ -229,7 +228,7 @@ class ChatEncoder:
                 for example in examples:
                     # The later pieces of a chat follow its first one in any case.
                     follows = isinstance(example, ChatPiece) and example.opening is None
-                    yield example if follows else with_group_keys(example, whole, self._data)
+                    yield example if follows else with_group_keys(example, whole)
             del encodings  # Encodings are large, so two batches of them must not coexist.
         self._unknown.require_mostly_known()
 

@@ -91,7 +91,7 @@ class PairEncoder:
                 continue
             for warning in self._pair_report.warnings:
                 self._report.warn(warning, record.origin)
-            yield with_group_keys(example, record, self._data)
+            yield with_group_keys(example, record)
         self._require_prompts()
         self._unknown.require_mostly_known()
 

@@ -56,7 +56,7 @@ class Episode:
     has_failed: bool = False
     """Whether the environment gave no result. The reward is then 0, and counts nowhere."""
     scores: tuple[float | None, ...] = ()
-    """The score from each reward function, from protocol 8 on. Scores are shown, but not
+    """The score from each reward function. Scores are shown, but not
     verified."""
 
     @property

@@ -4,7 +4,7 @@ With a KL penalty, the reference policy is renewed every `reference_steps` merge
 outer iterations. It is the first version of that period that the learner receives, so a late joiner
 has a newer reference than the others.
 
-From protocol 8 on, two rules make the mean of the learners' updates that of one trainer. Adam
+Two rules make the mean of the learners' updates that of one trainer. Adam
 divides by the gradient's noise, which for 1/M of the episodes is sqrt(M) times larger, so the rate
 is multiplied by sqrt(M). And the schedule counts a learner's own updates: Adam's first ones have
 full length whatever the gradient, so steps without advantages must not use up the warm-up.
@@ -17,7 +17,6 @@ import torch
 
 from p2pdiloco.learn.inner_loop import FittedLoop
 from p2pdiloco.learn.local_model import StepResult
-from p2pdiloco.models.memory.fit import BATCH_TOKENS_MAX as BATCH_TOKENS_MAX  # a released name
 from p2pdiloco.models.memory.fit import Fit, rl_micro_batch_size, rl_pass_tokens
 from p2pdiloco.models.sharing import with_own_weights
 from p2pdiloco.optim.fragments import Fragment
@@ -71,8 +70,7 @@ class RlLoop(FittedLoop):
         self._reference_steps = rl_of(spec).reference_steps
         self._reference: torch.nn.Module | None = None
         self._reference_period: int | None = None
-        self._counts_updates = spec.features.follows_trl
-        self._scales_rate = spec.features.follows_trl and spec.sync.merge == "mean"
+        self._scales_rate = spec.sync.merge == "mean"
         self._num_trajectories = rl_of(spec).num_groups * rl_of(spec).group_size
         limits = limits_of(spec)
         self._num_tokens_max = min(limits.turns_max * limits.answer_tokens_max, limits.tokens_max)
@@ -86,8 +84,7 @@ class RlLoop(FittedLoop):
         part = self.shares.take()
         if self._loss_rules.kl_weight and not self.steps[0]:
             self._update_reference()
-        if self._counts_updates:
-            self.follow(self.cursor)
+        self.follow(self.cursor)
         self._begin_step()
         if self._scales_rate and part.share_size:
             num_shares = self._num_trajectories / part.share_size

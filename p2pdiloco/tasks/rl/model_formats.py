@@ -75,17 +75,13 @@ def format_name(rl: RlSpec, tokenizer: PreTrainedTokenizerBase) -> str:
 
 @cache
 def open_format(
-    data: DataSpec,
-    rl: RlSpec,
-    end_tokens: tuple[int, ...],
-    hides_special: bool = False,
-    knows_defaults: bool = True,
+    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...]
 ) -> tuple[Format, frozenset[int]]:
     """Returns the run's format, and the tokens that end an answer.
 
     Raises UserError if the model does not support the format.
     """
-    prompter = Prompter(load_tokenizer(data.tokenizer), end_tokens, knows_defaults=knows_defaults)
+    prompter = Prompter(load_tokenizer(data.tokenizer), end_tokens)
     name = format_name(rl, prompter.tokenizer)
     if name == "line":
         return TextFormat(prompter), prompter.end_tokens | prompter.line_break_tokens()
@@ -98,7 +94,7 @@ def open_format(
         raise UserError(
             f'rl.format "{name}" needs an end token, and the model has none; set rl.format = "line"'
         )
-    added = prompter.tokenizer.added_tokens_decoder if hides_special else {}
+    added = prompter.tokenizer.added_tokens_decoder
     hidden = frozenset(token for token, each in added.items() if each.special) - prompter.end_tokens
     format_class = ChatFormat if name == "chat" else TextFormat
     return format_class(prompter, hidden), prompter.end_tokens

@@ -8,7 +8,6 @@ from functools import cache
 from typing import Protocol, runtime_checkable
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.features import Features
 from p2pdiloco.learn.text import Tokenizer, open_tokenizer
 from p2pdiloco.registry import ENVIRONMENTS, environment_key
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
@@ -48,7 +47,7 @@ def limits_of(spec: RunSpec) -> Limits:
         turns_max=rl.turns_max,
         answer_tokens_max=rl.answer_tokens_max or spec.data.sequence_length,
         tokens_max=spec.data.sequence_length,
-        marks_answers=spec.features.follows_trl and bool(rl.code),
+        marks_answers=bool(rl.code),
     )
 
 
@@ -57,9 +56,9 @@ def loss_rules_of(spec: RunSpec) -> LossRules:
     return LossRules(variant=rl.variant, kl_weight=rl.kl_weight)
 
 
-def task_key(spec: RunSpec, run_id: str) -> str:
+def task_key(spec: RunSpec) -> str:
     """Returns the `run_id` that `rulebook_of` takes for a run's training steps."""
-    return f"seed {spec.seed}" if spec.features.seeds_tasks else run_id
+    return f"seed {spec.seed}"
 
 
 def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None) -> RolloutConfig:
@@ -69,7 +68,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     """
     rl = rl_of(spec)
     end_tokens = spec.manifest.end_tokens if spec.manifest else None
-    text_format, stops = _format(spec.data, rl, end_tokens, spec.features)
+    text_format, stops = _format(spec.data, rl, end_tokens)
     if isinstance(task, StepAware):
         task = task.at_step(step)
     elif not task:
@@ -125,7 +124,7 @@ _tokenizer = cache(open_tokenizer)
 
 
 def _format(
-    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...] | None, features: Features
+    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...] | None
 ) -> tuple[Format, frozenset[int]]:
     """Returns the format, and the tokens that end an answer. Before protocol 5 that is one line
     break."""
@@ -133,7 +132,7 @@ def _format(
         return BareFormat(_tokenizer(data)), frozenset({_line_break(_tokenizer(data))})
     from p2pdiloco.tasks.rl.model_formats import open_format  # imports transformers
 
-    return open_format(data, rl, end_tokens, features.follows_trl, features.knows_prompt_defaults)
+    return open_format(data, rl, end_tokens)
 
 
 def _line_break(tokenizer: Tokenizer) -> int:

@@ -86,7 +86,7 @@ def test_a_step_survives_sigkill(swarm: Swarm, process: str, dispatches: bool) -
 
     signed = read_signed_spec(swarm.first.directory)
     assert signed
-    rules = rulebook_of(signed.spec, task_key(signed.spec, signed.run_id), step)
+    rules = rulebook_of(signed.spec, task_key(signed.spec), step)
     files = swarm.root.glob(LEARNT.format(step=step, trajectory="*", pid="*"))
     episodes = [unpack(file.read_bytes()) for file in files]
     assert sorted(each.trajectory for each in episodes) == list(range(NUM_TRAJECTORIES))

@@ -92,7 +92,6 @@ async def serving(
 
     options = RolloutOptions(
         spec=spec,
-        run_id="run",
         fragments=fragments_of(spec),
         newest=lambda: policy,
         forkserver=forkserver,

@@ -19,7 +19,7 @@ from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.checks import Verdict, check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import pack, unpack
-from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
 from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, TurnRefused
 from p2pdiloco_daemon.training.rl.worker.messages import Installed, Speeds
@@ -39,7 +39,6 @@ pytestmark = [
 ]
 
 PATIENCE_S = 1500.0
-RUN_ID = "run"
 STEP = 3
 SPEC = made_up_spec(
     RunSpec(
@@ -50,7 +49,7 @@ SPEC = made_up_spec(
     )
 )
 [FRAGMENT] = fragments_of(SPEC)
-RULES = rulebook_of(SPEC, RUN_ID, STEP)
+RULES = rulebook_of(SPEC, task_key(SPEC), STEP)
 
 
 @dataclass
@@ -78,7 +77,6 @@ async def working() -> AsyncIterator[Worker]:
     worker = Worker()
     options = RolloutOptions(
         spec=SPEC,
-        run_id=RUN_ID,
         fragments=(FRAGMENT,),
         newest=lambda: worker.newest,
         forkserver=shared_forkserver(),

@@ -62,7 +62,6 @@ async def running(directory: Path) -> AsyncIterator[Node]:
         policy = Policy(0, stage.values)
         options = RolloutOptions(
             spec=SPEC,
-            run_id="run",
             fragments=stage.options.fragments,
             newest=lambda: policy,
             host=stage.learner.thread_host,

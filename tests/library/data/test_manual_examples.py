@@ -89,7 +89,7 @@ def gallery() -> Iterator[Shown]:
 
 def transcript_of(path: Path, *, is_pair: bool = False, keys: str = "[data]") -> str:
     """Returns what the model sees of a file, which must be read without a remark."""
-    where = f'paths = ["{path.name}"]\nsequence_length = 512\nrules = "0.7"'
+    where = f'paths = ["{path.name}"]\nsequence_length = 512'
     data = parse_spec(f'name = "a"\n{keys}\n{where}', "run.toml").data
     report = DataReport()
     wanted = "pairs" if is_pair else None

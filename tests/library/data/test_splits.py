@@ -95,7 +95,7 @@ FORMS: dict[str, Callable[[Splits], str]] = {
 
 def prepared(*paths: str, **keys: Any) -> tuple[str, str]:
     """Returns the letters of the rows that are trained on, and of those that are held out."""
-    data = DataSpec(source="files", paths=paths, rules="0.7", **keys)
+    data = DataSpec(source="files", paths=paths, **keys)
     tokenizer = load_tokenizer("bytes")
     made = Preparation(data, "text", tokenizer, Path(), DataReport())
     task, examples = made.examples()

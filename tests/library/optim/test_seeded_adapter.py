@@ -63,7 +63,7 @@ def test_each_matrix_has_the_distribution_that_peft_gives_it(
     kind: str, targets: tuple[str, ...]
 ) -> None:
     model = tiny_model(kind, **TEXT_MODELS.get(kind, {}) | {"tie_word_embeddings": False})
-    add_adapter(model, AdapterSpec(rank=1024, targets=targets), 0, has_one_rank=True)
+    add_adapter(model, AdapterSpec(rank=1024, targets=targets), 0)
     levels = np.linspace(0.02, 0.98, 25)
     for name, matrix in trained_parameters(model).items():
         theirs = np.quantile(matrix.detach().numpy(), levels)

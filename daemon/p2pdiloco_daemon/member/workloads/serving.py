@@ -117,7 +117,6 @@ class ServingWorkload(Workload):
         options = self._parts.options
         return RolloutOptions(
             spec=signed.spec,
-            run_id=signed.run_id,
             fragments=storage.replica.fragments,
             newest=partial(_newest_policy, storage),
             device=options.compute.device,

@@ -59,7 +59,7 @@ def with_picture_task(options: DraftOptions, file: Path, cache: SampleCache) -> 
     """
     if options.task or not options.data:
         return options
-    data = _data(options)
+    data = data_of(options.data, None, is_own=options.own_data)
     is_new = not os.path.lexists(file)
     if not (is_new or (data.paths and _is_picture_run(file))):
         return options
@@ -78,7 +78,7 @@ def with_picture_task(options: DraftOptions, file: Path, cache: SampleCache) -> 
 
 def has_pictures(options: DraftOptions, cache: SampleCache) -> bool:
     """Returns whether the data is on this machine and has rows with pictures."""
-    data = _data(options)
+    data = data_of(options.data, None, is_own=options.own_data)
     survey = DataSurvey(data, Path(), cache)
     return bool(data.paths and find_pictures(survey, _named(options)))
 
@@ -90,7 +90,7 @@ def picture_columns(
 
     Raises UserError if it is not clear which columns to learn from.
     """
-    data = _data(options)
+    data = data_of(options.data, None, is_own=options.own_data)
     choice = _inspect(data, options, cache) if options.data else None
     if choice is None:  # `check` says what is wrong with the data, if anything is.
         return dict(options.columns), []
@@ -109,13 +109,6 @@ def picture_columns(
             "chooses another question"
         )
     return settings, notes
-
-
-def _data(options: DraftOptions) -> DataSpec:
-    """Returns the table [data] with the rules that the draft will get from its recipe."""
-    data = data_of(options.data, None, is_own=options.own_data)
-    has_rules_of_0_7 = options.settings.get("data.rules", "0.7") == "0.7"
-    return data.model_copy(update={"rules": "0.7"}) if has_rules_of_0_7 else data
 
 
 def _is_picture_run(file: Path) -> bool:

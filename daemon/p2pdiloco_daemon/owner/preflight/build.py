@@ -115,7 +115,7 @@ def _prepare_model(model_kind: LanguageModel, inputs: Inputs) -> _PreparedModel:
     inputs.warnings += _checkpoint_warnings(model, draft.adapter, is_checkpoint_4bit)
 
     if draft.adapter:
-        add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
+        add_adapter(model, draft.adapter, draft.seed)
         inputs.load_initial_adapter(model)
     return _PreparedModel(model_kind, model, class_name, is_checkpoint_4bit, original_logits)
 

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import one_line
-from p2pdiloco.features import features_of
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_config
@@ -17,7 +16,6 @@ from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, Manifest, RunSpec, TensorLayout
 from p2pdiloco.spec.traits import task_traits
-from p2pdiloco.spec.versions import protocol_to_sign
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel, VisionLanguageModel
 
@@ -41,21 +39,18 @@ class FootprintProbe:
         return self.completed(counted, task)
 
     def completed(self, footprint: Footprint, task: TaskName) -> Footprint:
-        """Adds the figures that later releases know, such as the memory of whole passes."""
+        """Adds the figures of a 4-bit base and of experts, and the memory of whole passes."""
         inputs = self.inputs
         draft = inputs.draft
         model = self.model
-        is_rl = not inputs.workload.has_examples
         base_is_4bit = self.is_checkpoint_4bit and bool(draft.adapter)
         footprint = footprint.model_copy(update={"base_is_4bit": base_is_4bit})
 
-        # Nodes before protocol 9 would refuse the keys `num_expert_parameters` and `passes`.
-        allows_new_keys = features_of(protocol_to_sign(draft, self.genesis)).measures_passes
-        if allows_new_keys and not footprint.base_is_4bit:
+        if not base_is_4bit:
             experts = num_packable_values(model)
             footprint = footprint.model_copy(update={"num_expert_parameters": experts})
         # RL trains on trees of trajectories, for which passes over plain rows say nothing.
-        stores_passes = allows_new_keys and not is_rl
+        stores_passes = inputs.workload.has_examples
         if stores_passes or _misleads_short_probe(model):
             footprint = _with_measured_passes(footprint, inputs, model, task, stores_passes)
         return self.model_kind.whole_footprint(footprint, model)
@@ -102,7 +97,7 @@ def _sketch_probe(inputs: Inputs) -> FootprintProbe:
     kind = VisionLanguageModel() if draft.traits.takes_pictures else LanguageModel()
     model = kind.sketch(inputs)
     if draft.adapter:
-        add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
+        add_adapter(model, draft.adapter, draft.seed)
     shapes = presets.parameter_shapes(model)
     genesis = GenesisSpec(
         num_parameters=presets.num_parameters(model),
@@ -130,7 +125,7 @@ def _with_measured_passes(
     """Measures the memory of forward and backward passes over long rows, and adds the result.
 
     With `stores_passes`, the footprint gets the measurements themselves. Otherwise they only
-    correct its bytes per token, which every release can read.
+    correct its bytes per token, by which RL plans.
     """
     traits = task_traits(task)
     length = min(
@@ -149,5 +144,4 @@ def _with_measured_passes(
     # Each pass was measured with fused attention allowed (`is_fused`) and forbidden. Only the first
     # kind counts, because a member without fused attention adds its cost to the estimate itself.
     usable = [each for each in passes if each.is_fused and (may_be_half or not each.is_half)]
-    num_logits = probes.num_embeddings(model) if inputs.workload.has_examples else 0
-    return footprint.model_copy(update=bytes_per_token(usable, length, num_logits))
+    return footprint.model_copy(update=bytes_per_token(usable, length))

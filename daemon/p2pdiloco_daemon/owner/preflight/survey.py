@@ -178,7 +178,7 @@ def _choose_targets(
     if not (written or read):
         return (), []
     model = meta_model(config)
-    add_adapter(model, draft.adapter, draft.seed, has_one_rank=draft.features.has_one_rank)
+    add_adapter(model, draft.adapter, draft.seed)
     *usual, head = targets_with_head(model)
     needed = {}
     if written and not trains_head(model):

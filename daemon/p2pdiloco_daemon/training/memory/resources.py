@@ -64,8 +64,7 @@ from p2pdiloco_daemon.training.memory.estimates import (
     plan_write_cache,
     scratch_bytes,
 )
-from p2pdiloco_daemon.training.memory.worker_needs import beside_worker, former_worker_bytes
-from p2pdiloco_daemon.training.workload_needs import workload_needs
+from p2pdiloco_daemon.training.memory.worker_needs import beside_worker
 
 FREE_GPU_BYTES = ChildFunction("p2pdiloco_daemon.training.memory.resources", str, NoneType, int)
 """Asks a child process for a GPU's free memory. In the daemon, a CUDA context would take hundreds
@@ -100,28 +99,11 @@ def memory_to_join(
     return estimate_memory(spec, *ranks, options.worker(spec), traits)
 
 
-def memory_to_admit(
-    spec: RunSpec, options: ComputeOptions, traits: DeviceTraits | None = None
-) -> MemoryEstimate:
-    """Estimates the memory that a node must have to be allowed to start.
-
-    That is normally `memory_to_join`. In a run from before protocol 6, the rollout worker is
-    counted as in release 0.2.0, so that an upgrade locks no member out.
-    """
-    if spec.features.counts_worker_memory:
-        return memory_to_join(spec, options, traits)
-    needs = estimate_memory(
-        spec, _devices(options), options.preferences, options.shard, None, traits
-    )
-    worker = former_worker_bytes(spec) if workload_needs(spec).has_worker else 0
-    return replace(needs, other_bytes=needs.other_bytes + worker)
-
-
 def capacity_of(options: ComputeOptions, free: FreeMemory) -> Capacity:
     """Returns what a node with these options can train, if its device is the best of its kind."""
     best = hopeful_traits(options.device)
     return Capacity(
-        estimate=lambda spec, traits: memory_to_admit(spec, options, traits),
+        estimate=lambda spec, traits: memory_to_join(spec, options, traits),
         free=free,
         traits=best,
         hopeful_traits=best,

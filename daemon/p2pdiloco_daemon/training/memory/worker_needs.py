@@ -225,16 +225,6 @@ def worker_bytes(
     return weights + logits + CACHED_TRAJECTORIES * trajectory_bytes(spec, precision, traits)
 
 
-def former_worker_bytes(spec: RunSpec) -> int:
-    """Returns the host memory that release 0.2.0 counted for the worker of an RL run.
-
-    That is three copies of the trained weights, and the smallest cache.
-    """
-    assert spec.genesis
-    cache = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
-    return 3 * 4 * spec.genesis.num_parameters + cache
-
-
 def trajectory_bytes(spec: RunSpec, precision: Precision, traits: DeviceTraits) -> int:
     """Returns the KV cache size of the longest sequence. A preset's is small, and counts as 0."""
     return _sequence_bytes(spec, spec.data.sequence_length, precision, traits)

@@ -109,30 +109,21 @@ THOUGHT = '<details type="reasoning" done="true">\n<summary>Thought</summary>\nH
 
 
 @pytest.mark.parametrize(
-    ("row", "earlier_answer"),
+    "row",
     [
-        (from_chatgpt('\ue200entity\ue202["word", "Gladly", 0]\ue201.'), "."),
-        (
-            from_chatgpt("Gladly \u30101:0\u2020source\u3011."),
-            "Gladly \u30101:0\u2020source\u3011.",
-        ),
-        (
-            {"chat": {"messages": [CHAT[0], CHAT[1] | {"content": f"{THOUGHT}Gladly."}]}},
-            f"{THOUGHT}Gladly.",
-        ),
+        from_chatgpt('\ue200entity\ue202["word", "Gladly", 0]\ue201.'),
+        from_chatgpt("Gladly \u30101:0\u2020source\u3011."),
+        {"chat": {"messages": [CHAT[0], CHAT[1] | {"content": f"{THOUGHT}Gladly."}]}},
     ],
-    ids=["linked name", "older citation", "folded reasoning"],
+    ids=["linked name", "bracketed citation", "folded reasoning"],
 )
-def test_a_new_run_learns_an_answer_as_it_was_shown(
-    tmp_path: Path, row: object, earlier_answer: str
-) -> None:
+def test_an_answer_is_learnt_as_it_was_shown(tmp_path: Path, row: object) -> None:
     (tmp_path / "a.json").write_text(json.dumps([row]))
-    data = DataSpec(source="files", paths=("a.json",), rules="0.7")
+    data = DataSpec(source="files", paths=("a.json",))
     report = DataReport()
     records: list[Any] = list(read_records(data, tmp_path, report))
     assert records[0].messages == CHAT
     assert report.changed or report.left_out
-    assert read(tmp_path / "a.json")[0][0].messages[-1]["content"] == earlier_answer
 
 
 def test_a_message_of_an_unknown_role_is_warned_of(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
-NEW = DataSpec(source="files", paths=("data",), rules="0.7")
+NEW = DataSpec(source="files", paths=("data",))
 COLOURS = ["red", "green", "blue", "white"]
 FROM_0 = [0, 1, 2, 3]
 FROM_1 = [1, 2, 3, 4]

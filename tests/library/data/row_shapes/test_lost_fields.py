@@ -40,7 +40,7 @@ PICTURE_PARTS = [
 ]
 ROWS += [{"prompt": [{"role": "user", "content": [each]}], "answer": "A"} for each in PICTURE_PARTS]
 ROWS.append({"images": [{"path": "a.png"}], "prompt": "Q", "answer": "A"})
-DATA = DataSpec(source="files", paths=("a.json",), rules="0.7")
+DATA = DataSpec(source="files", paths=("a.json",))
 PLANTED = "a planted sentence"
 INSERTIONS = [
     PLANTED,

@@ -1,4 +1,4 @@
-"""New runs read the usual nested shapes and layouts, and runs of earlier rules keep their data."""
+"""Runs read the usual nested shapes and layouts."""
 
 import json
 from pathlib import Path
@@ -18,8 +18,7 @@ from p2pdiloco.data.tokenizing.validation import Validation
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
-NEW = DataSpec(source="files", paths=("data",), rules="0.7")
-OLD = DataSpec(source="files", paths=("data",))
+DATA = DataSpec(source="files", paths=("data",))
 SPAN = {"text": "A", "answer_start": 3}
 CHAT = [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}]
 
@@ -40,13 +39,13 @@ def write(rows: list[Any], ending: str = "jsonl") -> None:
         path.write_text("\n".join(map(json.dumps, rows)))
 
 
-def read(data: DataSpec = NEW) -> list[Any]:
+def read(data: DataSpec = DATA) -> list[Any]:
     return list(read_records(data, Path(), DataReport()))
 
 
 def drafted() -> list[list[str]]:
-    tables = choose_other_tables(DataSurvey(NEW, Path()), {})
-    data = NEW.model_copy(update={"other_tables": tuple(tables)})
+    tables = choose_other_tables(DataSurvey(DATA, Path()), {})
+    data = DATA.model_copy(update={"other_tables": tuple(tables)})
     choice = choose_columns(DataSurvey(data, Path()), {}, wants_pairs=False, may_lack_header=True)
     assert choice.is_clear
     chats = read(with_keys(data, choice.keys))
@@ -127,7 +126,7 @@ def test_nested_questions_keep_their_passage_and_answer(row: Any, chat: Any, end
 )
 def test_a_named_column_is_still_learnt_as_json(value: Any) -> None:
     write([{"question": "Q", "answers": value}])
-    [chat] = read(with_keys(NEW, {"prompt_column": "question", "completion_column": "answers"}))
+    [chat] = read(with_keys(DATA, {"prompt_column": "question", "completion_column": "answers"}))
     assert json.loads(chat.messages[-1]["content"]) == value
 
 
@@ -142,7 +141,7 @@ def test_a_named_column_is_still_learnt_as_json(value: Any) -> None:
 def test_a_missing_answer_skips_only_a_row_that_learns_it(keys: Keys, num_records: int) -> None:
     spans = [{"text": texts, "answer_start": []} for texts in (["A"], [], [])]
     write([{"context": "S", "question": "Q", "answers": each} for each in spans])
-    assert len(read(with_keys(NEW, keys))) == num_records
+    assert len(read(with_keys(DATA, keys))) == num_records
 
 
 @pytest.mark.parametrize(
@@ -169,14 +168,9 @@ def test_a_first_paragraph_without_questions_does_not_hide_the_others() -> None:
 def test_questions_do_not_inherit_another_table() -> None:
     write([{"images": [{"id": 7}] * 200, "annotations": [{"question": "Q", "answer": "A"}]}])
     report = DataReport()
-    list(read_records(NEW, Path(), report))
+    list(read_records(DATA, Path(), report))
     assert "images" not in report.roles
     assert "images" in report.unused_fields and report.warnings
-
-
-def test_earlier_rules_read_nested_questions_as_they_did() -> None:
-    write([{"story": "S", "qas": [{"question": "Q", "answer": "A"}]}])
-    assert read(OLD)[0].messages == CHAT
 
 
 def test_a_remark_and_its_calls_are_one_turn() -> None:
@@ -184,7 +178,6 @@ def test_a_remark_and_its_calls_are_one_turn() -> None:
     write([{"messages": [*CHAT, call, call]}])
     _, answer = read()[0].messages
     assert (answer["content"], len(answer["tool_calls"])) == ("A", 2)
-    assert len(read(OLD)[0].messages) == 4
 
 
 @pytest.mark.parametrize("is_filled", [True, False])
@@ -195,7 +188,6 @@ def test_only_nulls_that_a_table_has_added_are_removed(is_filled: bool) -> None:
     write([{"messages": [question, {"role": "assistant", "tool_calls": [call]}, result, CHAT[1]]}])
     assert "delay" in str(read()[0].messages)
     assert ("recipient" in str(read()[0].messages)) != is_filled
-    assert "recipient" in str(read(OLD)[0].messages)
 
 
 FILLED = {"port": "North", "recipient": None}
@@ -221,7 +213,6 @@ def test_added_nulls_are_removed_from_every_form_of_call(messages: Any) -> None:
     write([{"messages": messages}])
     [call] = read()[0].messages[-1]["tool_calls"]
     assert call["function"]["arguments"] == {"port": "North"}
-    assert "recipient" in str(read(OLD)[0].messages)
 
 
 @pytest.mark.parametrize("num_chats", [1, 100])
@@ -231,7 +222,7 @@ def test_a_table_and_chats_are_learnt_together(num_chats: int) -> None:
     Path("data/tickets.csv").write_text("text,label\n" + "".join(lines))
     assert [answer for _, answer in drafted()] == ["A"] * num_chats + ["x", "y"] * 10
     with pytest.raises(UserError):
-        read(with_keys(NEW, {"prompt_column": "text", "completion_column": "misspelt"}))
+        read(with_keys(DATA, {"prompt_column": "text", "completion_column": "misspelt"}))
 
 
 @pytest.mark.parametrize("layout", ["classes", "captions", "project", "value", "lists"])
@@ -253,10 +244,10 @@ def test_pictures_are_learnt_in_their_usual_layouts(layout: str) -> None:
             rows.append({"image": f"{name}/0.png", "captions": [name]})
     if rows:
         write(rows)
-    survey = DataSurvey(NEW, Path())
+    survey = DataSurvey(DATA, Path())
     choice = find_pictures(survey) or find_picture_folder(survey)
     assert choice and choice.is_clear
-    chats = read_picture_chats(with_keys(NEW, choice.keys), Path(), DataReport(), side_max=8)
+    chats = read_picture_chats(with_keys(DATA, choice.keys), Path(), DataReport(), side_max=8)
     learnt = [(len(chat.pictures), chat.messages[-1]["content"]) for chat in chats]
     assert learnt == [(1, "boat"), (1, "buoy")]
 
@@ -264,7 +255,7 @@ def test_pictures_are_learnt_in_their_usual_layouts(layout: str) -> None:
 def test_chats_may_be_the_validation_data_of_a_table() -> None:
     write([{"messages": CHAT}])
     keys: Keys = {"prompt_column": "text", "completion_column": "label", "eval_paths": ["data"]}
-    assert Validation(with_keys(NEW, keys), Path()).leaves_out(read()[0], DataReport())
+    assert Validation(with_keys(DATA, keys), Path()).leaves_out(read()[0], DataReport())
 
 
 def test_a_document_with_questions_stays_a_document_unless_they_are_named() -> None:
@@ -281,9 +272,9 @@ def test_questions_that_are_the_output_for_a_text_are_learnt_as_json() -> None:
 def test_a_question_about_a_picture_keeps_its_options() -> None:
     Image.new("RGB", (8, 8)).save("data/0.png")
     write([{"image": "0.png", "question": "Which?", "choices": ["boat", "buoy"], "answer": "B"}])
-    choice = find_pictures(DataSurvey(NEW, Path()))
+    choice = find_pictures(DataSurvey(DATA, Path()))
     assert choice and choice.is_clear
-    [chat] = read_picture_chats(with_keys(NEW, choice.keys), Path(), DataReport(), side_max=8)
+    [chat] = read_picture_chats(with_keys(DATA, choice.keys), Path(), DataReport(), side_max=8)
     assert "A. boat\nB. buoy" in str(chat.messages[0]["content"])
 
 
@@ -298,7 +289,7 @@ def test_initials_are_not_taken_for_labels(options: list[str], lines: str) -> No
 
 def test_captions_that_are_not_learnt_do_not_repeat_their_row() -> None:
     write([{"body": "S", "image": "0.png", "captions": ["x", "y"]}])
-    assert len(read(with_keys(NEW, {"text_column": "body"}))) == 1
+    assert len(read(with_keys(DATA, {"text_column": "body"}))) == 1
 
 
 @pytest.mark.parametrize("ending", ["jsonl", "parquet"])
@@ -316,10 +307,10 @@ def pictures_learnt(*paths: str) -> tuple[list[object], DataReport]:
         else:
             path.write_text("caption")
     report = DataReport()
-    choice = find_picture_folder(DataSurvey(NEW, Path()))
+    choice = find_picture_folder(DataSurvey(DATA, Path()))
     if choice is None:
         return [], report
-    chats = read_picture_chats(with_keys(NEW, choice.keys), Path(), report, side_max=8)
+    chats = read_picture_chats(with_keys(DATA, choice.keys), Path(), report, side_max=8)
     return [chat.messages[-1]["content"] for chat in chats], report
 
 
@@ -353,7 +344,7 @@ def test_an_object_is_learnt_as_json_only_if_named_and_that_is_counted() -> None
     with pytest.raises(UserError, match="--completion-column answer learns it as JSON"):
         read()
     report = DataReport()
-    data = with_keys(NEW, {"prompt_column": "question", "completion_column": "answer"})
+    data = with_keys(DATA, {"prompt_column": "question", "completion_column": "answer"})
     list(read_records(data, Path(), report))
     assert list(report.changed) == ["column answer is written as JSON"]
     assert not report.warnings
@@ -361,7 +352,7 @@ def test_an_object_is_learnt_as_json_only_if_named_and_that_is_counted() -> None
 
 def warnings() -> str:
     report = DataReport()
-    list(read_records(NEW, Path(), report))
+    list(read_records(DATA, Path(), report))
     return str(list(report.warnings))
 
 

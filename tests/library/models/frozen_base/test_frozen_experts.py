@@ -11,7 +11,6 @@ from transformers import PreTrainedModel
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.errors import UserError
-from p2pdiloco.features import features_of
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.earlier import as_lora
@@ -72,13 +71,11 @@ def test_a_new_adapter_has_one_rank_which_peft_and_a_later_run_keep(tmp_path: Pa
     def mixture() -> PreTrainedModel:  # deep enough for peft to shorten the names
         return FAMILIES["qwen3_moe"].model(num_hidden_layers=6, mlp_only_layers=[0])
 
-    for rules, ranks in (("0.4", {3, 6}), ("0.5", {3})):
-        model, has_one_rank = mixture(), features_of(rules=rules).has_one_rank
-        adapter = add_adapter(model, AdapterSpec(rank=3), 0, has_one_rank=has_one_rank)
-        assert {each.r["default"] for each in model.modules() if hasattr(each, "r")} == ranks
+    adapter = add_adapter(model := mixture(), AdapterSpec(rank=3), 0)
+    assert {each.r["default"] for each in model.modules() if hasattr(each, "r")} == {3}
     adapter.save_pretrained(tmp_path)
     PeftModel.from_pretrained(loaded := mixture(), tmp_path, is_trainable=True)
-    add_adapter(later := mixture(), as_lora(tmp_path), 0, has_one_rank=True)
+    add_adapter(later := mixture(), as_lora(tmp_path), 0)
     assert parameter_shapes(model) == parameter_shapes(loaded) == parameter_shapes(later)
 
 

@@ -10,7 +10,6 @@ import torch
 from rl_builders import TASKS, generated
 from rollout_builders import small_model
 
-from p2pdiloco.features import Rules
 from p2pdiloco.models.presets import embedding_names, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import InnerSpec, RlSpec, RunSpec, SyncSpec
@@ -156,28 +155,25 @@ def test_muon_learns_from_episodes_too(episodes: list[Episode]) -> None:
     assert (loop.model.get_parameter(name) - before).norm() > 0
 
 
-def with_rules(rules: Rules, warmup_steps: int = 0) -> RunSpec:
-    sync = SPEC.sync.model_copy(update={"rules": rules, "merge": "mean"})
+def averaging(warmup_steps: int = 0) -> RunSpec:
+    sync = SPEC.sync.model_copy(update={"merge": "mean"})
     inner = SPEC.inner.model_copy(update={"warmup_steps": warmup_steps})
     return SPEC.model_copy(update={"sync": sync, "inner": inner})
 
 
-@pytest.mark.parametrize(
-    ("rules", "num_groups", "factor"), [("0.3", 8, 1), ("0.4", 2, 1), ("0.4", 8, 2), ("0.4", 99, 4)]
-)
+@pytest.mark.parametrize(("num_groups", "factor"), [(2, 1), (8, 2), (99, 4)])
 def test_a_learner_with_a_part_of_the_step_goes_further_by_its_root(
-    episodes: list[Episode], rules: Rules, num_groups: int, factor: float
+    episodes: list[Episode], num_groups: int, factor: float
 ) -> None:
-    loop, shares = make_loop(with_rules(rules), num_groups=num_groups)
+    loop, shares = make_loop(averaging(), num_groups=num_groups)
     shares.add(0, episodes)
     before = values_of(loop)
     loop.step()
     assert np.abs(values_of(loop) - before).max() == pytest.approx(factor * 1e-2, rel=1e-3)
 
 
-@pytest.mark.parametrize(("rules", "rates"), [("0.3", [1e-2, 1e-2]), ("0.4", [7.5e-3, 1e-2])])
 def test_steps_without_advantages_leave_the_warm_up_for_later_also_across_a_restart(
-    episodes: list[Episode], rules: Rules, rates: list[float], tmp_path: Path
+    episodes: list[Episode], tmp_path: Path
 ) -> None:
     def rates_of(loop: RlLoop, step: int, share: list[Episode]) -> Iterator[float]:
         loop.shares.set_version(step)
@@ -186,9 +182,9 @@ def test_steps_without_advantages_leave_the_warm_up_for_later_also_across_a_rest
             loop.step()
             yield loop.learning_rate
 
-    first, later = (make_loop(with_rules(rules, 4), lag_max=2)[0] for _ in range(2))
+    first, later = (make_loop(averaging(4), lag_max=2)[0] for _ in range(2))
     assert list(rates_of(first, 0, episodes)) == pytest.approx([2.5e-3, 5e-3])
     list(rates_of(first, 1, [replace(episode, reward=0.0) for episode in episodes]))
     first.save(tmp_path / "inner")
     later.load(tmp_path / "inner")
-    assert list(rates_of(later, 2, episodes)) == pytest.approx(rates)
+    assert list(rates_of(later, 2, episodes)) == pytest.approx([7.5e-3, 1e-2])

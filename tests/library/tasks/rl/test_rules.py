@@ -5,7 +5,6 @@ from collections.abc import Sequence
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import with_defaults
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl import rules
@@ -47,15 +46,14 @@ def test_a_steps_tasks_are_everybodys_and_of_one_version() -> None:
     assert book.policy.stop_token == ord("\n")
 
 
-def seeds_of(run_id: str, seed: int = 0) -> tuple[int, int]:
-    spec = with_defaults(spec_of().model_copy(update={"seed": seed}))
-    tasks = rulebook_of(spec, task_key(spec, run_id), 7).tasks
+def seeds_of(seed: int) -> tuple[int, int]:
+    spec = spec_of().model_copy(update={"seed": seed})
+    tasks = rulebook_of(spec, task_key(spec), 7).tasks
     return tasks.environment_seed(0), tasks.noise_seed()
 
 
-def test_a_seed_repeats_the_tasks_of_a_new_run() -> None:
-    assert seeds_of("one") == seeds_of("other")
-    assert not {*seeds_of("one")} & {*seeds_of("one", seed=1)}
+def test_another_seed_gives_other_tasks() -> None:
+    assert not {*seeds_of(0)} & {*seeds_of(1)}
 
 
 def test_its_conversations_ask_the_environment() -> None:

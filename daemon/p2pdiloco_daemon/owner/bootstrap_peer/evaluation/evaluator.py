@@ -221,7 +221,7 @@ class Evaluator:
         since it may be what the owner has undone.
         """
         epoch = self._node.read.progress().epoch
-        if not (best and best.epoch == epoch and self._node.config.features.exports_best):
+        if not (best and best.epoch == epoch):
             return
         num_candidates = len(self._scores.curve) - 1
         if not self._scale.is_reward and is_clearly_better(best, last, num_candidates):

@@ -1,8 +1,7 @@
 """Packs an owner's RL task before the run is signed, and tests its code on made-up answers.
 
-The owner's code may be a script for TRL's `GRPOTrainer`. Since the rules of 0.4, a run takes its
-rewards and tools from the arguments that such a script passes to TRL. Earlier runs go by the file's
-top-level names instead.
+The owner's code may be a script for TRL's `GRPOTrainer`. The run then takes its rewards and tools
+from the arguments that the script passes to TRL.
 
 An episode begins with a seed. If the task has a file of prompts, the seed selects a row of it.
 """
@@ -151,33 +150,26 @@ def _inspect_code(code: Code, inputs: DraftInputs) -> Contents:
     Adds warnings about the parts that the run does not use. Raises UserError if the code cannot be
     loaded, or if loading it would start TRL's trainer.
     """
-    follows_script = inputs.draft.features.follows_trl
     trl_arguments = _passed_to_trl(code)
-    if follows_script:
-        _refuse_trainer_at_import(trl_arguments)
+    _refuse_trainer_at_import(trl_arguments)
     roomy = replace(code, memory_mb=code.memory_mb + SCHEMA_MEMORY_MB)
     try:
         with closing(CodeProcess(roomy)) as process:
             process.start()
-            reply = process.ask({"do": "describe", "follows_script": follows_script}, LOAD_S)
+            reply = process.ask({"do": "describe"}, LOAD_S)
     except EnvironmentFailed as error:
         raise UserError(f"rl.code cannot be used: {error}") from error
     # The first line says what the run uses, and the second names functions that seem forgotten.
     used, _, left_out = str(reply.reply).partition("\n")
     if trl_arguments:
-        ignored = _describe_ignored(trl_arguments, follows_script)
+        ignored = _describe_ignored(trl_arguments)
         inputs.warnings.append(shown(f"rl.code gives the run {used}. {ignored}"))
     if left_out:
         inputs.warnings.append(
             f"rl.code has functions that the run does not use: {shown(left_out)}; list them in "
             "`reward_funcs` or `tools`"
         )
-    return Contents(
-        rewards=reply.rewards,
-        has_environment=reply.has_environment,
-        tools=reply.tools,
-        follows_script=follows_script,
-    )
+    return Contents(rewards=reply.rewards, has_environment=reply.has_environment, tools=reply.tools)
 
 
 def _refuse_trainer_at_import(trl_arguments: Sequence[Argument]) -> None:
@@ -200,16 +192,10 @@ def _passed_to_trl(code: Code) -> list[Argument]:
         return []  # Loading the code fails next, with a message that names the line.
 
 
-def _describe_ignored(trl_arguments: Sequence[Argument], follows_script: bool) -> str:
-    """Returns the sentences of a warning about the arguments to TRL that the run ignores."""
+def _describe_ignored(trl_arguments: Sequence[Argument]) -> str:
+    """Returns the sentence of a warning about the arguments to TRL that the run ignores."""
     others = sorted({each.key for each in trl_arguments}.difference(FOLLOWED))
-    words = f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
-    task_arguments = ", ".join(
-        f"{key}={ast.unparse(value)}" for key, value, _ in trl_arguments if key in FOLLOWED
-    )
-    if follows_script or not task_arguments:
-        return words
-    return f'{words}. Only a run whose file has defaults = "0.4" or later reads {task_arguments}'
+    return f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
 
 
 def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:

@@ -48,7 +48,7 @@ class RlService:
         self._swarm = SwarmView(shell)
         rl = rl_of(signed.spec)
         self.watch = RewardWatch(self._swarm, rl.num_groups, rl.group_size)
-        rules_of = partial(rulebook_of, self._spec, task_key(self._spec, signed.run_id), task=task)
+        rules_of = partial(rulebook_of, self._spec, task_key(self._spec), task=task)
         self._checker = Checker(
             own=lambda: self.rollouts,
             rulebook_of=rules_of,

@@ -76,12 +76,11 @@ class Attempt:
             scores.append(self._add(code.call(get_reward), 1.0, get_reward))
         if not self._rewards:
             return {"reward": None}
-        shown = {"rewards": list(map(str, scores))} if code.follows_script else {}
-        return {"reward": math.fsum(self._rewards), **shown}
+        return {"reward": math.fsum(self._rewards), "rewards": list(map(str, scores))}
 
     def batch(self) -> Json:
         """Returns the keyword arguments of a reward function, for a batch of one answer."""
-        messages = _as_in_trl(self._messages) if self._code.follows_script else self._messages
+        messages = _as_in_trl(self._messages)
         completion = self._last_text if isinstance(self.prompt, str) else messages
         values = {name: value for name, value in self._row.items() if name != "prompt"}
         values |= {"prompts": self.prompt, "completions": completion}
@@ -125,7 +124,7 @@ class Attempt:
         except MemoryError:
             raise
         except Exception as error:
-            if self._code.follows_script and _lacks_package(error):
+            if _lacks_package(error):
                 raise
             result = {"error": str(error)}
         answers = {"tool_call_id": call["id"]} if "id" in call else {}

@@ -16,6 +16,7 @@ import signal
 import socket
 import sys
 import traceback
+from functools import cached_property
 from itertools import zip_longest
 from pathlib import Path
 from types import ModuleType
@@ -42,7 +43,6 @@ class Server:
 
     def __init__(self) -> None:
         self._path = ""
-        self._codes: dict[bool, UserCode] = {}
         self._attempts: dict[int, Attempt] = {}
 
     def answer(self, request: Json) -> bytes:
@@ -62,11 +62,11 @@ class Server:
                 self._module, self._script = _load(path, digest)
                 return {}
             case {"do": "describe"}:
-                return _describe(self._code(request), self._module, self._script)
+                return _describe(self._code, self._module, self._script)
             case {"do": "compare", "row": row, "answers": answers}:
-                return {"rewards": list(comparing(self._code(request), row, answers))}
+                return {"rewards": list(comparing(self._code, row, answers))}
             case {"do": "begin", "number": number, "row": row, "global_step": step}:
-                self._attempts[number] = Attempt(self._code(request), row, step)
+                self._attempts[number] = Attempt(self._code, row, step)
                 return {"reply": self._attempts[number].prompt}
             case {"do": "step", "number": number, "answer": answer}:
                 outcome = self._attempts[number].step(**answer)
@@ -75,11 +75,9 @@ class Server:
                 return outcome
         return self._attempts.pop(request["number"]).finish()
 
-    def _code(self, request: Json) -> UserCode:
-        follows = request.get("follows_script", False)
-        if follows not in self._codes:
-            self._codes[follows] = UserCode(self._module, self._script if follows else None)
-        return self._codes[follows]
+    @cached_property
+    def _code(self) -> UserCode:
+        return UserCode(self._module, self._script)
 
     def _failure(self, error: BaseException) -> Json:
         frames = traceback.walk_tb(error.__traceback__)

@@ -29,7 +29,6 @@ class UserCode:
     """
 
     def __init__(self, module: ModuleType, script: Script | None = None) -> None:
-        self.follows_script = script is not None
         names = vars(module)
         own = [
             value
@@ -42,7 +41,7 @@ class UserCode:
         self.reward_funcs = _functions(names, "reward_funcs", list(filter(takes_completions, own)))
         self.reward_weights = _weights(names.get("reward_weights"), len(self.reward_funcs))
         self._tools = _functions(names, "tools", [])
-        self._follows_trl = names.get("environment_factory") is not None
+        self._step_is_tool = names.get("environment_factory") is not None
         self.factory = _factory(names, own)
         if not (self.reward_funcs or self.factory):
             raise Misuse(
@@ -55,7 +54,7 @@ class UserCode:
 
         If the class is given as TRL's `environment_factory`, `step` is an ordinary tool, as in TRL.
         """
-        return None if self._follows_trl else getattr(environment, "step", None)
+        return None if self._step_is_tool else getattr(environment, "step", None)
 
     def tools_of(self, environment: object) -> dict[str, Function]:
         """Returns the module's tools, and the other public methods of the environment."""

@@ -143,7 +143,7 @@ class OwnTask:
             # The process ignores the key "of". That key gives different digests to seeds that share
             # a row, and so their own cached replies and random numbers.
             request = {"do": "begin", "row": row, "global_step": self._step, "of": seed}
-            history = History.of(request | self._conventions)
+            history = History.of(request)
             prompt = self._prompt(row, history)
         except EnvironmentFailed as error:
             self._failures.add(str(error))
@@ -172,19 +172,10 @@ class OwnTask:
         request = {"do": "compare", "row": self.row_of(seed), "answers": list(map(_answer, group))}
         # Each answer is played, scored alone, and scored in the group.
         timeout_s = 3 * len(group) * self._process.code.timeout_s
-        return self._process.ask(request | self._conventions, timeout_s).rewards
+        return self._process.ask(request, timeout_s).rewards
 
     def close(self) -> None:
         self._process.close()
-
-    @property
-    def _conventions(self) -> dict[str, bool]:
-        """The request's extra key for TRL's conventions.
-
-        It says that the file's call of TRL's trainer defines the task. Other runs must not get the
-        key even as False, because a request's digest seeds the code's `random`.
-        """
-        return {"follows_script": True} if self.contents.follows_script else {}
 
     def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
         """Returns the prompt: from the code if it has an environment, and else from the row."""

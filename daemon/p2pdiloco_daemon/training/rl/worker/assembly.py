@@ -127,7 +127,7 @@ class _Assembly:
         evaluations = None
         if spec.rl is not None:
             transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
-            key = task_key(spec, self._start.run_id)
+            key = task_key(spec)
             rules_of = partial(rulebook_of, spec, key, task=self._own_task())
             turns = Turns(engine, rules_of, transcriber.post)
             evaluations = self._evaluations(resources, plan)

@@ -23,7 +23,6 @@ class Start:
 
     spec: str
     """The run spec as JSON."""
-    run_id: str
     device: str
     threads: int
     rows_max: int

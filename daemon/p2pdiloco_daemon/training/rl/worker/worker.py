@@ -126,7 +126,6 @@ class RolloutOptions:
     none."""
 
     spec: RunSpec
-    run_id: str
     fragments: tuple[Fragment, ...]
     newest: Callable[[], Policy | None]
     device: str = "cpu"
@@ -263,7 +262,6 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     def _start_command(self) -> Start:
         return Start(
             spec=self._options.spec.model_dump_json(),
-            run_id=self._options.run_id,
             device=rollout_device(self._options.spec, self._options.device),
             threads=self._options.threads,
             rows_max=ROWS_MAX,

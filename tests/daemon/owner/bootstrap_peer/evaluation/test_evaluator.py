@@ -458,15 +458,13 @@ def test_in_a_short_run_the_owners_learner_only_trains_and_the_result_has_the_ba
     [
         *((last, "new", True) for last in (2.25, float("nan"), float("inf"))),
         *((last, "new", False) for last in (1.5, 2.03)),
-        *((3, kind, False) for kind in ("of 0.4", "rl", "rolled back")),
+        *((3, kind, False) for kind in ("rl", "rolled back")),
     ],
 )
-def test_a_clearly_better_earlier_model_replaces_the_final_one_of_a_new_run(
+def test_a_clearly_better_earlier_model_replaces_the_final_one(
     run: Run, last: float, kind: str, is_beaten: bool
 ) -> None:
     run.scale = Scale(is_reward=kind == "rl")
-    if kind == "of 0.4":
-        run.node.config.features = features_of(8, "0.4")
     assert run.follow([3, 2, 4], every_s=400).status().earlier_model is None
     run.node.condition, run.progress.epoch = Condition.FINISHED, int(kind == "rolled back")
     run.follow([last])

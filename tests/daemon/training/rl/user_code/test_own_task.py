@@ -285,7 +285,7 @@ def test_a_tool_that_lacks_a_package_fails_unless_the_policy_has_asked_for_that(
 
         tools = [run]
     '''
-    task = opened(source, ({"prompt": [{"role": "user", "content": "Go."}]},), rules="0.4")
+    task = opened(source, ({"prompt": [{"role": "user", "content": "Go."}]},))
     call = {"function": {"name": "run", "arguments": {"code": code}}}
     message = {"role": "assistant", "content": "", "tool_calls": [call]}
     assert isinstance(task.begin(0).step(Completion("", message, (1,))), outcome)

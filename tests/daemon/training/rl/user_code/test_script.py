@@ -8,7 +8,6 @@ import pytest
 from own_tasks import pack_task, says
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.features import Rules
 from p2pdiloco_daemon.training.rl.user_code.conventions import Misuse, UserCode, name_of
 from p2pdiloco_daemon.training.rl.user_code.script import Script
 from p2pdiloco_daemon.training.rl.user_code.task import OwnTask
@@ -72,19 +71,14 @@ def test_weights_that_are_not_one_number_for_each_function_are_named(weights: st
 
 
 @pytest.mark.loopback
-@pytest.mark.parametrize(
-    ("rules", "reward", "words"),
-    [("0.4", 5, "rewards: ten times 0.5; tools: none"), ("0.3", 11, "reads reward_funcs=[ten]")],
-)
-def test_earlier_runs_keep_their_rewards_and_the_owner_is_told_which_are_used(
-    tmp_path: Path, rules: Rules, reward: float, words: str
-) -> None:
+def test_the_owner_is_told_which_of_a_scripts_rewards_are_used(tmp_path: Path) -> None:
     source = script_with("GRPOTrainer('m', [ten], args=GRPOConfig(reward_weights=[0.5], beta=1))")
     warnings: list[str] = []
-    with closing(OwnTask(*pack_task(tmp_path, source, rules=rules, warnings=warnings))) as task:
-        assert task.begin(0).step(says("2")).reward == reward
+    with closing(OwnTask(*pack_task(tmp_path, source, warnings=warnings))) as task:
+        assert task.begin(0).step(says("2")).reward == 5
     warning = warnings[0]
-    assert words in warning and "other arguments: args, beta, model" in warning
+    assert "rewards: ten times 0.5; tools: none" in warning
+    assert "other arguments: args, beta, model" in warning
 
 
 @pytest.mark.loopback
@@ -107,4 +101,4 @@ def test_imported_rewards_and_tools_that_nothing_uses_are_named(
 
 def test_a_script_that_trains_when_it_is_imported_is_not_run(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"line 4 would start TRL's trainer .* `if __name__"):
-        pack_task(tmp_path, f"{FUNCTIONS}GRPOTrainer('model', one).train()", rules="0.4")
+        pack_task(tmp_path, f"{FUNCTIONS}GRPOTrainer('model', one).train()")

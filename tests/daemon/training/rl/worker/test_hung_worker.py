@@ -126,9 +126,7 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Run:
     async def happen(scenario: Scenario) -> None:
         harness, policy = Harness(), Policy(TURN.step, [np.zeros(4, np.float32)])
         monkeypatch.setattr(supervisor, "start_child", harness.start)
-        options = RolloutOptions(
-            spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: policy
-        )
+        options = RolloutOptions(spec=SPEC, fragments=FRAGMENTS, newest=lambda: policy)
         with VirtualExecutor(asyncio.get_running_loop()) as executor:
             async with running_rollouts(options, harness.hear, executor) as rollouts:
                 await harness.serves()

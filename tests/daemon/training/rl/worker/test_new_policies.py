@@ -43,9 +43,7 @@ class Worker:
         self.newest = policy(TURN.step)
         self.swap_s = self.calibration_s = 0.0
         self.installed: list[int] = []
-        options = RolloutOptions(
-            spec=spec, run_id="run", fragments=FRAGMENTS, newest=lambda: self.newest
-        )
+        options = RolloutOptions(spec=spec, fragments=FRAGMENTS, newest=lambda: self.newest)
         self.rollouts = Rollouts(options, lambda _: None, executor, memory)
         child = SimpleNamespace(is_ready=True, num_unsent=0, send=self._send)
         self._child = cast("Child[Command]", child)
@@ -157,9 +155,7 @@ def test_what_was_merged_during_the_calibration_is_installed_at_once(memory: int
 def test_the_built_in_engine_takes_over_from_a_vllm_that_keeps_failing(
     memory: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    options = RolloutOptions(
-        spec=SPEC, run_id="run", fragments=FRAGMENTS, newest=lambda: None, backend="vllm"
-    )
+    options = RolloutOptions(spec=SPEC, fragments=FRAGMENTS, newest=lambda: None, backend="vllm")
     with ThreadPoolExecutor(1) as executor:
         rollouts, backends = Rollouts(options, lambda _: None, executor, memory), []
         for _ in range(4):
