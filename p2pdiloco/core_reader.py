@@ -165,6 +165,7 @@ class CoreReader:
             uplink_mb_s=state.uplink_mb_s,
             is_uplink_too_slow=state.cannot_help,
             decay=decay_at(state.learner.run_tokens, state.end_tokens) if decays else None,
+            member_factor=state.learner.member_factor if state.config.has_member_rates else None,
             amendment=state.learner.amendment,
         )
 

@@ -146,6 +146,8 @@ class TrainingView:
     """Whether this node only follows the merges for that reason."""
     decay: float | None
     """The factor by which the learning rates have decayed, in a run in which they do."""
+    member_factor: float | None
+    """The factor on this member's learning rates, or None unless members have their own."""
     amendment: Amendment
     """The owner's amendment that the learner follows."""
 

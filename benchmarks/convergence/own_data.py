@@ -1,6 +1,6 @@
 """What each member gets from a run in which everybody keeps its own data.
 
-    python -m benchmarks.convergence.own_data FOLDER [CELL ...] [--seeds 1 2 3] [--defaults 0.6 0.7]
+    python -m benchmarks.convergence.own_data FOLDER [CELL ...] [--seeds 4 5 6 7 8]
 
 FOLDER has banking77-train.csv, banking77-test.csv and gsm8k-train.jsonl. Honest members train an
 adapter on a Llama of 0.17 M parameters in the virtual swarm, with the spec that `train --own-data`
@@ -10,7 +10,7 @@ models and is too low for this one, so each cell has a twin CELL-tuned with thre
 
 Each member is scored on test rows like its own. The *gap* is the largest excess of a member's loss
 over its loss under the *pooled* model, which one machine trains on all files. Times are multiples
-of what the summed throughput needs. Seed 0 is for tuning. Stored runs are skipped.
+of what the summed throughput needs. Seeds 0 to 3 are for tuning. Stored runs are skipped.
 """
 
 import argparse
@@ -31,8 +31,7 @@ from benchmarks.harness import reporting
 
 BASE = Path(tempfile.gettempdir()) / "p2pdiloco-own-data-base"
 POOLED = "pooled"
-RECIPES = ("0.6", "0.7")
-"""The recipes before and since own data has its own settings. Later ones merge as "0.7" does."""
+SWARM = "swarm"
 COLUMNS = ("cell", "arm", "seeds", "gap", "by seed", "right, %", "by member", "time", "flagged")
 
 Runs = Mapping[str, Mapping[str, Any]]
@@ -47,8 +46,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
         job = OwnDataJob(options.folder, BASE, Path(work))
         gc.freeze()
-        arms = (POOLED, *options.defaults)
-        for name, seed, arm in product(options.cells or CELLS, options.seeds, arms):
+        for name, seed, arm in product(options.cells or CELLS, options.seeds, (POOLED, SWARM)):
             key = _key(name, arm)
             runs = results.setdefault(key, {})
             if str(seed) in runs:
@@ -71,7 +69,7 @@ def _measure(
     settings = cell.settings(seed)
     if arm == POOLED:
         return job.pooled(cell.files, settings), {"files": cell.files, **settings}
-    spec = job.spec(cell.files, arm, settings)
+    spec = job.spec(cell.files, settings)
     return run_swarm(job, cell, spec), {"cell": cell, "spec": spec}
 
 
@@ -85,19 +83,17 @@ def _key(name: str, arm: str) -> str:
 
 def _rows(results: Mapping[str, Runs]) -> Iterator[Sequence[object]]:
     for name in CELLS:
-        recipes = [each for each in RECIPES if _key(name, each) in results]
-        if not recipes:
+        runs = results.get(_key(name, SWARM))
+        if not runs:
             continue
         pooled = results[_key(name, POOLED)]
         yield name, POOLED, " ".join(pooled), "", "", *_accuracies(pooled), "", ""
-        for recipe in recipes:
-            runs = results[_key(name, recipe)]
-            time = mean(run["time"] for run in runs.values())
-            flagged = sum(len(run["flagged"]) for run in runs.values())
-            yield name, recipe, *_scores(runs, pooled), f"{time:.2f}", flagged
-            kept = {seed: run["kept"] for seed, run in runs.items() if run["kept"]}
-            if kept:
-                yield name, f"{recipe}, the kept model", *_scores(kept, pooled), "", ""
+        time = mean(run["time"] for run in runs.values())
+        flagged = sum(len(run["flagged"]) for run in runs.values())
+        yield name, SWARM, *_scores(runs, pooled), f"{time:.2f}", flagged
+        kept = {seed: run["kept"] for seed, run in runs.items() if run["kept"]}
+        if kept:
+            yield name, "the kept model", *_scores(kept, pooled), "", ""
 
 
 def _scores(runs: Runs, pooled: Runs) -> tuple[str, ...]:
@@ -116,8 +112,7 @@ def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("cells", nargs="*", metavar="CELL", help=", ".join(CELLS))
-    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
-    parser.add_argument("--defaults", nargs="+", choices=RECIPES, default=RECIPES)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[4, 5, 6, 7, 8])
     parser.add_argument("--out", type=Path, default=reporting.RESULTS / "own_data")
     options = parser.parse_args()
     for name in options.cells:

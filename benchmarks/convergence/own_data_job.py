@@ -32,8 +32,6 @@ from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 SEQUENCE_LENGTH = 512
 POOLED_BATCH_SIZE = 8
 """The batch that a member with these times chooses when it is alone."""
-POOLED_DEFAULTS = "0.6"
-"""This recipe ignores the data's source, so the baseline has the settings for shared data."""
 ROWS_FILE = "rows.jsonl"
 
 
@@ -49,7 +47,7 @@ class OwnDataJob:
         self._base = transformers.AutoModelForCausalLM.from_pretrained(base)
         self._tokenizer = transformers.AutoTokenizer.from_pretrained(base)
 
-    def spec(self, files: Sequence[File], defaults: str, settings: Mapping[str, Any]) -> RunSpec:
+    def spec(self, files: Sequence[File], settings: Mapping[str, Any]) -> RunSpec:
         """Returns what `train --own-data` drafts for the first file, with an end for all files."""
         tokens = sum(self.size_of(file).tokens for file in files)
         options = DraftOptions(
@@ -62,7 +60,7 @@ class OwnDataJob:
             settings=settings,
         )
         draft, _ = draft_run(options, self._work / "run.toml")
-        spec = with_defaults(draft.model_copy(update={"defaults": defaults}))
+        spec = with_defaults(draft)
         return with_layout_of(self._adapted(spec), spec)
 
     def trainer(self, spec: RunSpec, name: str, *files: File) -> InnerLoop:
@@ -71,7 +69,7 @@ class OwnDataJob:
 
     def pooled(self, files: Sequence[File], settings: Mapping[str, Any]) -> dict[str, Any]:
         """Trains one machine on all files, and returns its scores."""
-        spec = self.spec(files, POOLED_DEFAULTS, settings)
+        spec = self.spec(files, settings)
         trainer = self.trainer(spec, "one", *files)
         num_updates = round(EPOCHS * len(self.examples(*files)) / POOLED_BATCH_SIZE)
         peak = rate_factor(POOLED_BATCH_SIZE / spec.inner.batch_size, members=1)

@@ -75,7 +75,7 @@ class _Run:
             if swarm.digests(self._names[0]) != digests:
                 digests = swarm.digests(self._names[0])
                 last_merge_time = self._time()
-        kept = owner.kept_model() if owner else None
+        kept = owner.kept_model()
         steps_and_sizes = zip((each.num_steps for each in self._trainers), self._sizes, strict=True)
         return self._scores(swarm.anchors(self._names[0])) | {
             "epochs": [round(steps / size, 1) for steps, size in steps_and_sizes],
@@ -86,11 +86,9 @@ class _Run:
             "kept": self._scores(kept) if kept else None,
         }
 
-    async def _start_owner(self) -> Owner | None:
-        """Starts the bootstrap peer, and in a run that waits for absent members also its owner."""
+    async def _start_owner(self) -> Owner:
+        """Starts the bootstrap peer and its owner."""
         self.swarm.start(Member(BOOTSTRAP_PEER, None, uplink_mbit_s=UPLINK_MBIT_S))
-        if not self.swarm.spec.keeps_roster:
-            return None
         await asyncio.sleep(0)  # The node exists once its task has begun.
         loses_member = any(each.end is None for each in self._cell.absences)
         owner = Owner(
@@ -125,8 +123,7 @@ class _Run:
 
         def give_own_rows(shell: NodeShell) -> None:
             shell.held_out_loss = held_out_loss
-            if self.swarm.spec.keeps_roster:
-                shell.post(DataCounted(self._job.size_of(self._cell.files[index])))
+            shell.post(DataCounted(self._job.size_of(self._cell.files[index])))
 
         trainer = self._trainers[index]
         trainer.steps[:] = trainer.tokens[:] = [0] * len(trainer.fragments)

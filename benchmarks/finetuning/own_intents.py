@@ -7,7 +7,6 @@ by their intent. Every arm is a real `train` on loopback, with one thread for ea
 
     pooled    the owner alone, with both files
     members   `train --own-data`, and a `join` whose learner is stopped for two thirds of the time
-    tokens    the same with the settings for shared data, which 0.6.0 had for own data too
 
 Each exported model is scored on the 200 test rows of each member. Stored runs are skipped.
 """
@@ -33,12 +32,7 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 
 POOLED = "pooled"
-_TOGETHER = ("--own-data", "--wait-for", "2")
-ARMS = {
-    POOLED: (),
-    "members": _TOGETHER,
-    "tokens": (*_TOGETHER, "--set", 'sync.weighting="tokens"'),
-}
+ARMS = {POOLED: (), "members": ("--own-data", "--wait-for", "2")}
 MEMBERS = ("owner", "friend")
 FRIEND_SPEED = 1 / 3
 CYCLE_S = 0.15

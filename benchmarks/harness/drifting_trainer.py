@@ -50,6 +50,7 @@ class Step(NamedTuple):
     loss: float
     tokens: int
     blocks: tuple[Span, ...] = ()
+    gradient_norm: float = 0.0
 
 
 class DriftingTrainer:
@@ -57,6 +58,8 @@ class DriftingTrainer:
 
     target: Vector | float = TARGET.reshape(-1)
     pull, noise = 0.01, 0.001
+    gradient_norm = 1.0
+    """The norm that it reports, which has no effect on its steps."""
 
     def __init__(self, fragments: tuple[Fragment, ...], name: str) -> None:
         self.fragments, self.num_steps = fragments, 0
@@ -76,7 +79,7 @@ class DriftingTrainer:
         self.num_steps += steps
         self.steps = [num + steps for num in self.steps]
         self.tokens = [num + steps * TOKENS_PER_STEP for num in self.tokens]
-        return Step(1.0, steps * TOKENS_PER_STEP)
+        return Step(1.0, steps * TOKENS_PER_STEP, gradient_norm=self.gradient_norm)
 
     def move(self, rate: float, steps: int) -> None:
         self.values += rate * steps**0.5 * self.pull * (self.target - self.values)

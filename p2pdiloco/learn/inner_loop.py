@@ -263,7 +263,8 @@ class MicroBatchLoop(FittedLoop, Generic[E]):
         tokens = self._update(self._num_targets(examples)) if is_finite else 0
         blocks = self._dealt.begun if self._dealt else ()
         processed_tokens = self._processed_tokens if tokens else 0
-        return StepResult(loss, tokens, self._batch_factor, blocks, processed_tokens)
+        norm = self._gradient_norm * self._batch_factor**0.5
+        return StepResult(loss, tokens, self._batch_factor, blocks, processed_tokens, norm)
 
     def deal(self, spans: Sequence[Span]) -> None:
         if self._dealt:

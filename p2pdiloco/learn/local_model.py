@@ -56,6 +56,12 @@ class StepResult:
     """The assigned blocks of the data that this step has begun to read."""
     processed_tokens: int = 0
     """All tokens of the batch, prompts included, or 0 if the loop does not count them."""
+    gradient_norm: float = 0.0
+    """The gradient's norm before clipping, times the square root of `steps`.
+
+    A small batch is mostly noise, so that product hardly depends on the batch. It is 0 if the loop
+    does not report it.
+    """
 
 
 class LocalModel(LocalFragments):
@@ -88,6 +94,8 @@ class LocalModel(LocalFragments):
         self._rate_factor = 1.0
         self._batch_factor = spec.batch_steps
         """The size of an update's batch, in inner steps."""
+        self._gradient_norm = 0.0
+        """The norm of the last gradient, before clipping."""
         self._parameters = trained_parameters(model)
         merged = {slot.name for each in fragments for slot in each.slots if slot.is_buffer}
         buffers = {name: each for name, each in model.named_buffers() if name in merged}
@@ -151,6 +159,7 @@ class LocalModel(LocalFragments):
         self._precision.unscale(self._parameters.values())
         norm = self.parallelism.clip(self._parameters.values(), self._spec.clip_norm)
         is_finite = math.isfinite(norm)
+        self._gradient_norm = norm if is_finite else 0.0
         self._precision.update(is_finite)
         return is_finite
 

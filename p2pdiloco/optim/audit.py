@@ -17,7 +17,6 @@ from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import MergeRule
 from p2pdiloco.optim.robust_merge import is_declared_norm, robust_merge
-from p2pdiloco.planning.scaling import Weighting
 from p2pdiloco.protocol.signed.lineage import Record
 
 DISTANCE_MAX = 0.02
@@ -36,7 +35,6 @@ def flaw_of_merge(
     density: float,
     input_wires: Sequence[WireFormat] = (),
     opener: Opener = EncodedVector,
-    weighting: Weighting = "tokens",
 ) -> str | None:
     """Returns the reason why a merge is false, or None if the merge is correct.
 
@@ -49,9 +47,7 @@ def flaw_of_merge(
         with np.errstate(over="ignore", invalid="ignore"):
             wires = (wire, *input_wires)
             deltas = [opener(p, fragment.size, wire_among(p, wires)) for p in inputs]
-            right = robust_merge(
-                deltas, parts, fragment, rule, wire, density, record.norm_limit, weighting=weighting
-            )
+            right = robust_merge(deltas, parts, fragment, rule, wire, density, record.norm_limit)
     except PayloadError:
         return "it lists a contribution that cannot be merged"
     is_identical = payload == right.payload  # Then neither has to be decoded again.

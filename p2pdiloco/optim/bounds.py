@@ -2,20 +2,21 @@
 
 The norm of an outer gradient grows at most in proportion to its steps, and at least about as their
 square root. So many steps justify a large norm, and a large norm justifies many steps. The bounds
-are continuous functions of the norms, as long as those are positive.
+are continuous functions of the norms, as long as those are positive. If members have learning rates
+of their own, each norm is first divided by the factor on its member's rates.
 
 The comparisons use medians, in which all keys of one member together count once, as one *voice*.
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median_high
 from typing import Protocol
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.sparse import DENSITY_MIN
-from p2pdiloco.optim.weighting import Counts, size_factors, weights_of
-from p2pdiloco.planning.scaling import Weighting
+from p2pdiloco.optim.merge import token_weight
+from p2pdiloco.planning.scaling import Counters
 
 OTHERS_MIN = 2
 """The fewest other voices that a comparison needs. If there are only two contributions, nobody can
@@ -29,8 +30,13 @@ DENSITY_EXPONENT = 0.18
 """With error feedback, 64 times the density about doubles the norm."""
 
 
-class Claim(Counts, Protocol):
+class Claim(Counters, Protocol):
     """The steps and tokens that a contribution claims, and the member that it comes from."""
+
+    @property
+    def member(self) -> int: ...
+    @property
+    def rate(self) -> float: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,20 +80,16 @@ def size_of(delta: EncodedVector) -> Size:
     return Size(delta.norm, max(DENSITY_MIN, delta.num_sent / delta.shape[0]))
 
 
-def bounds_of(
-    counters: Sequence[Claim], sizes: Sequence[Size], weighting: Weighting = "tokens"
-) -> list[Bound]:
+def bounds_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Bound]:
     """Returns each contribution's bound. A plausible contribution keeps its influence."""
     bounds = []
-    weights = weights_of(counters, weighting)
-    for part, weight, found in zip(counters, weights, excesses_of(counters, sizes), strict=True):
+    for part, found in zip(counters, excesses_of(counters, sizes), strict=True):
         excess = found or Excess()
         scale = LENGTH_SLACK / max(LENGTH_SLACK, excess.length)
         share = STEPS_SLACK / max(STEPS_SLACK, excess.steps)
+        weight = token_weight(part.tokens, part.steps)
         bounds.append(Bound(scale, share * weight, max(1, round(share * part.tokens))))
-    if weighting == "tokens":
-        return bounds
-    return _with_bounded_weights(_with_bounded_effects(bounds, counters, sizes), counters)
+    return bounds
 
 
 def excesses_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Excess | None]:
@@ -95,7 +97,10 @@ def excesses_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Excess
 
     A zero gradient is never used as a reference.
     """
-    parts = [(max(1, each.steps), size.length) for each, size in zip(counters, sizes, strict=True)]
+    parts = [
+        (max(1, each.steps), size.length / each.rate)
+        for each, size in zip(counters, sizes, strict=True)
+    ]
     references = [j for j, (_, length) in enumerate(parts) if length > 0]
     excesses = []
     for i, (steps, length) in enumerate(parts):
@@ -117,52 +122,6 @@ def voices_on(index: int, among: Iterable[int], parts: Sequence[Claim]) -> list[
     if len(members) >= OTHERS_MIN:
         return list(members.values())
     return own if len(own) >= OTHERS_MIN else []
-
-
-def _with_bounded_effects(
-    bounds: Sequence[Bound], counters: Sequence[Claim], sizes: Sequence[Size]
-) -> list[Bound]:
-    """Scales down each contribution whose weighted length is far above those of the others.
-
-    Where fewer steps give more weight, a member could otherwise gain by claiming too few. The
-    factor for the size of its data has a limit of its own, and is left out here.
-    """
-    effects = [
-        bound.scale * size.length * bound.weight / factor
-        for bound, size, factor in zip(bounds, sizes, size_factors(counters), strict=True)
-    ]
-    factors = _limiting_factors(effects, LENGTH_SLACK, counters)
-    return [
-        replace(bound, scale=factor * bound.scale)
-        for bound, factor in zip(bounds, factors, strict=True)
-    ]
-
-
-def _with_bounded_weights(bounds: Sequence[Bound], counters: Sequence[Claim]) -> list[Bound]:
-    """Moves the excess of each weight that is far above those of the others into its scale.
-
-    A slow member keeps its influence relative to the others, but a contribution of zeros dilutes
-    the mean no more than it could on shared data.
-    """
-    factors = _limiting_factors([bound.weight for bound in bounds], STEPS_SLACK, counters)
-    return [
-        replace(bound, scale=bound.scale / factor, weight=factor * bound.weight)
-        for bound, factor in zip(bounds, factors, strict=True)
-    ]
-
-
-def _limiting_factors(
-    values: Sequence[float], slack: float, counters: Sequence[Claim]
-) -> list[float]:
-    """Returns the factors that limit each value to `slack` times the median of the others."""
-    references = [j for j, value in enumerate(values) if value > 0]
-    factors = [1.0] * len(values)
-    for i in references:
-        voices = voices_on(i, references, counters)
-        if voices:
-            usual = median_high(median_high(values[j] for j in voice) for voice in voices)
-            factors[i] = min(1.0, slack * usual / values[i])
-    return factors
 
 
 def _excess(

@@ -55,7 +55,6 @@ from p2pdiloco.optim.paging import Allocator, Buffer, pieces
 from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences
-from p2pdiloco.optim.weighting import outer_gain
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import DENSE, merge_density
 from p2pdiloco.protocol.signed.group_record import GroupRecord
@@ -123,8 +122,6 @@ class Replica:
         trend_decay: float = 0.0,
         mixes_codecs: bool = False,
         scales_outer_only: bool = False,
-        counts_group_members: bool = False,
-        weighting: scaling.Weighting = "tokens",
     ) -> None:
         """Creates a replica that holds no state yet.
 
@@ -134,8 +131,7 @@ class Replica:
         `error_lookahead` the share that also stays in the learner's weights.
 
         With `autoscales`, the outer step grows with the number of members, and the last merge may
-        be dense. With `scales_outer_only`, it grows further, because the inner rates do not. With
-        `counts_group_members`, a group in a two-stage merge counts as its members, and not as one.
+        be dense. With `scales_outer_only`, it grows further, because the inner rates do not.
 
         `trend_decay` is the decay of the outer EMA, a moving average of the merged outer gradients
         that takes the place of the momentum. With 0 there is none.
@@ -159,9 +155,7 @@ class Replica:
         self._error_decay = error_decay
         self._autoscales = autoscales
         self._scales_outer_only = scales_outer_only
-        self._counts_group_members = counts_group_members
         self._trend_decay = trend_decay
-        self._weighting = weighting
         self.mixes_codecs = mixes_codecs and self.is_sparse
         self._may_be_dense = autoscales or self.mixes_codecs
         self._open_payloads = OpenPayloads()
@@ -226,16 +220,7 @@ class Replica:
         lookahead."""
         if not self._autoscales:
             return 1.0
-        counted_groups = groups if self._counts_group_members else ()
-        return scaling.effective_members(parts, counted_groups, self._weighting)
-
-    def weighting_of(self, fragment: int) -> scaling.Weighting:
-        """Returns how contributions are weighted. Buffers do not grow with their steps."""
-        return "tokens" if self.fragments[fragment].holds_buffers else self._weighting
-
-    def gain_of(self, fragment: int, parts: Sequence[Contributor]) -> float:
-        """Returns the factor on the outer step that follows from the weights of these parts."""
-        return outer_gain(parts, self.weighting_of(fragment))
+        return scaling.effective_members(parts, groups)
 
     def lookahead_after(self, record: Record) -> float:
         """Returns the share of its error buffer that a contributor keeps in its weights after this
@@ -370,10 +355,7 @@ class Replica:
         density = self._merge_density(density, len(parts))
         rule = self._rule_of(fragment, density)
         wire = self.wire_of(fragment, density)
-        weighting = self.weighting_of(fragment)
-        return robust_merge(
-            deltas, parts, layout, rule, wire, density, norm_limit, self._opener, weighting
-        )
+        return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit, self._opener)
 
     def aggregate_robustly(
         self,
@@ -395,9 +377,8 @@ class Replica:
         rule = self._rule_of(record.fragment, cut_to)
         wire = self.wire_of(record.fragment, cut_to)
         allowed = self._wires_of(record.fragment)
-        weighting = self.weighting_of(record.fragment)
         return flaw_of_merge(
-            record, payload, inputs, layout, rule, wire, cut_to, allowed, self._opener, weighting
+            record, payload, inputs, layout, rule, wire, cut_to, allowed, self._opener
         )
 
     def cosine(self, fragment: int, own: Buffer, merge: Buffer, rng: Random) -> float | None:
@@ -429,18 +410,17 @@ class Replica:
         period_steps: int | None = None,
         rate: float | None = None,
         members: float = 1.0,
-        gain: float = 1.0,
     ) -> FragmentState:
         """Returns the state after a merge, for the caller to `put`.
 
-        `rate` replaces the spec's outer learning rate. `members` and `gain` are the results of
-        `members_of` and `gain_of`. A run whose periods vary must pass the record's `period_steps`.
+        `rate` replaces the spec's outer learning rate. `members` is the result of `members_of`.
+        A run whose periods vary must pass the record's `period_steps`.
 
         Raises as `_base` does for `version - 1`. Raises PayloadError if the payload is malformed,
         exceeds the norm limit, or leads to values that are not finite.
         """
         base = self._base(fragment, version - 1)
-        return self._apply_to(base, payload, period_steps, rate, members, gain)
+        return self._apply_to(base, payload, period_steps, rate, members)
 
     def follow(self, record: Record, payload: Buffer) -> FragmentState:
         """Works like `apply`, for a merge whose record is known.
@@ -453,10 +433,9 @@ class Replica:
         rate = amendment_of(record.amendment).outer_learning_rate
         declared = record.norm if self.is_robust else None
         members = self.members_of(record.contributors, record.groups)
-        gain = self.gain_of(record.fragment, record.contributors)
         period_steps = record.period_steps
         try:
-            state = self._apply_to(base, payload, period_steps, rate, members, gain, declared)
+            state = self._apply_to(base, payload, period_steps, rate, members, declared)
         finally:
             if state is None or state.digest != record.state_digest:
                 verify_digest(base)  # This raises StateDamagedError if our own state is to blame.
@@ -469,7 +448,6 @@ class Replica:
         period_steps: int | None,
         rate: float | None,
         members: float,
-        gain: float,
         declared_norm: float | None = None,
     ) -> FragmentState:
         fragment = base.fragment
@@ -480,7 +458,7 @@ class Replica:
         is_mean = self.fragments[fragment].holds_buffers or is_last
         if rate is None:
             rate = self._outer_learning_rate
-        rate = 1.0 if is_mean else rate * self._outer_factor(members) * gain
+        rate = 1.0 if is_mean else rate * self._outer_factor(members)
         if is_mean or not self.stores_momentum:
             step = OuterStep.usual(rate, 0.0)
         else:
@@ -608,8 +586,6 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         trend_decay=spec.outer.trend_decay,
         mixes_codecs=spec.traits.rolls_out and spec.rounds.are_planned,
         scales_outer_only=spec.rounds.scales_outer_only,
-        counts_group_members=spec.features.counts_group_members,
-        weighting=spec.sync.weighting,
     )
 
 

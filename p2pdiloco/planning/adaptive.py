@@ -75,11 +75,6 @@ AWAITED_RATIO = 1.25
 """Rounds wait for a learner up to this much slower than the pace."""
 AWAITED_PERIOD_SHARE = 0.25
 """Rounds wait for a learner up to `SLOW_RATIO` slower if its update fits this share of a period."""
-EQUALIZED_RATIO = 16.0
-"""If members count equally, the period grows for a learner up to this much slower than the pace.
-
-A false step time can therefore stretch it to 17 updates at most.
-"""
 SLOW_MIN_S = 0.25
 """The shortest step that counts as slow. Waiting for a shorter one is cheaper than snapshots."""
 UPLINK_ASSUMED = 625e3
@@ -167,7 +162,6 @@ class Scale:
     """The steps per update that `batch.py` chooses for our learner."""
     pace_least_steps: int = 1
     """The steps per update that it chooses for the fastest learner."""
-    weighting: scaling.Weighting = "tokens"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -298,7 +292,7 @@ def _plan(
     period_s, period_reason = max(
         (least_s, least_reason),
         _link_bound(budget, payloads, measured),
-        *_time_bounds(measured, scale, pace_s),
+        _merge_bound(measured.sync_s),
     )
     density, density_reason = _density(budget, payloads, measured, least_s, period_s)
 
@@ -433,18 +427,9 @@ def _shortest_period_s(steps_s: float, scale: Scale, room_s: float) -> float:
     return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, DIVIDED_MIN_S)))
 
 
-def _time_bounds(measured: Measurements, scale: Scale, pace_s: float) -> list[tuple[float, str]]:
-    """Returns the periods that merges and slow learners need, each with its reason."""
-    sync_s = measured.sync_s
-    # This is the shortest period in which training hides a merge.
-    hidden_s = SYNCS_PER_FULL_PERIOD * sync_s
-    bounds = [(hidden_s, f"lengthened, because a merge takes {sync_s:.1f} s")]
-    if scale.weighting == "members":
-        slow_s = min(max(measured.steps_s), EQUALIZED_RATIO * pace_s)
-        # A round opens one update at the pace early, and the slowest is to be in each.
-        equal_s = scale.pace_least_steps * (slow_s + pace_s)
-        bounds.append((equal_s, "lengthened, so that the data of slow members counts equally"))
-    return bounds
+def _merge_bound(sync_s: float) -> tuple[float, str]:
+    """Returns the shortest period in which training hides a merge, with its reason."""
+    return SYNCS_PER_FULL_PERIOD * sync_s, f"lengthened, because a merge takes {sync_s:.1f} s"
 
 
 def _link_bound(

@@ -12,10 +12,7 @@ products and square roots, which IEEE 754 defines exactly.
 import math
 from collections.abc import Iterable, Sequence
 from statistics import median_low
-from typing import Literal, Protocol, TypeAlias
-
-Weighting: TypeAlias = Literal["tokens", "members"]
-"""The values of `sync.weighting`, which say what counts equally in a merge."""
+from typing import Protocol
 
 STEPS_PER_PERIOD = 8
 """The fewest updates in a period. The batch doubles once a period has twice as many."""
@@ -46,17 +43,13 @@ class Group(Protocol):
     def claims(self) -> Sequence[int]: ...
 
 
-def effective_members(
-    parts: Iterable[Counters], groups: Sequence[Group] = (), weighting: Weighting = "tokens"
-) -> float:
+def effective_members(parts: Iterable[Counters], groups: Sequence[Group] = ()) -> float:
     """Returns the number of equal learners whose merge has the same variance as that of `parts`.
 
     With one of `groups` for each part, a part is itself a mean of n learners, and has 1/n of the
     variance. Otherwise each part counts as one learner.
     """
     weights = [part.tokens * part.tokens / part.steps for part in parts]
-    if weighting == "members":
-        weights = [1.0] * len(weights)
     sizes = _effective_sizes(groups) if len(groups) == len(weights) else [1.0] * len(weights)
     total = math.fsum(weights)
     variance = math.fsum(w * w / size for w, size in zip(weights, sizes, strict=True))

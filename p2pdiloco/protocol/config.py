@@ -81,8 +81,8 @@ class NodeConfig:
     """Whether batch, rates and outer step follow the plan and the number of members."""
     scales_outer_only: bool = False
     """Whether only the outer step grows with the number of members, and the inner rates do not."""
-    weighting: scaling.Weighting = "tokens"
-    """What counts equally in a merge."""
+    has_member_rates: bool = False
+    """Whether each member has a learning rate of its own; see `planning/member_rates.py`."""
     batch_steps: int = 1
     """The number of inner steps into which the spec's batch is divided."""
     critical_steps: int = 0
@@ -128,5 +128,4 @@ class NodeConfig:
 
     def effective_members(self, record: Record) -> float:
         """Returns the number of equal learners that a merge is worth in this run."""
-        groups = record.groups if self.features.counts_group_members else ()
-        return scaling.effective_members(record.contributors, groups, self.weighting)
+        return scaling.effective_members(record.contributors, record.groups)

@@ -61,6 +61,8 @@ class StepsDone:
     """The assigned blocks of the data that these steps have begun."""
     typical_tokens: float | None = None
     """The `tokens` that these steps would have at the whole data's share of answers, if known."""
+    gradient_norm: float = 0.0
+    """The last gradient's norm before clipping, comparable between batch sizes; 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -96,6 +96,12 @@ class LearnerView:
     """The average time of a step without that fixed cost."""
     run_tokens: float = 0.0
     """The progress that the learning rates follow: merged plus estimated unmerged tokens."""
+    gradient_norm: float = 0.0
+    """The average norm of the last gradients, or 0; see `learning/member_rates.py`."""
+    num_norms: int = 0
+    """The number of norms that have entered that average."""
+    member_factor: float = 1.0
+    """The factor on this member's learning rates that follows from the members' norms."""
 
 
 @dataclass

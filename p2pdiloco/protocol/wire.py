@@ -68,6 +68,8 @@ TALLIES_MAX = 32
 """A heartbeat of a run that gossips carries the token counts of this many members."""
 READING_SPANS_MAX = 3
 """The most spans of each kind in a `Reading`. Most of the time there is one, of six bytes."""
+GRADIENT_NORM_MAX = 1e9
+"""The largest gradient norm in a heartbeat."""
 NodeName = Annotated[str, Field(max_length=NAME_CHARS_MAX, pattern=r"^\P{Cc}*$")]
 """A node's name. The pattern excludes control characters."""
 
@@ -248,6 +250,8 @@ class Heartbeat:
     """The sender's speed, while its learner is stepping. Earlier releases ignore it."""
     is_loading: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender fetches the model, or starts its learner. Earlier releases ignore it."""
+    gradient_norm: Annotated[float, Field(ge=0, le=GRADIENT_NORM_MAX), OMITTED_IF_EMPTY] = 0.0
+    """The norm of the sender's last gradients on its own data; see `learning/member_rates.py`."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -40,11 +40,6 @@ def learning_rate_warning(spec: RunSpec, width: int | None = None) -> str | None
 def merge_rule_warning(spec: RunSpec) -> str | None:
     """Returns a warning if the merge rule does not suit the codec or autoscale."""
     sync = spec.sync
-    if sync.weighting == "members" and sync.merge == "normalized":
-        return (
-            'sync.merge "normalized" undoes sync.weighting "members", so speed decides whose data '
-            'is learnt; set sync.merge = "mean" or sync.weighting = "tokens"'
-        )
     if spec.rounds.autoscales and sync.merge not in ("mean", "normalized"):
         return (
             f'sync.merge "{sync.merge}" may overshoot with inner.autoscale, which enlarges '

@@ -237,7 +237,7 @@ class RunSpec(Section):
     @model_validator(mode="after")
     def _epochs_can_be_counted(self) -> Self:
         """Refuses `end.epochs` unless the data is shared, or members announce their data's size."""
-        if not self.end.epochs or self.shares_data or self._members_read_own_files:
+        if not self.end.epochs or self.shares_data or self.keeps_roster:
             return self
         reason = "an RL run has no data" if self.rl else "the size of the members' data is unknown"
         raise ValueError(f"end.epochs cannot be counted, because {reason}; set end.tokens instead")
@@ -346,11 +346,7 @@ class RunSpec(Section):
 
     @property
     def keeps_roster(self) -> bool:
-        """Whether members announce the size of their own data, and are waited for if absent."""
-        return self._members_read_own_files and self.features.keeps_roster
-
-    @property
-    def _members_read_own_files(self) -> bool:
+        """Whether members read their own files, announce their size, and are waited for."""
         return self.data.source == "own" and not self.model.module
 
     @property

@@ -5,7 +5,6 @@ from typing import Literal, Self
 from pydantic import Field, ValidationInfo, model_validator
 
 from p2pdiloco.features import Rules
-from p2pdiloco.planning.scaling import Weighting
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX
 from p2pdiloco.spec.section import CodecName, MergeRuleName, Section, added
 
@@ -61,7 +60,7 @@ class SyncSpec(Section):
     """`rda`: average radius and direction apart; `mean`: plain average (embeddings always);
     `normalized`: like `mean`, but a token counts the same on a slow machine;
     `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
-    weighting: Weighting = added("tokens")
+    weighting: Literal["tokens", "members"] = added("tokens")
     """What counts equally in a merge. `tokens`: a faster member has more influence; `members`:
     influence does not depend on speed, and grows a little with the size of a member's own data.
     That is only for quorum, where it is the default with data.source = "own", except for scripts.

@@ -50,7 +50,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         decays=spec.inner.schedule == "linear",
         autoscales=spec.rounds.autoscales or gossip_autoscales(spec),
         scales_outer_only=spec.rounds.scales_outer_only,
-        weighting=spec.sync.weighting,
+        has_member_rates=spec.keeps_roster and spec.rounds.autoscales,
     )
 
 

@@ -60,6 +60,12 @@ class Plan:
         Figure("Rate factor", "times", "plan", "(follows the batch and the number of members)"),
     ] = None
     """This and `batch_factor` are None unless the run scales its settings."""
+    member_factor: Annotated[
+        float | None,
+        Metric("plan_member_factor", "Further factor on this member's rates, for its own data."),
+        Figure("Own rate", "times", "plan", "(higher if this member is slow or has more to learn)"),
+    ] = None
+    """None unless members have their own data, and the run scales its settings."""
     decay: Annotated[
         float | None,
         Metric("plan_decay_ratio", "Share of the inner learning rates that the decay leaves."),

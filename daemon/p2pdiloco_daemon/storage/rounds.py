@@ -8,10 +8,9 @@ from typing import ParamSpec, Protocol, TypeVar
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
+from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
-from p2pdiloco.optim.weighting import weights_of
-from p2pdiloco.planning.scaling import Weighting
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.group_record import GroupRecord
 from p2pdiloco.protocol.signed.lineage import Contributor, period_of
@@ -178,13 +177,12 @@ def make_merge(
         norm = merged.norm
         discounted = merged.discounted
     else:
-        payload = replica.merge(p, _weighted(deltas, parts, replica.weighting_of(p)), density)
+        payload = replica.merge(p, _weighted(deltas, parts), density)
         norm = 0.0
         discounted = 0
     delta = replica.open(p, payload)
     members = replica.members_of(parts, groups)
-    gain = replica.gain_of(p, parts)
-    state = replica.apply(p, round_id.version, payload, period_of(parts), rate, members, gain)
+    state = replica.apply(p, round_id.version, payload, period_of(parts), rate, members)
     return Merge(payload, payload_digest(payload), state, delta, norm, discounted)
 
 
@@ -203,16 +201,17 @@ def make_aggregate(
     if replica.is_robust:
         payload = replica.aggregate_robustly(p, deltas, parts, density)
     else:
-        payload = replica.aggregate(p, _weighted(deltas, parts, replica.weighting_of(p)), density)
+        payload = replica.aggregate(p, _weighted(deltas, parts), density)
     steps = sum(part.steps for part in parts)
     tokens = sum(part.tokens for part in parts)
     return Prepared(round_id, payload, steps, tokens)
 
 
 def _weighted(
-    deltas: Sequence[EncodedVector], parts: Sequence[Contributor], weighting: Weighting
+    deltas: Sequence[EncodedVector], parts: Sequence[Contributor]
 ) -> list[tuple[EncodedVector, float]]:
-    return list(zip(deltas, weights_of(parts, weighting), strict=True))
+    weights = [token_weight(part.tokens, part.steps) for part in parts]
+    return list(zip(deltas, weights, strict=True))
 
 
 def _digest_of(part: Contributor) -> str:

@@ -31,7 +31,8 @@ def steer(node: CoreState, tokens_merged: int) -> None:
     decay = decay_at(node.learner.run_tokens, node.end_tokens) if node.config.decays else 1.0
     wanted = SteerLearner(decay, 1 if node.config.autoscales else node.config.batch_steps)
     if node.config.autoscales and node.plan:
-        wanted = SteerLearner(decay * node.plan.rate_factor, node.plan.batch_factor)
+        rate_factor = decay * node.plan.rate_factor * node.learner.member_factor
+        wanted = SteerLearner(rate_factor, node.plan.batch_factor)
     if node.learner_alive and wanted != node.learner.steering:
         node.learner.steering = wanted
         node.do(wanted)

@@ -162,6 +162,7 @@ class Heartbeats:
             awaits_start=state.awaits_start,
             is_loaded=bool(may_be_awaited) and state.is_loaded,
             data_size=state.data_size,
+            gradient_norm=state.learner.gradient_norm,
             waits=state.wait.left_s,
             refuses_work=state.now < state.trial.refuses_until,
         )

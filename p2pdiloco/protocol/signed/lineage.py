@@ -28,6 +28,7 @@ import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.planning.member_rates import FACTOR_MAX, FACTOR_MIN
 from p2pdiloco.protocol.ids import (
     OMITTED_IF_EMPTY,
     Count,
@@ -56,12 +57,11 @@ REFUSAL_BYTES_MAX = 320
 """The longest reason for a refusal, so that a record with the most refusals is not too large."""
 TOKENS_MAX = 2**50
 """The most tokens of one contribution; more are a lie or a bug."""
-EXAMPLES_MAX = 2**32 - 1
-"""The largest size of a member's data that a record states, which keeps the field small."""
 REVERT_DEPTH = 8
 """A false merge is reverted only while it is among this many newest merges of its fragment."""
 
 Magnitude = Annotated[float, Field(ge=0, le=1e30, allow_inf_nan=False)]
+_OMITTED_IF_ONE = Field(exclude_if=lambda value: value == 1)
 
 
 class Signer(Protocol):
@@ -105,8 +105,8 @@ class Contributor:
     """The contributor's signature, in a robust run."""
     member: Annotated[int, Field(ge=0, lt=CONTRIBUTORS_MAX), OMITTED_IF_EMPTY] = 0
     """A number that all keys of one invite share in this record, if the run is robust."""
-    examples: Annotated[int, Field(ge=0, le=EXAMPLES_MAX), OMITTED_IF_EMPTY] = 0
-    """The size of the peer's own data as the synchronizer has heard it, if weights depend on it."""
+    rate: Annotated[float, Field(ge=FACTOR_MIN, le=FACTOR_MAX), _OMITTED_IF_ONE] = 1.0
+    """The factor on the peer's learning rates, as the synchronizer has computed it."""
 
 
 class Subject(NamedTuple):

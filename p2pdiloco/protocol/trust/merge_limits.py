@@ -141,6 +141,8 @@ def validation_error(record: Record, config: NodeConfig, signer: Signer | None) 
     parts = record.contributors
     if len({part.peer for part in record.signers}) < len(record.signers):
         return "it lists a contributor twice"
+    if not config.has_member_rates and any(part.rate != 1 for part in parts):
+        return "it gives its contributors rates of their own in a run that has none"
     if record.tokens < 1 or record.discounted < discount_min(parts, config, bool(record.groups)):
         return "it counts more tokens than its contributors can have"
     if record.norm > record.norm_limit > 0:

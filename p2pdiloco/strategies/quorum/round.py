@@ -52,8 +52,8 @@ class Pulled:
     steps: int
     invite: str = ""
     """The contributor's invite, or "" in a run that is not robust."""
-    examples: int = 0
-    """The size of its data. It is fixed here, so that the merge and its record have the same."""
+    rate: float = 1.0
+    """The factor on its rates. It is fixed here, so that the merge and its record have the same."""
 
 
 class Decision(NamedTuple):
@@ -292,7 +292,7 @@ class Round:
                 attestation=self.reports[peer].attestation,
                 # Contributors of the same invite get the same number.
                 member=invites.index(pulled.invite),
-                examples=pulled.examples,
+                rate=pulled.rate,
             )
             for peer, pulled in sorted(self.pulled.items())
         )

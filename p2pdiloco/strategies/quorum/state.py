@@ -30,7 +30,6 @@ from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.signed.lineage import EXAMPLES_MAX
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election, stream_tree
@@ -247,21 +246,10 @@ class QuorumState(CoreState):
             own_least_steps=self.least_steps,
             pace_least_steps=self.pace_least_steps(heard),
             rates_follow_members=not self.config.scales_outer_only,
-            weighting=self.config.weighting,
             steers=self.config.autoscales,
             run_s=tokens / (max(1, num_members) * statistics.mean(speeds)) if speeds else 0.0,
             rates_follow_length=self.config.pretrains and bool(self.end_tokens and speeds),
         )
-
-    def examples_of(self, peer: PeerId) -> int:
-        """Returns the examples that a peer has announced, or 0 unless its weight follows them."""
-        member = self.membership.members.get(peer)
-        size = member.heartbeat.data_size if member and member.heartbeat else None
-        if peer == self.me:
-            size = self.data_size
-        if size is None or self.config.weighting != "members":
-            return 0
-        return min(size.examples, EXAMPLES_MAX)
 
     def add_sync_time(self, sync_s: float) -> None:
         """Records a merge's duration, clipped so that an outage at most doubles a long period."""

@@ -26,6 +26,7 @@ from p2pdiloco.protocol.actions import (
     PullContribution,
 )
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
+from p2pdiloco.protocol.learning import member_rates
 from p2pdiloco.protocol.membership import Heard, Member
 from p2pdiloco.protocol.signed.group_record import COUNTER_LIMIT
 from p2pdiloco.protocol.signed.lineage import Contributor, Record, check_group
@@ -422,8 +423,8 @@ class Synchronizer:
                 round_.pull_failed(event.peer, reason)
             else:
                 invite = self.node.invite_of(event.peer) if self.node.config.is_robust else ""
-                examples = 0 if round_.groups else self.node.examples_of(event.peer)
-                round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite, examples))
+                rate = 1.0 if round_.groups else member_rates.factor_of(self.node, event.peer)
+                round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite, rate))
 
     def pull_failed(self, event: events.PullFailed) -> None:
         if event.hostile:

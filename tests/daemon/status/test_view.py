@@ -74,7 +74,7 @@ recent_episodes[].step recent_episodes[].trajectory recent_episodes[].turns[].an
 recent_episodes[].turns[].number recent_episodes[].turns[].prompt
 plan.density plan.density_reason plan.grace_s plan.inner_steps plan.offers plan.overlap_steps
 plan.pace_s plan.period_reason plan.period_s plan.sync_s
-plan.batch_factor plan.rate_factor plan.decay plan.speed_up
+plan.batch_factor plan.rate_factor plan.member_factor plan.decay plan.speed_up
 peer_id protocol_version
 progress[].bytes_per_s progress[].done_bytes progress[].left_s progress[].percent
 progress[].total_bytes progress[].what progress[].words
@@ -327,6 +327,7 @@ def status(name: str = "birch") -> view.Status:
             offers="its last finished step",
             batch_factor=4,
             rate_factor=2.3,
+            member_factor=0.8,
             speed_up=1.7,
             decay=0.5,
         ),

@@ -59,6 +59,24 @@ def test_a_fast_member_is_not_blamed_for_its_lead_in_the_warm_up() -> None:
     assert all(finding.evidence < 0 for finding in found)
 
 
+@pytest.mark.parametrize(("steps", "norm", "rate"), [(10, 3.2, 0.25), (1, 1, 4), (100, 10, 0.25)])
+@pytest.mark.parametrize("rate_of_others", [0.25, 1, 4])
+def test_a_rate_of_its_own_costs_an_honest_member_nothing(
+    steps: int, norm: float, rate: float, rate_of_others: float
+) -> None:
+    rates = (rate, rate_of_others, rate_of_others)
+    parts = [replace(p, rate=each) for p, each in zip(parts_of(steps, 1, 1), rates, strict=True)]
+    sizes = [Size(rate * norm), Size(rate_of_others), Size(rate_of_others)]
+    assert bounds_of(parts, sizes) == [Bound(1, 100 * part.steps, part.tokens) for part in parts]
+    assert all(finding.evidence < 0 for finding in size_findings(parts, sizes))
+
+
+def test_a_member_that_ignores_its_low_rate_is_scaled_down() -> None:
+    greedy, *others = parts_of(1, 1, 1)
+    parts = [replace(greedy, rate=0.25), *others]
+    assert bounds_of(parts, [Size(1)] * 3)[0].scale == 0.5
+
+
 def grouped(parts: list[Contributor], *members: int) -> list[Contributor]:
     return [replace(part, member=each) for part, each in zip(parts, members, strict=True)]
 

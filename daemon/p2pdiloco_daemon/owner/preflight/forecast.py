@@ -165,7 +165,6 @@ def _measurements(config: NodeConfig, group: Group, pace: Pace) -> Measurements:
         batch_steps=config.batch_steps,
         own_least_steps=pace.least_steps,
         pace_least_steps=pace.least_steps,
-        weighting=config.weighting,
     )
     return Measurements(
         steps_s=steps_s,

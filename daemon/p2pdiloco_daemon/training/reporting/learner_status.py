@@ -41,7 +41,8 @@ def plan(node: Node, gain: GainEstimate | None) -> view.Plan | None:
     section = view.Plan.of(planned, own.update_s, scales=node.config.autoscales, decay=own.decay)
     if own.is_uplink_too_slow:
         section = replace(section, offers="nothing, because its uplink is too slow")
-    return replace(section, speed_up=gain.speed_up if gain else None)
+    speed_up = gain.speed_up if gain else None
+    return replace(section, member_factor=own.member_factor, speed_up=speed_up)
 
 
 def pacing(node: Node) -> view.Pacing | None:

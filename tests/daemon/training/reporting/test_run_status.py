@@ -235,6 +235,9 @@ def test_the_plan_shows_only_the_factors_that_the_run_has() -> None:
     scaled = Reported(adaptive=payloads, end_tokens=2000, autoscales=True, decays=True)
     assert "rate after decay    62.5 %" in watched(scaled, 2, B)
     assert scaled.metrics()["plan_batch_factor"] == 1 and scaled.metrics()["plan_rate_factor"] >= 1
+    assert "plan_member_factor" not in scaled.metrics()
+    own = Reported(adaptive=payloads, autoscales=True, has_member_rates=True)
+    assert "own rate" in watched(own, 2, B) and own.metrics()["plan_member_factor"] == 1
 
 
 def test_an_open_run_says_so() -> None:

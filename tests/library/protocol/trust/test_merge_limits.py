@@ -73,7 +73,9 @@ def test_planned_periods_are_a_small_share_of_a_run() -> None:
 def test_a_record_can_be_false_on_its_face() -> None:
     record = attested_record()
     unsigned = (replace(record.contributors[0], tokens=99),)
+    hastened = (replace(record.contributors[0], rate=4.0), *record.contributors[1:])
     flawed = {
+        "rates of their own": replace(record, contributors=hastened),
         "twice": replace(record, contributors=record.contributors * 2),
         "more tokens": attested_record(tokens={B: 10**9, C: 100}),
         "larger": replace(record, norm=2.0, norm_limit=1.0),

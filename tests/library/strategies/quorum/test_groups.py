@@ -15,7 +15,6 @@ from p2pdiloco.protocol.signed.group_record import (
 )
 from p2pdiloco.protocol.signed.lineage import (
     CONTRIBUTORS_MAX,
-    EXAMPLES_MAX,
     Attestation,
     Contributor,
     Record,
@@ -71,9 +70,9 @@ def test_a_member_reads_its_tokens_from_the_record() -> None:
 def test_the_largest_record_is_within_the_size_limit(is_grouped: bool) -> None:
     record, signature, most = record_of(2500), bytes(64), 2**52
     attested = Attestation(DIGEST, 2**39, signature)
-    examples = 0 if is_grouped else EXAMPLES_MAX
+    rate = 1.0 if is_grouped else 0.35
     parts = [
-        Contributor(peer, 2**50, 2**39, attested, 63, examples) for peer in PEERS[:CONTRIBUTORS_MAX]
+        Contributor(peer, 2**50, 2**39, attested, 63, rate) for peer in PEERS[:CONTRIBUTORS_MAX]
     ]
     shown = Credential(PEERS[0], Grant(DIGEST, NEVER, signature), signature)
     subject = Subject(0, most, DIGEST, most, most, most, PEERS[0])
