@@ -32,6 +32,8 @@ class Step(Protocol):
     def tokens(self) -> int: ...
     @property
     def blocks(self) -> Sequence[Span]: ...
+    @property
+    def gradient_norm(self) -> float: ...
 
 
 class Trainer(Protocol):
@@ -109,6 +111,7 @@ class VirtualLearner:
                     stall_s=0.0,
                     loss=result.loss,
                     blocks=packed(result.blocks),
+                    gradient_norm=result.gradient_norm,
                 )
             )
 

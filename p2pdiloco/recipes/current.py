@@ -93,17 +93,6 @@ TEXT_ADAPTER: Recipe = {
     "sync.error_decay": 0.97,
 }
 
-OWN_DATA: Recipe = {"sync.weighting": "members", "sync.merge": "mean"}
-
-OWN_DATA_TEXT_ADAPTER: Recipe = {
-    # Members with different data drift apart sooner.
-    "outer.trend_decay": 0.75,
-    "sync.inner_steps": 3,
-    "sync.num_fragments": 3,
-    "sync.error_lookahead": 0.5,
-}
-"""DPO does not get these, because they have not been tried on it."""
-
 IMAGE_ADAPTER: Recipe = {
     "inner.betas": (0.7, 0.95),  # The outer EMA of `outer.trend_decay` already adds momentum.
     "outer.trend_decay": 0.85,
@@ -124,8 +113,8 @@ GOSSIPED_TEXT_ADAPTER: Recipe = {
 def recipe_for(draft: RunSpec) -> Recipe:
     """Returns the recipe for a draft.
 
-    The choice depends only on `model`, `adapter`, `task`, `rl`, `data.source`, `sync.strategy`,
-    `sync.pacing` and `sync.weighting`.
+    The choice depends only on `model`, `adapter`, `task`, `rl`, `data.source`, `sync.strategy`
+    and `sync.pacing`.
     """
     if draft.rl:
         return DEFENCES | NEWEST_RULES | _rl(draft)
@@ -154,10 +143,6 @@ def _quorum(draft: RunSpec) -> Recipe:
     recipe = rounds | _of_model(draft)
     if draft.adapter:
         recipe |= TEXT_ADAPTER if draft.traits.has_sequences else IMAGE_ADAPTER
-    if _has_unlike_data(draft):
-        recipe |= OWN_DATA
-        if draft.adapter and draft.traits.has_sequences and not draft.traits.has_reference:
-            recipe |= OWN_DATA_TEXT_ADAPTER
     if draft.sync.pacing != "fixed":
         recipe |= widest_window(recipe["sync.inner_steps"])
     return recipe
@@ -254,16 +239,6 @@ def _rl(draft: RunSpec) -> Recipe:
         "sync.density": 1 / 16,
         "sync.error_decay": 1.0,
     }
-
-
-def _has_unlike_data(draft: RunSpec) -> bool:
-    """Returns whether members bring their own data, and the draft does not treat it as shared.
-
-    Scripts always read their own data, which is usually the same data set.
-    """
-    sync = draft.sync
-    asks_for_tokens = "weighting" in sync.model_fields_set and sync.weighting == "tokens"
-    return draft.data.source == "own" and not (draft.model.module or asks_for_tokens)
 
 
 def _may_split_chats(draft: RunSpec) -> bool:

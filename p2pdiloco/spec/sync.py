@@ -60,11 +60,6 @@ class SyncSpec(Section):
     """`rda`: average radius and direction apart; `mean`: plain average (embeddings always);
     `normalized`: like `mean`, but a token counts the same on a slow machine;
     `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
-    weighting: Literal["tokens", "members"] = added("tokens")
-    """What counts equally in a merge. `tokens`: a faster member has more influence; `members`:
-    influence does not depend on speed, and grows a little with the size of a member's own data.
-    That is only for quorum, where it is the default with data.source = "own", except for scripts.
-    """
     wire: CodecName = "int8"
     """The codec of outer gradients, applied before zstd."""
     density: float = added(1 / 32, ge=1 / 256, le=1 / 4)
@@ -147,11 +142,6 @@ class SyncSpec(Section):
             raise ValueError(
                 "mix must name one mix for factored, which does the second mix with its quorum; "
                 'got GlobalM1LocalM2, which names two; set mix = "GlobalM1"'
-            )
-        if self.strategy != "quorum" and self.weighting != "tokens":
-            raise ValueError(
-                f"weighting must be tokens for {self.strategy}, got {self.weighting}; remove the "
-                'key, or set strategy = "quorum"'
             )
         if self.strategy != "quorum" and self.pacing != "fixed":
             raise ValueError(

@@ -150,7 +150,6 @@ TRAINING_REQUIREMENTS = (
     Requirement(10, "`inner.critical_batch_size`", lambda run: run.inner.critical_batch_size),
     Requirement(10, "`sync.mix2_wait_share`", lambda run: run.sync.tunes_mix2),
     Requirement(11, '`sync.rules = "0.7"`', lambda run: run.sync.rules == "0.7"),
-    Requirement(11, '`sync.weighting = "members"`', lambda run: run.sync.weighting == "members"),
 )
 """The settings of training and merging. From protocol 4 on, each also makes members take orders."""
 

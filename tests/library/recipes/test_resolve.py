@@ -128,7 +128,7 @@ def test_a_key_set_to_another_value_changes_no_other_key(kind: str) -> None:
                 assert after[key] == (tuple(other) if isinstance(other, list) else other)
                 tried |= changed & {key}
     tunable = {key for key in before if key.startswith(("inner.", "outer.", "sync."))}
-    of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps", "sync.weighting"}
+    of_the_kind = {"sync.strategy", "sync.pacing", "sync.slack_steps"}
     tunable -= {"outer.trend_decay"} if before["outer.momentum"] else set()
     tunable -= {"inner.batch_divisor"} if kind.startswith(("rl", "script")) else set()
     tunable -= {"inner.dpo_beta"} if kind != "dpo" else set()
@@ -155,18 +155,6 @@ def test_a_paced_run_gets_the_widest_window_of_its_period(kind: str, period: Key
 def test_a_file_that_is_paced_after_its_run_has_started_still_resolves() -> None:
     paced = draft({"sync.pacing": "calibrated"})
     assert with_defaults(paced, with_defaults(draft({}))) == with_defaults(paced)
-
-
-def test_the_recipe_of_own_data_gives_way_to_any_key() -> None:
-    own = KINDS["own lora"]
-    counts = ("sync.num_fragments", "sync.inner_steps", "sync.overlap_steps")
-    changes: list[Keys] = [{key: num} for key in counts for num in (2, 3, 4, 8)]
-    changes += [{"sync.merge": rule} for rule in ("normalized", "rda", "senders")]
-    changes += [{"outer.momentum": 0.5}, {"outer.trend_decay": 0.0}, {"inner.autoscale": False}]
-    changes += [{"sync.strategy": each} for each in ("gossip", "factored", "diloco")]
-    changes += [{"sync.rules": "0.6"}, {"sync.pacing": "calibrated", "sync.slack_steps": 3}]
-    for change in changes:
-        assert change.items() <= resolved(own | change).items()
 
 
 def test_a_period_too_short_for_pacing_is_blamed_on_the_key_that_was_given() -> None:

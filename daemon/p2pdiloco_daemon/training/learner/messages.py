@@ -335,6 +335,8 @@ class StepsDone:
     """The assigned data blocks that were begun, packed as in `LearnerSettings`."""
     processed_tokens: int = 0
     """All tokens of the steps, prompts included, or 0 if the learner does not count them."""
+    gradient_norm: float = 0.0
+    """The `StepResult.gradient_norm` of the last step."""
 
 
 @dataclass(frozen=True, slots=True)

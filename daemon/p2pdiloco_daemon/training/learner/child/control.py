@@ -135,4 +135,5 @@ def _sum(earlier: StepsDone, later: StepsDone) -> StepsDone:
         learning_rate=later.learning_rate,
         blocks=packed(joined(block_ranges)),
         processed_tokens=earlier.processed_tokens + later.processed_tokens,
+        gradient_norm=later.gradient_norm,
     )

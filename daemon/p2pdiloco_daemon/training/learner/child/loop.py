@@ -265,6 +265,7 @@ class LearnerProcess:
                 learning_rate=self._trainer.learning_rate,
                 blocks=packed(result.blocks),
                 processed_tokens=result.processed_tokens,
+                gradient_norm=result.gradient_norm,
             )
         )
         self._after_step()

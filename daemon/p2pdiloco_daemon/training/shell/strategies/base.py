@@ -100,6 +100,7 @@ class StrategyHandlers(ABC):
             tokens_per_s=self._speed.after(report.tokens, _now()) if self._speed else None,
             blocks=unpacked(report.blocks),
             typical_tokens=report.processed_tokens / factor if has_prompts else None,
+            gradient_norm=report.gradient_norm,
         )
 
     async def run(self) -> None:  # noqa: B027

@@ -92,7 +92,7 @@ class FakeTrainer:
             self.tokens[p] += tokens
             self.values[p] += 1
         self.after_step(self.num_steps)
-        return StepResult(loss=2.5, tokens=tokens)
+        return StepResult(loss=2.5, tokens=tokens, gradient_norm=0.7)
 
     def set_peaks(self, learning_rate: float, muon_learning_rate: float) -> None:
         self.learning_rate = learning_rate
@@ -231,6 +231,7 @@ def test_it_steps_and_reports_until_told_to_stop(scene: Scene) -> None:
     assert [(done.step, done.steps, done.tokens, done.loss) for done in steps] == [
         (number, 1, STEP_TOKENS, 2.5) for number in (1, 2, 3)
     ]
+    assert all(done.gradient_norm == 0.7 for done in steps)
     assert scene.trainer.saved == 1
 
 
