@@ -40,15 +40,14 @@ def swarm_of(directory: Path, data: DataSpec) -> VirtualSwarm:
     return drifting_swarm(directory, dict(spec.sync) | {"num_fragments": 1}, **tables)
 
 
-def rates_after_training(
+def factors_after_training(
     swarm: VirtualSwarm, steps_s: tuple[float, ...], norms: tuple[float, ...]
 ) -> list[float]:
-    """Returns the factor that each learner was given beyond that of its plan."""
-    trainers = {}
+    """Returns each member's factor, after checking that all were trusted and counted in full."""
     members = []
     for index, (step_s, norm) in enumerate(zip(steps_s, norms, strict=True)):
         name = f"m{index}"
-        trainers[name] = trainer = DriftingTrainer(fragments_of(swarm.spec), name)
+        trainer = DriftingTrainer(fragments_of(swarm.spec), name)
         trainer.target = TARGETS[index]
         trainer.gradient_norm = norm
         members.append(Member(name, trainer, step_s, uplink_mbit_s=20))
@@ -57,26 +56,26 @@ def rates_after_training(
         swarm.start(*members)
         await swarm.train(60)
         factors = []
-        for name, trainer in trainers.items():
-            state = swarm.shells[name].node.state
-            assert state.plan and state.registers[0].chain
+        for name, shell in swarm.shells.items():
+            state = shell.node.state
+            assert state.registers[0].chain
             assert not state.evidence.suspicions and not swarm.named_by(name)
             records = state.registers[0].chain.records[-5:]
             assert len(records) == 5 and not any(record.discounted for record in records)
-            factors.append(trainer.steerings[-1][0] / state.plan.rate_factor)
+            factors.append(state.learner.member_factor)
         return factors
 
     return swarm.play(scenario)
 
 
 def test_members_at_both_limits_of_the_factor_count_in_full(tmp_path: Path) -> None:
-    factors = rates_after_training(swarm_of(tmp_path, OWN), (0.2, 2, 2, 8), (0.01, 1, 1, 3))
-    assert factors == pytest.approx([0.25, 1.8, 1.8, 4])
+    factors = factors_after_training(swarm_of(tmp_path, OWN), (0.2, 2, 2, 8), (0.01, 1, 1, 3))
+    assert factors == [0.25, 1.8, 1.8, 4]
 
 
 def test_on_shared_data_norms_change_no_rate(tmp_path: Path) -> None:
     swarm = swarm_of(tmp_path, SHARED)
-    assert rates_after_training(swarm, (2, 2), (0.01, 1)) == [1, 1]
+    assert factors_after_training(swarm, (2, 2), (0.01, 1)) == [1, 1]
 
 
 def test_own_data_has_the_settings_for_shared_data() -> None:
