@@ -25,11 +25,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco import RunSpec, parse_spec
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.registry import TASK_DEFINITIONS
-from p2pdiloco.spec.task import PACKAGE_TASKS_PROTOCOL_VERSION, task_definition
-from p2pdiloco.spec.versions import DATA_REQUIREMENTS, RELEASES, TRAINING_REQUIREMENTS
 from p2pdiloco_daemon.cli.catalog import COMMANDS, Role
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.status.figures import Metric, Private
@@ -50,8 +46,8 @@ NEW_OPTIONS = {
 """The options of `new` for each kind of run."""
 INPUT_KEYS = ("name", "task", "data.source", "data.paths", "rl.code", "model.")
 """Prefixes of the keys that only repeat those options."""
-SIGNED_KEYS = ("genesis", "protocol_version")
-"""`bootstrap` adds them."""
+SIGNED_KEYS = ("genesis",)
+"""`bootstrap` adds it."""
 ALGORITHM_SECTIONS = ("plan", "pacing", "rounds", "fragments", "disagreement", "dispatching")
 """The sections of the status that serve to study the algorithms. The page links to the docstrings
 of their fields, and does not repeat them."""
@@ -72,21 +68,6 @@ def families() -> Iterator[str]:
     yield _table(
         ["Family", "`model_type`", "Chats share rows and prefixes", "Fused attention"], rows
     )
-
-
-def protocol_versions() -> Iterator[str]:
-    needs = [(each.protocol, each.reason) for each in TRAINING_REQUIREMENTS + DATA_REQUIREMENTS]
-    for name in TASK_DEFINITIONS:
-        protocol = task_definition(name).least_protocol
-        if protocol > 1:
-            needs.append((protocol, f"the task `{name}`"))
-    needs.append((PACKAGE_TASKS_PROTOCOL_VERSION, "a task from an installed package"))
-    rows = []
-    for version in range(PROTOCOL_VERSION_MAX, 0, -1):
-        release = next(name for name, newest in RELEASES.items() if newest >= version)
-        reasons = [reason for protocol, reason in needs if protocol == version]
-        rows.append([str(version), release, "; ".join(reasons)])
-    yield _table(["Protocol", "Release", "Needed by"], rows)
 
 
 def commands() -> Iterator[str]:
@@ -352,7 +333,6 @@ def _line(text: str) -> str:
 PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "reference/cli.md": commands,
     "reference/models.md": families,
-    "internals/protocol.md": protocol_versions,
     "reference/spec.md": spec_keys,
     "reference/status.md": status_fields,
 }

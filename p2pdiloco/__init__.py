@@ -11,7 +11,7 @@ is built from `protocol/`, and leaves the merges to one of the `strategies/`. Th
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from p2pdiloco import _compat, _torchscript  # noqa: F401
+from p2pdiloco import _torchscript  # noqa: F401
 
 if TYPE_CHECKING:
     from p2pdiloco.compress.codec import decode as decode

@@ -21,7 +21,6 @@ from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.export.plain_rows import opening_of_rows
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, shard_name, shards_in
-from p2pdiloco.spec.section import added
 
 CONVENTIONS_FILE = "model/lessons.json"
 OWN_CONVENTIONS_FILE = "own-conventions.json"
@@ -41,12 +40,12 @@ class ChatConventions(BaseModel, frozen=True):
     special_tokens: tuple[str, ...] = ()
     """The special tokens that the model learns to write, except those that begin, end or pad a
     text."""
-    thinking: Thinking | None = added(None)
+    thinking: Thinking | None = None
     """The setting with which the examples were rendered, or None if the template's own is right."""
-    row_opening: str | None = added(None)
+    row_opening: str | None = None
     """The text between question and answer in a prompt, if the model has learnt conversations as
     plain rows."""
-    has_labels: bool = added(False)
+    has_labels: bool = False
     """Whether the answers are labels, of which the likeliest is wanted rather than a sample."""
 
     def write(self, files: RunFiles, *, is_private: bool = False) -> None:

@@ -13,7 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,8 +49,8 @@ class NodeConfig:
 
     rolls_out: bool = False
     """Whether learners train on a share of rollouts and then wait for the merge, as in RL."""
-    protocol_version: int = PROTOCOL_VERSION_MAX
-    features: Features = field(default=features_of(PROTOCOL_VERSION_MAX, "0.7"))
+    protocol_version: int = PROTOCOL_VERSION
+    features: Features = field(default=features_of(PROTOCOL_VERSION, "0.7"))
     """The spec's `features`."""
     adaptive: Payloads | None = None
     """The payloads' sizes, if rounds adapt to links and step times. `times` then holds minimums."""

@@ -9,7 +9,7 @@ member answers with `ContributionReady` or `RoundDeclined`, and `Committed` anno
 two-stage merge adds `GroupOpened`, which goes to the aggregator of each group. Runs that gossip
 send `Mixing` instead. `Ordered` passes on the owner's orders.
 
-Fields that later releases added are mostly `OMITTED_IF_EMPTY`, so that older runs keep their bytes.
+A field that is usually empty is `OMITTED_IF_EMPTY`, because its name would cost bandwidth.
 The type `Seconds` also serves for rates, as any bounded number that is not negative.
 """
 
@@ -47,10 +47,12 @@ from p2pdiloco.protocol.signed.orders import (
 )
 from p2pdiloco.protocol.suspicion import SUSPICIONS_MAX, Suspicion
 
-PROTOCOL_VERSION_MIN = 1
-"""The protocol version of a run that uses no later feature. A node speaks its run's version."""
-PROTOCOL_VERSION_MAX = 12
-"""The newest protocol version that this release speaks. `spec/versions.py` says what needs it."""
+PROTOCOL_VERSION = 13
+"""The one protocol that this p2pdiloco speaks. Every signed spec states it.
+
+Raise it with any change to what members must agree on: the bytes that they exchange, the arithmetic
+of a merge, which records are valid, or the keys of a spec and their meaning.
+"""
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest message. It fits `FRAGMENTS_MAX` heads and `SIGHTINGS_MAX` sightings."""
 SIGHTINGS_MAX = 64
@@ -95,7 +97,7 @@ class Head(NamedTuple):
 
 NO_HEAD = Head(-1, "0" * 64, 0)
 _ShortHead = Annotated[Head, PlainSerializer(lambda head: head[: 5 if any(head[3:]) else 3])]
-"""A head without its last two fields where they are 0, as protocols before 7 expect."""
+"""A head without its last two fields where they are 0, which shortens every heartbeat."""
 
 
 def head_of(chain: Chain | None) -> Head:
@@ -221,35 +223,35 @@ class Heartbeat:
     reading: Annotated[Reading | None, OMITTED_IF_EMPTY] = None
     """The sender's report on the training data, in a run that divides it among the members."""
     batches_tag: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """A digest of an attached script's first batches. Earlier releases ignore it."""
+    """A digest of an attached script's first batches."""
     is_checking: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is checking unwitnessed work. Its heads are those that it has checked."""
     is_scoring: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """From protocol 9 on: whether the sender's learner is evaluating, or has just finished that."""
+    """Whether the sender's learner is evaluating, or has just finished that."""
     is_resting: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender has trained its share, or ended its loop. Earlier releases ignore it."""
+    """Whether the sender has trained its share, or ended its loop."""
     awaits_start: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender waits for the common start of its run."""
     is_loaded: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender could step. It says so only where others may wait for it."""
     refuses_work: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """From protocol 8 on: whether the sender has lately refused some unwitnessed work."""
+    """Whether the sender has lately refused some unwitnessed work."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The steps per update that suit the sender's learner, if more than one; see `BatchRule`."""
     machine: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """A tag that the nodes of one machine share. Earlier releases ignore it."""
+    """A tag that the nodes of one machine share."""
     shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """From protocol 11 on: whether merges hold up the sender's learner; see `CpuBudget`."""
+    """Whether merges hold up the sender's learner; see `CpuBudget`."""
     data_size: Annotated[DataSize | None, OMITTED_IF_EMPTY] = None
-    """From protocol 11 on: the size of the sender's own data; see `roster.py`."""
+    """The size of the sender's own data; see `roster.py`."""
     waits: Annotated[
         tuple[tuple[Count, Count], ...], Field(max_length=ROSTER_MAX), OMITTED_IF_EMPTY
     ] = ()
     """The tag of each absent member's invite, and the seconds left to wait; see `Attendance`."""
     speed: Annotated[Speed | None, OMITTED_IF_EMPTY] = None
-    """The sender's speed, while its learner is stepping. Earlier releases ignore it."""
+    """The sender's speed, while its learner is stepping."""
     is_loading: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender fetches the model, or starts its learner. Earlier releases ignore it."""
+    """Whether the sender fetches the model, or starts its learner."""
     gradient_norm: Annotated[float, Field(ge=0, le=GRADIENT_NORM_MAX), OMITTED_IF_EMPTY] = 0.0
     """The norm of the sender's last gradients on its own data; see `learning/member_rates.py`."""
 
@@ -368,7 +370,7 @@ class Left:
 
     kind: Literal["left"] = "left"
     incarnation: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The incarnation that leaves. Releases up to 0.6.0 neither send nor read it."""
+    """The incarnation that leaves."""
 
 
 LinkStage = Literal["open", "half", "whole", "void", "missed"]
@@ -378,7 +380,7 @@ LinkStage = Literal["open", "half", "whole", "void", "missed"]
 - "half": the sender also has the receiver's vector.
 - "whole": the sender has also heard "half", "whole" or "missed", and counts the exchange.
 - "void": the sender does not count the exchange.
-- "missed": the sender has lost the receiver's vector, and the receiver may mix alone (protocol 11).
+- "missed": the sender has lost the receiver's vector, and the receiver may mix alone.
 """
 
 

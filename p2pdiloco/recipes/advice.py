@@ -12,8 +12,8 @@ from p2pdiloco.recipes.inner import (
 )
 from p2pdiloco.recipes.resolve import given_in, with_defaults
 from p2pdiloco.registry import OPTIMIZERS
-from p2pdiloco.spec import RunSpec, SyncSpec
-from p2pdiloco.strategies.gossip.settings import follows_links, has_partner_mix2
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.strategies.gossip.settings import follows_links
 
 HARMFUL_RATE_FACTOR = 3
 """The multiple of the usual learning rate at which full fine-tuning is clearly worse."""
@@ -92,15 +92,7 @@ def _no_effect_warning(draft: RunSpec) -> str | None:
         )
     if draft.inner.critical_batch_size and not with_defaults(draft).inner.critical_steps:
         return "inner.critical_batch_size has no effect unless the batch is divided; remove it"
-    usual_rules = (SyncSpec().rules, recipe_for(draft).get("sync.rules"))
-    if draft.sync.rules not in usual_rules and not _follows_rules(with_defaults(draft)):
-        return "sync.rules has no effect on the rounds of this run; remove it"
     return None
-
-
-def _follows_rules(spec: RunSpec) -> bool:
-    """Returns whether the rounds of the run depend on `sync.rules`."""
-    return spec.rounds.are_planned or has_partner_mix2(spec)
 
 
 def _momentum_warning(draft: RunSpec) -> str | None:

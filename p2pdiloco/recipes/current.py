@@ -21,7 +21,6 @@ DEFENCES: Recipe = {
     "security.members_only": True,
 }
 
-NEWEST_RULES: Recipe = {"sync.rules": "0.7"}
 
 SCALED_ROUNDS: Recipe = {
     "inner.autoscale": True,
@@ -117,7 +116,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
     and `sync.pacing`.
     """
     if draft.rl:
-        return DEFENCES | NEWEST_RULES | _rl(draft)
+        return DEFENCES | _rl(draft)
     match draft.sync.strategy:
         case "quorum":
             recipe = _quorum(draft)
@@ -127,7 +126,7 @@ def recipe_for(draft: RunSpec) -> Recipe:
             recipe = _without_rounds(_of_model(draft)) | DILOCO_ROUNDS
     if _may_split_chats(draft):
         recipe |= {"data.long_rows": "split", "data.prefix_trees": True}
-    return DEFENCES | NEWEST_RULES | recipe
+    return DEFENCES | recipe
 
 
 def widest_window(inner_steps: int) -> Recipe:

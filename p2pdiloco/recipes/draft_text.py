@@ -156,7 +156,7 @@ def _unusable_keys(run: RunSpec) -> set[str]:
         keys |= {"rl.environment", "data.source", "data.paths", "data.dataset"}
     if not run.shares_data:
         keys |= {"data.eval_paths"}
-    return keys | {"protocol_version"}
+    return keys
 
 
 def _keys_without_effect(run: RunSpec) -> set[str]:

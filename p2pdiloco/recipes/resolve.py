@@ -42,8 +42,11 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
         if started.sync.pacing == "fixed":  # The run has no slack to give to a paced draft.
             left_out.discard("sync.slack_steps")
         settings |= {key: run_settings[key] for key in left_out}
+    options = draft.task_definition.read_options(draft.task_options or {})
+    fields = dict(_with_settings(draft, settings))
+    fields["task_options"] = options.model_dump(mode="json", by_alias=True)
     try:
-        return RunSpec.model_validate(dict(_with_settings(draft, settings)))
+        return RunSpec.model_validate(fields)
     except ValidationError as error:
         raise UserError(describe_errors(error, f"run {draft.name}")) from error
 

@@ -43,8 +43,7 @@ def run_changes(
 
 def changes_to_signed(run: RunSpec, resolved: RunSpec) -> list[str]:
     """Returns a sentence for each key in which a `resolved` draft differs from a signed run."""
-    added_by_signing = {"genesis": run.genesis, "protocol_version": run.protocol_version}
-    as_if_signed = resolved.model_copy(update=added_by_signing)
+    as_if_signed = resolved.model_copy(update={"genesis": run.genesis})
     return differences(run, as_if_signed, ("the run", "the file"))
 
 

@@ -23,7 +23,6 @@ from p2pdiloco.protocol.deck import SHARD_BLOCKS
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, Contributor, Record
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco.simulation.disk import WRITES_MAX, Disk, genesis_digest
 from p2pdiloco.simulation.machine import (
     BLOCK_TOKENS,
@@ -172,7 +171,6 @@ class Swarm:
             state_digests=tuple(map(genesis_digest, fragments)),
             epoch_tokens=BLOCK_TOKENS * SHARD_BLOCKS if has_epochs else None,
         )
-        keys["protocol_version"] = PROTOCOL_VERSION_MAX
         return new.model_copy(update=keys | {"rl": RlSpec() if self.rolls_out else None})
 
 

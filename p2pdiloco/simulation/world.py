@@ -15,7 +15,6 @@ from dataclasses import replace
 from functools import partial
 from typing import assert_never
 
-from p2pdiloco.features import features_of
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.config import NodeConfig
@@ -196,7 +195,7 @@ class World(DataPlane):
             machine=int(machine.is_observer or machine.is_owners),
             adaptive=self.swarm.adaptive,
             # A simulation may plan its rounds where a spec could not, and the other way round.
-            features=features_of(spec.protocol_version, spec.sync.rules, bool(self.swarm.adaptive)),
+            features=spec.features,
             gossip=self.swarm.gossip,
             shares_data=self.swarm.shares_data,
         )

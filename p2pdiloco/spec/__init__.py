@@ -2,8 +2,7 @@
 
 `run.py` defines the whole spec, and `section.py` the base class of its tables. An owner writes the
 spec as TOML, which `toml.py` reads. Members receive it as signed bytes, which `signed.py` verifies.
-`task.py` says how a task declares its own keys and rules, and `versions.py` which protocol a spec
-needs.
+`task.py` says how a task declares its own keys and rules.
 """
 
 from p2pdiloco.spec.data import (
@@ -30,27 +29,11 @@ from p2pdiloco.spec.rl import TRAJECTORY_TOKENS_MAX, RlSpec
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import Share
 from p2pdiloco.spec.sync import WAIT_FOR_MAX, SyncSpec
-from p2pdiloco.spec.versions import (
-    ADAPTIVE_PROTOCOL_VERSION,
-    COMMON_START_PROTOCOL_VERSION,
-    INVITES_PROTOCOL_VERSION,
-    MANIFEST_PROTOCOL_VERSION,
-    ORDERS_PROTOCOL_VERSION,
-    POLICY_PROTOCOL_VERSION,
-    STEERING_PROTOCOL_VERSION,
-)
 
 __all__ = [
-    "ADAPTIVE_PROTOCOL_VERSION",
     "CLASSES_MAX",
-    "COMMON_START_PROTOCOL_VERSION",
     "IMAGE_KEYS",
     "IMAGE_SIZE_MAX",
-    "INVITES_PROTOCOL_VERSION",
-    "MANIFEST_PROTOCOL_VERSION",
-    "ORDERS_PROTOCOL_VERSION",
-    "POLICY_PROTOCOL_VERSION",
-    "STEERING_PROTOCOL_VERSION",
     "TEXT_KEYS",
     "TRAJECTORY_TOKENS_MAX",
     "VISION_PRESETS",

@@ -5,7 +5,7 @@ from unicodedata import normalize
 
 from pydantic import AfterValidator, Field, model_validator
 
-from p2pdiloco.spec.section import Section, added
+from p2pdiloco.spec.section import Section
 
 CLASSES_MAX = 10_000
 """The most classes of a run. Every node downloads at least one held-out image of each class before
@@ -71,7 +71,7 @@ class DataSpec(Section):
     paths: tuple[str, ...] = ()
     """Files, folders or glob patterns, relative to this file. With source = "own" they are a sample
     that is checked and not sent."""
-    eval_paths: tuple[str, ...] = added(())
+    eval_paths: tuple[str, ...] = ()
     """Validation files for text or chats, named like `paths`. They are the held-out data, and all
     other data is trained on. Their examples are sent to the members; the key is not signed."""
     dataset: str | None = None
@@ -80,82 +80,82 @@ class DataSpec(Section):
     """The configuration of the dataset, where it has several."""
     split: str = "train"
     """The split to train on. For files, `all` takes every split, and `all-dev` all but `dev`."""
-    max_tokens: int | None = added(None, ge=1, le=TOKENS_MAX)
+    max_tokens: int | None = Field(default=None, ge=1, le=TOKENS_MAX)
     """Take only the start of the data, up to this many tokens. The rest is neither downloaded nor
     read."""
-    header: bool = added(True)
+    header: bool = True
     """Whether tables begin with the names of their columns. If not, the columns are named by their
     position: "1", "2" and so on."""
     text_column: str = "text"
     """The column of a table that holds documents."""
-    messages_column: str | None = added(None)
+    messages_column: str | None = None
     """The column that holds conversations, where its name is not a usual one."""
-    prompt_column: str | tuple[str, ...] | None = added(None)
+    prompt_column: str | tuple[str, ...] | None = None
     """The column of questions, where it is not recognized, with completion_column or chosen_column.
     Of a list of columns, each becomes a line `name: value` of the question."""
-    completion_column: str | None = added(None)
+    completion_column: str | None = None
     """The column of answers or labels, with prompt_column."""
-    chosen_column: str | None = added(None)
+    chosen_column: str | None = None
     """The column of a preference pair's better answer, with rejected_column. Without prompt_column,
     it must begin with the prompt."""
-    rejected_column: str | None = added(None)
+    rejected_column: str | None = None
     """The column of the pair's worse answer, with chosen_column."""
-    other_tables: tuple[_TableColumns, ...] = added((), max_length=OTHER_TABLES_MAX)
+    other_tables: tuple[_TableColumns, ...] = Field(default=(), max_length=OTHER_TABLES_MAX)
     """The columns of files that have neither the named nor the usual ones: for each kind of table,
     its inputs and then its answer, as in [["review", "stars"]]."""
-    labelled: bool = added(False)
+    labelled: bool = False
     """With prompt_column: lists and objects are learnt as JSON instead of skipped, and a column
     `label` beside a column of classes does not mark rows as undesirable."""
-    class_names: bool = added(False)
+    class_names: bool = False
     """Learn the names of the classes in a column of the type ClassLabel, and not their numbers."""
-    label_means: LabelMeaning | None = added(None)
+    label_means: LabelMeaning | None = None
     """What a column `label` beside chats is, where the rows do not show it. `class`: all rows are
     learnt; `verdict`: those whose label says no, as 0, false or "bad" do, are left out."""
-    answer_numbers: AnswerNumbers | None = added(None)
+    answer_numbers: AnswerNumbers | None = None
     """What a number is that answers a multiple choice, where the rows do not show it: the choice's
     position, counted `from-0` or `from-1`, or the `text` to learn."""
-    split_column: str | None = added(None)
+    split_column: str | None = None
     """The column that names each row's split, such as `fold`, `metadata.usage` or `is_valid`, where
     neither its name nor its values show it."""
-    nan_is_text: bool = added(False)
+    nan_is_text: bool = False
     """Learn values such as NaN, NULL and #N/A as they are. Otherwise they count as missing."""
-    skip_bad_rows: bool = added(False)
+    skip_bad_rows: bool = False
     """Train even if more than 1 % of the rows cannot be read, and leave those out."""
-    system: str | None = added(None)
+    system: str | None = None
     """The system message of every conversation that has none of its own."""
-    encoding: str | None = added(None)
+    encoding: str | None = None
     """The encoding of files that are not UTF-8 and have no byte order mark, such as "cp1252"."""
     tokenizer: str = "bytes"
     """A Hugging Face tokenizer, as a directory or a hub name, or `bytes`: one token per byte. Left
     out, a checkpoint's own."""
-    chat_template: str | None = added(None)
+    chat_template: str | None = None
     """A Jinja file, for a tokenizer that has no chat template or in place of its own."""
     sequence_length: int = Field(default=128, ge=8, le=1 << 20)
     """Tokens per sequence of text; the maximum length of a conversation or an RL trajectory."""
-    long_rows: Literal["truncate", "skip", "split"] = added("truncate")
+    long_rows: Literal["truncate", "skip", "split"] = "truncate"
     """The treatment of a conversation that is longer than sequence_length. `split` divides it at
     its turns, so that each answer is learnt once; new runs of chats get this. Preference pairs and
     chats with pictures cannot be split, and are truncated instead."""
-    prefix_trees: bool = added(False)
+    prefix_trees: bool = False
     """Where a conversation's answers need sequences of their own, store these as one example, so
     that a step computes their common start once. New runs of chats get this. Without it, each
     sequence is an example of its own."""
-    image_column: str | None = added(None)
+    image_column: str | None = None
     """The column of a table that holds images, where it has several."""
-    question: str | None = added(None, min_length=1)
+    question: str | None = Field(default=None, min_length=1)
     """For the task pictures: what the model is asked about each picture of a table that has no
     questions."""
-    label_column: str | None = added(None)
+    label_column: str | None = None
     """The column that holds their classes, where it is not recognized."""
-    classes: tuple[_ClassName, ...] = added((), max_length=CLASSES_MAX)
+    classes: tuple[_ClassName, ...] = Field(default=(), max_length=CLASSES_MAX)
     """The classes, in the order of the model's outputs. Left out, they are those of the data. With
     source = "own", name them if the sample lacks some."""
-    image_size: int | None = added(None, ge=4, le=IMAGE_SIZE_MAX)
+    image_size: int | None = Field(default=None, ge=4, le=IMAGE_SIZE_MAX)
     """For the task vision: the side of the square, in pixels, to which a new model's images are
     scaled. Left out, it follows from the images and is at most 64. A checkpoint brings its own.
     For the task pictures: the longest side to which pictures are scaled down. Left out, it is that
     of the model's tile, or 768 for a model that takes any size."""
-    augment: Augmentation = added("none")
+    augment: Augmentation = "none"
     """`shift`: move each training image at random by up to an eighth of its side;
     `shift-and-flip`: also mirror half of them, which suits photos but not digits or letters."""
 

@@ -5,7 +5,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from p2pdiloco.spec.section import ModelConfig, Section, added
+from p2pdiloco.spec.section import ModelConfig, Section
 from p2pdiloco.spec.task import KnownTaskName
 
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
@@ -14,8 +14,7 @@ CODE_FILE = "task/code.py"
 """The name under which a manifest lists the file of `rl.code`."""
 
 HUB_WEIGHTS_FILE = "model/hub-weights.json"
-"""The name under which a manifest lists `HubWeights`. Older nodes ignore it, as it is only a file.
-"""
+"""The name under which a manifest lists `HubWeights`."""
 
 
 class TensorLayout(Section):
@@ -27,8 +26,11 @@ class TensorLayout(Section):
     name: str = Field(min_length=1, max_length=256)
     shape: tuple[Annotated[int, Field(ge=1)], ...] = Field(max_length=8)
     is_embedding: bool = False
-    is_buffer: bool = added(False)
-    """Whether the tensor has no gradient. A merge then averages its values directly."""
+    is_buffer: bool = Field(default=False, exclude_if=lambda is_buffer: not is_buffer)
+    """Whether the tensor has no gradient. A merge then averages its values directly.
+
+    It is signed only if true, because the list of tensors is most of a large spec.
+    """
 
 
 class RunFile(Section):
@@ -120,14 +122,14 @@ class Footprint(Section):
     checkpointed_bytes_per_token: int = Field(ge=1)
     """The value of `activation_bytes_per_token` with gradient checkpointing."""
     example_tokens_max: int = Field(ge=1)
-    base_is_4bit: bool = added(False)
+    base_is_4bit: bool = False
     """Whether the checkpoint is stored in 4 bits. Holding it in 4 bits then loses no accuracy."""
-    num_expert_parameters: int = added(0, ge=0)
+    num_expert_parameters: int = Field(default=0, ge=0)
     """The frozen parameters of experts that can be held in 4 bits."""
-    passes: tuple[PassMemory, ...] = added(())
+    passes: tuple[PassMemory, ...] = ()
     """The measured passes, which a plan uses instead of the two numbers of bytes per token. Image
-    classifiers, RL runs and runs before protocol 9 have none."""
-    tower: TowerMemory | None = added(None)
+    classifiers and RL runs have none."""
+    tower: TowerMemory | None = None
     """The memory of the tower, or None unless the run trains on pictures."""
 
 
@@ -141,11 +143,11 @@ class Manifest(Section):
     hub: HubSource | None = None
     versions: dict[str, str]
     """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
-    end_tokens: tuple[int, ...] | None = added(None)
-    """The tokens that end an answer in an RL run. None in other runs, and before protocol 5."""
-    has_default_system: bool = added(False)
+    end_tokens: tuple[int, ...] | None = None
+    """The tokens that end an answer in an RL run, or None in other runs."""
+    has_default_system: bool = False
     """Whether the chat template adds a system message to the prompts of an RL run."""
-    needs_fallback_engine: bool = added(False)
+    needs_fallback_engine: bool = False
     """Whether the model of an RL run can generate only with transformers' own cache."""
 
 
@@ -162,15 +164,15 @@ class GenesisSpec(Section):
     """The config of the initial checkpoint, so that only the owner needs the checkpoint itself."""
     state_digests: tuple[Digest, ...]
     """The digest of each fragment's version 0, in fragment order."""
-    manifest: Manifest | None = added(None)
+    manifest: Manifest | None = None
     """The run's task, files and memory needs. It is None in a run of protocol 1, whose nodes find
     the text and the tokenizer by themselves."""
-    epoch_tokens: int | None = added(None, ge=1)
+    epoch_tokens: int | None = Field(default=None, ge=1)
     """The tokens that learners count in one pass over the training data, where that is known."""
-    membership_id: str | None = added(None, pattern=r"^[0-9a-f]{32}$")
+    membership_id: str | None = Field(default=None, pattern=r"^[0-9a-f]{32}$")
     """The membership whose invites, certificates and revocations hold in this run. Without one, the
     run founds a membership, whose id is the run's."""
-    generation: int = added(0, ge=0, lt=2**31)
+    generation: int = Field(default=0, ge=0, lt=2**31)
     """The number of the membership's earlier runs."""
 
     @property

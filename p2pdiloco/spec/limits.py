@@ -4,7 +4,7 @@ from typing import Self
 
 from pydantic import Field, model_validator
 
-from p2pdiloco.spec.section import Section, added
+from p2pdiloco.spec.section import Section
 
 
 class LimitsSpec(Section):
@@ -13,7 +13,7 @@ class LimitsSpec(Section):
     max_contributors: int = Field(default=64, ge=1, le=64)
     """Contributions that one merge admits; they are listed in its record, whose size is bounded.
     With sync.adaptive, more members than this are merged in two stages."""
-    max_step_tokens: int | None = added(None, ge=1, le=1 << 24)
+    max_step_tokens: int | None = Field(default=None, ge=1, le=1 << 24)
     """The most tokens that count for one step of an attached script. This limits the weight that a
     member can claim. The default is inner.batch_size times data.sequence_length."""
 

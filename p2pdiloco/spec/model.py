@@ -4,7 +4,7 @@ from typing import Literal, Self
 
 from pydantic import Field, model_validator
 
-from p2pdiloco.spec.section import ModelConfig, Section, Share, added
+from p2pdiloco.spec.section import ModelConfig, Section, Share
 
 Preset = Literal["tiny", "small", "tiny-moe", "tiny-vit", "tiny-resnet"]
 VISION_PRESETS: tuple[Preset, ...] = ("tiny-vit", "tiny-resnet")
@@ -22,7 +22,7 @@ class ModelSpec(Section):
     """The content of a transformers config.json, with its `model_type`."""
     checkpoint: str | None = None
     """A directory in Hugging Face format, or a name on the hub: the pretrained model."""
-    module: str | None = added(None)
+    module: str | None = None
     """In place of those, the first weights of a model that each member builds and trains in a
     script of its own; `p2pdiloco.new_run` writes the file (docs/how-to/attach.md)."""
 
@@ -52,5 +52,5 @@ class AdapterSpec(Section):
     """Names of the layers to adapt, such as "q_proj". Left out: all linear layers but the head."""
     freeze_a: bool = False
     """Train only the B matrices, whose mean is exact: for many members, or unlike data."""
-    start: str | None = added(None)
+    start: str | None = None
     """An earlier LoRA adapter of this rank to resume from: a folder, or a name on the hub."""

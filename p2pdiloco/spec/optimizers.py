@@ -4,9 +4,6 @@ The run counts its work in inner steps, and not in the optimizer's updates, so t
 different batch sizes can be compared. Unless `batch_divisor` is set, an inner step is one batch of
 `batch_size`. With a batch of 16 and a divisor of 4, it is 4 examples, and an update on the whole
 batch counts as 4 steps.
-
-`added` declares a key that is newer than the first release. Such a key is left out of the signed
-spec while it has its default, so that older nodes can still join.
 """
 
 import math
@@ -14,24 +11,24 @@ from typing import Literal, Self
 
 from pydantic import Field, ValidationInfo, model_validator
 
-from p2pdiloco.spec.section import OptimizerName, Section, Share, added
+from p2pdiloco.spec.section import OptimizerName, Section, Share
 
 
 class InnerSpec(Section):
     """The inner optimizer, as every learner runs it between merges."""
 
-    optimizer: OptimizerName = added("adamw")
+    optimizer: OptimizerName = "adamw"
     """`muon`: Muon for the hidden matrices and AdamW for the rest. It learns more per step, but its
     step is slow for wide models with small batches."""
-    muon_learning_rate: float = added(0.01, gt=0, le=1)
+    muon_learning_rate: float = Field(default=0.01, gt=0, le=1)
     """Muon's peak learning rate. It has the same warm-up and schedule as AdamW's."""
-    muon_momentum: Share = added(0.8)
+    muon_momentum: Share = 0.8
     """The decay of Muon's momentum."""
     learning_rate: float = Field(default=3e-3, gt=0, le=1)
     """AdamW's peak learning rate, reached after the warm-up."""
     betas: tuple[Share, Share] = (0.9, 0.95)
     """Decay of Adam's first and second moment."""
-    dpo_beta: float = added(0.1, gt=0, le=100)
+    dpo_beta: float = Field(default=0.1, gt=0, le=100)
     """In the task dpo: the higher it is, the closer the model stays to the one it began as."""
     weight_decay: float = Field(default=0.1, ge=0, le=1)
     """Decoupled from the gradient; matrices only."""
@@ -47,21 +44,21 @@ class InnerSpec(Section):
     learning rates have then fallen to a tenth of their peaks, and stay there."""
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
     """Sequences, conversations or images per update and node, in micro-batches as needed."""
-    batch_divisor: Literal[1, 2, 4, 8, 16] = added(1)
+    batch_divisor: Literal[1, 2, 4, 8, 16] = 1
     """With autoscale: the largest factor by which a member may make its batch smaller than
     batch_size, as far as the examples divide evenly. One inner step then stands for the smallest
     such batch, and an update on a larger one counts as several steps."""
-    critical_batch_size: int = added(0, ge=0, le=1 << 16)
+    critical_batch_size: int = Field(default=0, ge=0, le=1 << 16)
     """With batch_divisor: the critical batch size, in examples per update of all members together.
     Beyond it, a larger batch saves few updates; at it, a run needs twice as many as with an
     unlimited batch. From this and the time that its updates take, each member chooses the batch
     with which it learns fastest, which may also be larger than batch_size. With 0, a member takes
     the smallest batch that keeps its device busy."""
-    autoscale: bool = added(False)
+    autoscale: bool = False
     """Whether the run scales its settings to the swarm. batch_size and the learning rates are then
     given as for one machine alone. The run scales them, and the outer step, to suit the number of
     members and the time between merges. This needs sync.adaptive. It has no effect on RL and
-    scripts, or if sync.pacing is set and sync.rules is older than "0.5"."""
+    scripts."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -106,7 +103,7 @@ class OuterSpec(Section):
     """The factor on the merged outer gradient."""
     momentum: Share = 0.3
     """0 merges by plain steps."""
-    trend_decay: Share = added(0.0)
+    trend_decay: Share = 0.0
     """With inner.autoscale, in place of momentum: the decay of the outer EMA, the exponential
     moving average of the merged outer gradients. Each outer step adds the EMA times a factor that
     grows with the number of members. With 0 the run has no outer EMA."""

@@ -6,7 +6,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from p2pdiloco import registry
 from p2pdiloco.protocol.wire import HELD_MAX
-from p2pdiloco.spec.section import Section, added
+from p2pdiloco.spec.section import Section
 
 TRAJECTORY_TOKENS_MAX = 1 << 16
 """The most tokens of an RL trajectory. At up to 12 bytes each, they must fit a message of 1 MiB.
@@ -34,17 +34,17 @@ class RlSpec(Section):
     version 0.1.25. These test the machinery: a new model learns little of them. A trajectory that a
     limit cuts off gets 0. `calculator` allows four calls such as `calc: 12+34`, for which
     answer_tokens_max must be 16 with bytes."""
-    code: str | None = added(None, min_length=1)
+    code: str | None = Field(default=None, min_length=1)
     """In place of an environment: a Python file with reward functions, tools or a class with reset
     and step, relative to this file (docs/how-to/rl.md). Each member must agree to run it."""
-    prompts: str | None = added(None, min_length=1)
+    prompts: str | None = Field(default=None, min_length=1)
     """The tasks for that code: a file of rows with a `prompt` and any other columns. It is sent to
     every member."""
-    code_timeout_s: float = added(10.0, ge=0.1, le=60)
+    code_timeout_s: float = Field(default=10.0, ge=0.1, le=60)
     """The time in which that code must handle one answer, or else the trajectory is lost."""
-    code_memory_mb: int = added(1024, ge=64, le=1 << 20)
+    code_memory_mb: int = Field(default=1024, ge=64, le=1 << 20)
     """The memory that its process may take."""
-    format: Literal["line", "text", "chat"] | None = added(None)
+    format: Literal["line", "text", "chat"] | None = None
     """`chat`: the model's chat template; `text`: one running text; in both, an end token ends an
     answer. `line`: running text in which a line break does too. Left out, the environments above
     use `line`, and others `chat` if the model has a template."""
@@ -72,10 +72,10 @@ class RlSpec(Section):
     older is dropped; the importance ratio corrects the rest."""
     replayed_share: float = Field(default=0.05, ge=0, le=1)
     """The fraction of peers' episodes whose tokens are recomputed. Every transcript is checked."""
-    verification: Literal["exact", "tolerant"] = added("exact")
+    verification: Literal["exact", "tolerant"] = "exact"
     """`tolerant`: workers generate in any precision, and a replay measures how far their tokens
     fall short of the best. `exact`: they generate in float32, and every token must match."""
-    load_in_4bit: bool = added(False)
+    load_in_4bit: bool = False
     """Whether every member holds the adapter's base in 4 bits (QLoRA), so that smaller GPUs can
     join. All must do the same, or they would refuse each other's rollouts."""
 

@@ -6,13 +6,27 @@ With the settings of a new run, the kinds of run differ as follows:
     overlaps_merges     yes              yes                no    no
     are_planned         yes              yes                yes   no
     can_autoscale       yes              no                 no    no
-
-All members must agree on these values, so none may change for a signed run.
 """
 
 from dataclasses import dataclass
+from typing import Protocol
 
-from p2pdiloco.spec.versions import Run
+from p2pdiloco.spec.model import AdapterSpec
+from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
+from p2pdiloco.spec.sync import SyncSpec
+from p2pdiloco.spec.task import TaskTraits
+
+
+class _Run(Protocol):
+    """The parts of a `RunSpec` that decide its rounds. That class's module imports this one."""
+
+    adapter: AdapterSpec | None
+    inner: InnerSpec
+    outer: OuterSpec
+    sync: SyncSpec
+
+    @property
+    def traits(self) -> TaskTraits: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,19 +49,20 @@ class Rounds:
     """The state of a fragment includes an outer momentum."""
 
 
-def rounds_of(run: Run) -> Rounds:
+def rounds_of(run: _Run) -> Rounds:
     """Returns how the run's rounds work."""
     sync = run.sync
+    is_quorum = sync.strategy == "quorum"
     has_outer_ema = run.outer.trend_decay > 0
 
-    can_autoscale = sync.strategy == "quorum" and run.task_definition.traits.is_steered
+    can_autoscale = is_quorum and run.traits.is_steered
     autoscales = run.inner.autoscale and sync.adaptive and can_autoscale
 
     uses_momentum = run.outer.momentum > 0 or has_outer_ema
 
     return Rounds(
-        overlaps_merges=_overlaps_merges(run),
-        are_planned=plans_rounds(run),
+        overlaps_merges=is_quorum and not run.traits.rolls_out,
+        are_planned=is_quorum and sync.adaptive,
         can_autoscale=can_autoscale,
         autoscales=autoscales,
         scales_outer_only=has_outer_ema,
@@ -55,15 +70,3 @@ def rounds_of(run: Run) -> Rounds:
         # The outer step of gossip always carries a momentum, even at a factor of 0.
         stores_momentum=uses_momentum or sync.gossips,
     )
-
-
-def plans_rounds(run: Run) -> bool:
-    """Returns `Rounds.are_planned`.
-
-    `run.features` is computed from this value, so asking it here would recurse.
-    """
-    return run.sync.adaptive and run.sync.strategy == "quorum"
-
-
-def _overlaps_merges(run: Run) -> bool:
-    return run.sync.strategy == "quorum" and not run.task_definition.traits.rolls_out

@@ -1,22 +1,11 @@
 """The whole run spec, and the validation rules that span several of its tables.
 
-An owner writes a *draft*, and a *recipe*, a release's table of tuned settings, fills in the keys
-that it leaves out. The draft becomes a *run* when it is signed together with its *genesis*, which
-describes the initial weights and files. ARCHITECTURE.md has a glossary of the other terms.
+An owner writes a *draft*, and a *recipe*, a table of tuned settings, fills in the keys that it
+leaves out. The draft becomes a *run* when it is signed together with its *genesis*, which describes
+the initial weights and files. ARCHITECTURE.md has a glossary of the other terms.
 
-`toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange.
-`versions.py` says which protocol a spec needs. The rules of a single task are in its definition.
-
-Drafts and runs must mean the same under every later release. Two keys see to that:
-
-- `sync.rules` names the release whose way of merging the run keeps. It is an ordinary signed key,
-  which a recipe may set.
-- `protocol_version` says which nodes can join. It is computed at signing, as the lowest protocol
-  that supports everything the run uses, including its rules. Older nodes therefore join if they
-  can, and otherwise tell their users to update.
-
-`RunSpec.features` turns the rules and the protocol into named behaviours. To add a key or a
-behaviour, follow "Compatibility" in CONTRIBUTING.md.
+`toml.py` reads a spec from TOML, and `signed.py` handles the signed bytes that peers exchange. The
+rules of a single task are in its definition.
 """
 
 import math
@@ -25,7 +14,7 @@ from typing import Self, TypeVar
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pdiloco.features import Features, features_of
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, RunFile
@@ -33,8 +22,8 @@ from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
-from p2pdiloco.spec.rounds import Rounds, plans_rounds, rounds_of
-from p2pdiloco.spec.section import AWAITS_RECIPE, JsonTable, Section, added
+from p2pdiloco.spec.rounds import Rounds, rounds_of
+from p2pdiloco.spec.section import AWAITS_RECIPE, JsonTable, Section
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.task import (
     DataTaskName,
@@ -44,9 +33,6 @@ from p2pdiloco.spec.task import (
     tasks_with_key,
 )
 from p2pdiloco.spec.traits import data_format_of
-from p2pdiloco.spec.versions import (
-    protocol_to_sign,
-)
 
 _Options = TypeVar("_Options", bound=Section)
 
@@ -54,24 +40,19 @@ _Options = TypeVar("_Options", bound=Section)
 class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
 
-    # Declare a new key with `added`. It is then signed only if it differs from its default, so that
-    # older nodes can join the runs that do not use it.
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
     """Lower-case letters, digits and dashes; also names the directory of a node."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
-    """Seeds the initial weights and every node's data order; in RL since the rules "0.5", also the
-    tasks and the sampling."""
-    protocol_version: int = Field(default=PROTOCOL_VERSION_MIN, ge=1)
-    """The protocol that a node must speak to join. `p2pdiloco bootstrap` sets it."""
-    task: DataTaskName | None = added(None)
+    """Seeds the initial weights and every node's data order; in RL also the tasks and sampling."""
+    task: DataTaskName | None = None
     """`text`: predict every token of documents; `chat`: predict the answers of conversations;
     `dpo`: prefer the chosen answers of pairs; `pictures`: predict the answers of conversations
     about pictures; `vision`: classify images; or PACKAGE:NAME, the task of an installed package.
     Left out, it is text or chat, as the data suggests."""
-    task_options: JsonTable | None = added(None)
+    task_options: JsonTable | None = None
     """A table with the keys that the task of an installed package declares."""
     model: ModelSpec = ModelSpec(preset="tiny")
-    adapter: AdapterSpec | None = added(None)
+    adapter: AdapterSpec | None = None
     data: DataSpec = DataSpec()
     inner: InnerSpec = InnerSpec()
     outer: OuterSpec = OuterSpec()
@@ -79,7 +60,7 @@ class RunSpec(Section):
     rl: RlSpec | None = None
     limits: LimitsSpec = LimitsSpec()
     security: SecuritySpec = Field(default=SecuritySpec(), validate_default=True)
-    end: EndSpec = added(EndSpec())
+    end: EndSpec = EndSpec()
     genesis: GenesisSpec | None = None
 
     # ---------------------------------------------------------------- validation
@@ -94,7 +75,7 @@ class RunSpec(Section):
         cls, options: JsonTable | None, info: ValidationInfo
     ) -> JsonTable | None:
         if not options:
-            return None  # Older nodes would refuse even an empty table.
+            return None
         has_valid_task = "task" in info.data
         if has_valid_task:
             definition = task_definition(info.data["task"] or "text")
@@ -372,11 +353,8 @@ class RunSpec(Section):
 
     @property
     def features(self) -> Features:
-        """The behaviours that differ between releases, as `features.py` lists them.
-
-        A draft's protocol is not computed yet, so a draft has only the features of its rules.
-        """
-        return features_of(self.protocol_version, self.sync.rules, plans_rounds(self))
+        """The behaviours that `features.py` lists, all of which every run has."""
+        return features_of(PROTOCOL_VERSION, "0.7", self.rounds.are_planned)
 
     @property
     def rounds(self) -> Rounds:
@@ -392,16 +370,14 @@ class RunSpec(Section):
 
     def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
         """Returns the run that this draft becomes with these initial weights."""
-        version = protocol_to_sign(self, genesis)
-        completed = {"genesis": genesis, "protocol_version": version}
-        run = RunSpec.model_validate(dict(self) | completed)
+        run = RunSpec.model_validate(dict(self) | {"genesis": genesis})
         return run.model_copy(update={"data": self._data_without_owners_paths()})
 
     def _data_without_owners_paths(self) -> DataSpec:
         """Returns the table [data] as it is signed, and so shown to all members."""
         changes: dict[str, tuple[str, ...]] = {}
         if self.data.eval_paths:
-            # Members need only the held-out shard, and nodes of 0.3.0 would refuse the key.
+            # Members need only the held-out shard.
             changes["eval_paths"] = ()
         if self.data.source == "own" and self.data.paths:
             # The owner's paths are private. A run of images needs a path, so it gets a placeholder.

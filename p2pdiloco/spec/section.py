@@ -1,7 +1,7 @@
 """The base class and field types of the run spec's tables."""
 
 import json
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, TypeAlias
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationInfo
 
@@ -27,15 +27,6 @@ def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
 
 JsonTable: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
 ModelConfig: TypeAlias = JsonTable
-
-
-def added(default: object, **bounds: Any) -> Any:
-    """Declares a key that was added after 0.1.0.
-
-    The key is serialized only if it differs from its default, so that older nodes can join a run
-    that does not use it. That default must therefore mean what runs did before.
-    """
-    return Field(default=default, exclude_if=lambda value: value == default, **bounds)
 
 
 class Section(BaseModel):

@@ -8,8 +8,8 @@ A run's members form a *membership*, which can outlive the run. Its id is that o
 founded it, and each later run names that id in its genesis. Only the owner's signature ties such a
 run to the membership, so a spec must be checked against the owner's key from the invite.
 
-A run outlives a release, so the signed bytes must keep their meaning. A missing key has its
-default, which never changes. No key is ever removed, and an unknown key is refused by name.
+The signed bytes state the protocol and the value of every key. A change of a default or a recipe
+therefore never changes a run.
 
 This module has no cryptographic keys, which belong to the bootstrap package. The caller passes a
 `Verify` function instead.
@@ -26,16 +26,19 @@ import msgpack
 from pydantic import JsonValue, ValidationError
 
 from p2pdiloco.errors import PeerError, UnsupportedRunError
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.registry import NotInstalledError
 from p2pdiloco.run_id import named_membership_id, run_id
 from p2pdiloco.spec.run import RunSpec
-from p2pdiloco.spec.toml import describe_errors, protocol_problem
+from p2pdiloco.spec.toml import describe_errors
 
 MAX_SPEC_BYTES = 512 * 1024
 """The largest spec.
 
 The digests of 400 fragments take 30 KB, 1,024 shards take 130 KB, and 2,000 tensors take 250 KB.
 """
+
+_PROTOCOL_KEY = "protocol_version"
 
 _SIGNED_DOMAIN = b"p2pdiloco run spec\0"
 """The prefix of the signed message, so that the signature is valid for nothing but a spec."""
@@ -134,33 +137,51 @@ class SignedSpec:
 
 
 def canonical_bytes(spec: RunSpec) -> bytes:
-    """Returns the bytes that are signed: compact JSON with sorted keys."""
-    return _compact(spec.model_dump(mode="json"))
+    """Returns the bytes that are signed: the protocol and all keys, as compact and sorted JSON."""
+    return _compact(spec.model_dump(mode="json") | {_PROTOCOL_KEY: PROTOCOL_VERSION})
 
 
 def spec_from_bytes(spec_bytes: bytes) -> RunSpec:
-    """Parses a spec that this release or an earlier one has signed, or raises PeerError."""
+    """Parses the `canonical_bytes` of a run, or raises PeerError."""
     if len(spec_bytes) > MAX_SPEC_BYTES:
         raise PeerError(f"a spec has at most {MAX_SPEC_BYTES} bytes, got {len(spec_bytes)}")
     try:
         values = json.loads(spec_bytes)
+        keys = _keys_of_our_protocol(values)
+        keys_json = json.dumps(keys)
     except (ValueError, RecursionError) as error:
         raise PeerError(
             f"expected a spec in JSON, got {len(spec_bytes)} bytes of something else"
         ) from error
-    version = values.get("protocol_version") if isinstance(values, dict) else None
-    problem = protocol_problem(version) if isinstance(version, int) else None
-    if problem:
-        raise PeerError(problem)
     try:
-        spec = RunSpec.model_validate_json(spec_bytes)
+        # Strict mode accepts a list in place of a tuple only when it validates JSON.
+        spec = RunSpec.model_validate_json(keys_json)
     except ValidationError as error:
-        raise PeerError(_why_refused(error, values)) from error
-    if _compact(values) != spec_bytes:
+        raise PeerError(_why_refused(error, keys)) from error
+    states_every_value = spec.model_dump(mode="json") == keys
+    if not states_every_value or _compact(values) != spec_bytes:
         raise PeerError("the run's spec is not in canonical form: not written by this software")
     if spec.genesis is None:
         raise PeerError("the run's spec names no genesis weights: a draft, not a run")
     return spec
+
+
+def _keys_of_our_protocol(values: JsonValue) -> dict[str, JsonValue]:
+    """Returns a spec's keys without its protocol. Raises PeerError unless that is ours."""
+    keys = dict(values) if isinstance(values, dict) else {}
+    version = keys.pop(_PROTOCOL_KEY, None)
+    if not isinstance(version, int):
+        raise PeerError("the run's spec names no protocol: not written by this software")
+    if version == PROTOCOL_VERSION:
+        return keys
+    if version > PROTOCOL_VERSION:
+        remedy = "update p2pdiloco on this machine"
+    else:
+        remedy = "ask its owner to update p2pdiloco and start the run again"
+    raise PeerError(
+        f"the run needs protocol {version!s:.20}, and this p2pdiloco speaks {PROTOCOL_VERSION}; "
+        f"{remedy}"
+    )
 
 
 def _compact(values: JsonValue) -> bytes:

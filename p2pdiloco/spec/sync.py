@@ -4,16 +4,15 @@ from typing import Literal, Self
 
 from pydantic import Field, ValidationInfo, model_validator
 
-from p2pdiloco.features import Rules
 from p2pdiloco.protocol.wire import FRAGMENTS_MAX
-from p2pdiloco.spec.section import CodecName, MergeRuleName, Section, added
+from p2pdiloco.spec.section import CodecName, MergeRuleName, Section
 
 WAIT_FOR_MAX = 64
 """The largest value of `wait_for`. A node counts ready members by the heartbeats that they send to
 it, and those become rare in a larger swarm."""
 
 MIX2_WAIT_SHARE = 0.02
-"""The default of `mix2_wait_share`, which also holds for runs signed before that key existed."""
+"""The default of `mix2_wait_share`."""
 
 MIX2_WAIT_SHARE_MIN = 0.001
 """The smallest `mix2_wait_share` above 0. With less, thousands of rounds would pass without a Mix2,
@@ -28,20 +27,10 @@ class SyncSpec(Section):
     every node mixes its parameters with partners (`mix`) and takes its own outer step; `factored`:
     gossip in which learners also wait for a quorum of outer gradients, plus the grace window;
     `diloco`: the baseline, in which all learners block and merge at once."""
-    adaptive: bool = added(False)
+    adaptive: bool = False
     """Except in diloco: H, tau, the grace window and the density follow the measured links and step
-    times. inner_steps and overlap_steps are then minimums. In RL it needs rules from "0.4", keeps
-    H, and sends all values if the links allow, and never fewer than `density`."""
-    rules: Rules = added("0.3")
-    """The release whose rules the run keeps. They fix what all members must agree on.
-    With "0.4", merges spread sooner, and the rounds of RL may adapt.
-    With "0.5", paced runs and scripts fill the links too. In every strategy, the best model is then
-    exported, and an adapter keeps its rank on experts.
-    With "0.6", merges are streamed, and no round is lengthened for a slow member. In factored, a
-    sparse Mix2 then averages a node with its partners of that round, and the plan chooses its
-    density.
-    With "0.7", states are hashed with BLAKE3, payloads of a high density are grids, and the period
-    allows for the processor time of merges."""
+    times. inner_steps and overlap_steps are then minimums. In RL it keeps H, and sends
+    all values if the links allow, and never fewer than `density`."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""
     num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)
@@ -51,7 +40,7 @@ class SyncSpec(Section):
     quorum: int = Field(default=1, ge=1)
     """K: contributions needed to close a round. For factored: outer gradients, including the node's
     own, after which a learner waits only for the grace window."""
-    wait_for: int = added(0, ge=0, le=WAIT_FOR_MAX)
+    wait_for: int = Field(default=0, ge=0, le=WAIT_FOR_MAX)
     """The members' machines that must be ready before any of them takes its first step, up to 64.
     `p2pdiloco start` starts without the missing ones, and those who join later never wait."""
     grace_factor: float = Field(default=0.8, gt=0, lt=1)
@@ -62,15 +51,15 @@ class SyncSpec(Section):
     `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
     wire: CodecName = "int8"
     """The codec of outer gradients, applied before zstd."""
-    density: float = added(1 / 32, ge=1 / 256, le=1 / 4)
+    density: float = Field(default=1 / 32, ge=1 / 256, le=1 / 4)
     """For the codec `sparse`: the share of the values that a contribution carries, from 0.004 to
     0.25. With adaptive, each member raises or lowers it to suit its uplink."""
-    error_decay: float = added(0.95, ge=0, le=1)
+    error_decay: float = Field(default=0.95, ge=0, le=1)
     """For the codec `sparse`: the share of the unsent rest that enters the next contribution."""
-    error_lookahead: float = added(0.0, ge=0, le=1)
+    error_lookahead: float = Field(default=0.0, ge=0, le=1)
     """For quorum with the codec `sparse`: the share of that rest which stays in the learner's
     weights, so that it is not learnt a second time. It is 0 in SparseLoCo."""
-    keep_in_flight: float = added(0.0, ge=0, le=1)
+    keep_in_flight: float = Field(default=0.0, ge=0, le=1)
     """For quorum: the share that a learner keeps of what it learns while a merge is under way.
     0 overwrites it, as in the paper."""
     term_merges: int = Field(default=4, ge=1, le=10_000)
@@ -90,7 +79,7 @@ class SyncSpec(Section):
     mix2_tensors: Literal["all", "ends"] = "all"
     """For GlobalM1LocalM2 and factored: of which tensors the outer gradients are waited for.
     `ends`: embedding, head and the two shallowest layers, which the paper found to suffice."""
-    mix2_wait_share: float = added(MIX2_WAIT_SHARE, ge=0, le=1)
+    mix2_wait_share: float = Field(default=MIX2_WAIT_SHARE, ge=0, le=1)
     """For GlobalM1LocalM2 and factored, with adaptive: the longest that a learner is planned to
     wait for outer gradients (Mix2), as a share of the time that it trains. With a larger share more
     rounds have a Mix2, which trades steps for agreement. With 0 no round has one."""
@@ -107,7 +96,7 @@ class SyncSpec(Section):
     slack_steps: int = Field(default=0, ge=0)
     """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
     between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average.
-    In adaptive rounds since the rules "0.5" it only lengthens a period, and grows with it.
+    In adaptive rounds it only lengthens a period, and grows with it.
     A paced run that leaves it out gets inner_steps - 1."""
 
     @property
@@ -122,7 +111,7 @@ class SyncSpec(Section):
 
     @property
     def tunes_mix2(self) -> bool:
-        """Whether `mix2_wait_share` differs from the share that earlier releases assume."""
+        """Whether `mix2_wait_share` differs from its default."""
         return self.mix2_wait_share != MIX2_WAIT_SHARE
 
     @property

@@ -7,7 +7,7 @@ run without loading a model. The parts that need torch are in the task's subclas
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from typing import Annotated, Any, Literal, TypeAlias
 
@@ -17,9 +17,6 @@ from p2pdiloco.errors import one_line
 from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco.spec.data import IMAGE_KEYS
 from p2pdiloco.spec.section import Section
-
-PACKAGE_TASKS_PROTOCOL_VERSION = 10
-"""The first protocol whose nodes know tasks from installed packages, and [task_options]."""
 
 RowShape: TypeAlias = Literal["documents", "chats", "pairs", "pictures", "images"]
 """What one row of a task's data holds. "pairs" have a chosen and a rejected answer, "pictures" are
@@ -113,7 +110,7 @@ class TaskTraits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskDefinition:
-    """Declares one task: its rows, keys, rates, validation, lowest protocol version and class.
+    """Declares one task: its rows, keys, rates, validation and class.
 
     To vary a built-in task, pass its definition to `dataclasses.replace`.
     """
@@ -139,8 +136,6 @@ class TaskDefinition:
     not what `recipes/current.py` then sets for an adapter or a strategy."""
     validate: Callable[[_RunSpec], None] = lambda _spec: None
     """Raises ValueError, with a message for the owner, if the task cannot train a spec."""
-    least_protocol: int = PACKAGE_TASKS_PROTOCOL_VERSION
-    """The first protocol whose nodes know the task. For a package's task it is at least 10."""
 
     def __post_init__(self) -> None:
         for key, field in self.options.model_fields.items():
@@ -188,11 +183,7 @@ def task_definition(name: str) -> TaskDefinition:
             f"the entry point of the task {name} must name a TaskDefinition, "
             f"got {type(definition).__name__}"
         )
-    if name in TASK_DEFINITIONS:
-        return definition
-    # A package may have copied its definition from a built-in task that older nodes know.
-    least_protocol = max(definition.least_protocol, PACKAGE_TASKS_PROTOCOL_VERSION)
-    return replace(definition, least_protocol=least_protocol)
+    return definition
 
 
 def data_task_names() -> list[str]:

@@ -4,8 +4,7 @@ A user writes a draft, to which the table `genesis` is added when the run is cre
 later fills in the keys that a draft leaves out. It therefore matters which keys were given, even if
 they have their default values.
 
-This module also overrides single keys of a draft, lists the differences between two specs, and
-checks that this release speaks a spec's protocol.
+This module also overrides single keys of a draft, and lists the differences between two specs.
 """
 
 import difflib
@@ -22,7 +21,6 @@ from pydantic import BaseModel, ValidationError
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.encoding import unicode_encoding
 from p2pdiloco.files.exclusions import private_name
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN
 from p2pdiloco.spec.model import VISION_PRESETS
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
@@ -147,10 +145,6 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
             f"{source}: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table"
             + key_line(text, ["genesis"])
         )
-    version = values.get("protocol_version", PROTOCOL_VERSION_MIN)
-    problem = protocol_problem(version) if isinstance(version, int) else None
-    if problem:
-        raise UserError(f"{source}: {problem}{key_line(text, ['protocol_version'])}")
     # The recipe adjusts the missing keys to fit the given ones, so some checks must wait for it.
     try:
         # Strict mode accepts a list in place of a tuple only when it validates JSON.
@@ -207,18 +201,6 @@ def _complete_data(data: dict[str, Any]) -> None:
         data.setdefault("source", "files")
     elif "dataset" in data:
         data.setdefault("source", "datasets")
-
-
-def protocol_problem(version: int) -> str | None:
-    """Returns why a spec of this protocol version cannot be run here, or None."""
-    if PROTOCOL_VERSION_MIN <= version <= PROTOCOL_VERSION_MAX:
-        return None
-    is_too_new = version > PROTOCOL_VERSION_MAX
-    remedy = "update p2pdiloco on this machine" if is_too_new else "ask its owner"
-    return (
-        f"protocol_version: the run needs version {version}, this p2pdiloco speaks "
-        f"versions up to {PROTOCOL_VERSION_MAX}; {remedy}"
-    )
 
 
 def differences(

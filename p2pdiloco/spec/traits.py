@@ -1,7 +1,7 @@
 """Finds a task's traits for code that has no spec, but only a task's name or its data format.
 
 The data format is the name under which the data pipeline knows a task. It is the task's own name,
-except for two tasks whose formats were released under other names.
+except for two tasks whose formats are named after their rows.
 """
 
 from collections.abc import Iterator, Mapping
@@ -11,15 +11,15 @@ from p2pdiloco.spec.task import TaskDefinition, TaskTraits, task_definition
 
 __all__ = ["TRAITS", "TaskTraits", "data_format_of", "definition_of_format", "task_traits"]
 
-_RELEASED_FORMATS = {"dpo": "pairs", "vision": "images"}
-_TASKS_OF_FORMATS = {data_format: name for name, data_format in _RELEASED_FORMATS.items()}
+_FORMATS_OF_TASKS = {"dpo": "pairs", "vision": "images"}
+_TASKS_OF_FORMATS = {data_format: name for name, data_format in _FORMATS_OF_TASKS.items()}
 
 
 def data_format_of(name: str) -> DataFormat | None:
     """Returns the data format of the named task, or None if its nodes read no data."""
     if task_definition(name).rows is None:
         return None
-    return _RELEASED_FORMATS.get(name, name)
+    return _FORMATS_OF_TASKS.get(name, name)
 
 
 def definition_of_format(data_format: DataFormat) -> TaskDefinition:
@@ -45,7 +45,7 @@ class _TraitsByFormat(Mapping[str, TaskTraits]):
             raise KeyError(str(error)) from None
 
     def __iter__(self) -> Iterator[str]:
-        return (_RELEASED_FORMATS.get(name, name) for name in TASK_DEFINITIONS)
+        return (_FORMATS_OF_TASKS.get(name, name) for name in TASK_DEFINITIONS)
 
     def __len__(self) -> int:
         return len(TASK_DEFINITIONS)

@@ -176,11 +176,9 @@ def test_only_a_pass_beyond_the_resident_budget_is_offloaded(
     assert offloaded_tokens(32) == 32
 
 
-@pytest.mark.parametrize("rules", ["0.6", "0.7"])
-def test_old_and_new_runs_quantize_their_scales(rules: str, tmp_path: Path) -> None:
+def test_a_base_in_4_bits_has_quantized_scales(tmp_path: Path) -> None:
     run = sample_runs.build(sample_runs.chat, tmp_path)
-    sync = run.spec.sync.model_copy(update={"rules": rules})
-    model = replace(run, spec=run.spec.model_copy(update={"sync": sync})).task().model("4bit")
+    model = run.task().model("4bit")
     assert model.model.layers[0].mlp.up_proj.base_layer.weight.quant_state.nested
 
 

@@ -106,7 +106,7 @@ def test_a_name_that_cannot_be_shown_is_shown_anyhow() -> None:
     ("changes", "reason"),
     [
         ({"run_id": "other"}, "it takes part in another run"),
-        ({"protocol_version": 99}, "it speaks protocol 99, this node 1; update the older one"),
+        ({"protocol_version": 99}, "it speaks protocol 99, this node 13; update the older one"),
         ({"heads": (NO_HEAD,)}, "a heartbeat of 1 fragments, the run has 2"),
         ({"local_steps": (1, 2, 3)}, "a heartbeat of 2 fragments, the run has 2"),
     ],

@@ -21,7 +21,7 @@ from p2pdiloco.protocol.signed.lineage import Chain, Contributor, Record
 from p2pdiloco.protocol.signed.orders import Order, OrderBody, OrderLog
 from p2pdiloco.protocol.trust.merge_limits import attest
 from p2pdiloco.protocol.wire import (
-    PROTOCOL_VERSION_MIN,
+    PROTOCOL_VERSION,
     Committed,
     ContributionReady,
     Head,
@@ -132,7 +132,7 @@ NO_HEAD = Head(-1, "0" * 64, 0)
 def make_heartbeat(sequence: int = 1, **changes: Any) -> Heartbeat:
     heartbeat = Heartbeat(
         run_id=RUN,
-        protocol_version=PROTOCOL_VERSION_MIN,
+        protocol_version=PROTOCOL_VERSION,
         incarnation=1,
         sequence=sequence,
         name="someone",
@@ -176,7 +176,7 @@ def make_node(
     rolls_out: bool = False,
     mixes_below_quorum: bool = False,
     is_robust: bool = False,
-    protocol: int = PROTOCOL_VERSION_MIN,
+    protocol: int = PROTOCOL_VERSION,
     adaptive: Payloads | None = None,
     rules: Rules = "0.3",
     **times: Any,

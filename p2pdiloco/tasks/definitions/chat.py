@@ -1,6 +1,5 @@
 """Declares the task `chat`, which predicts the assistant's turns of conversations."""
 
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 
 CHAT = TaskDefinition(
@@ -11,5 +10,4 @@ CHAT = TaskDefinition(
         marks_answers=True,
         splits_chats=True,
     ),
-    least_protocol=PROTOCOL_VERSION_MIN,
 )

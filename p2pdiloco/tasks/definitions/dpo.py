@@ -17,5 +17,4 @@ DPO = TaskDefinition(
         directions_agree=False,  # A fitted model follows the few pairs that it gets wrong.
     ),
     own_keys=("inner.dpo_beta",),
-    least_protocol=9,
 )

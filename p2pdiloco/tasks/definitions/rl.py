@@ -3,7 +3,6 @@
 The table [rl] selects the task and holds its keys.
 """
 
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.spec import TRAJECTORY_TOKENS_MAX, RunSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 
@@ -49,5 +48,4 @@ RL = TaskDefinition(
         why_not_evaluated="an RL run has no held-out loss; the members' pages show the reward",
     ),
     validate=_validate,
-    least_protocol=PROTOCOL_VERSION_MIN,
 )

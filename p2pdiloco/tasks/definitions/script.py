@@ -1,6 +1,5 @@
 """Declares the task `script`, in which each member's own program trains the model."""
 
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 
 SCRIPT = TaskDefinition(
@@ -11,5 +10,4 @@ SCRIPT = TaskDefinition(
         is_steered=False,  # The script sets its own batch and learning rates.
         why_not_evaluated="only the members' scripts can run the model",
     ),
-    least_protocol=PROTOCOL_VERSION_MIN,
 )

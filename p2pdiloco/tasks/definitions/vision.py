@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from typing import Any
 
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
 from p2pdiloco.spec import IMAGE_KEYS, TEXT_KEYS, VISION_PRESETS, ModelSpec, RunSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 
@@ -73,5 +72,4 @@ VISION = TaskDefinition(
     own_keys=tuple(f"data.{key}" for key in IMAGE_KEYS),
     recipe=_recipe,
     validate=_validate,
-    least_protocol=PROTOCOL_VERSION_MIN,
 )

@@ -13,8 +13,7 @@ import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.protocol.ids import sentence
-from p2pdiloco.spec.section import added
+from p2pdiloco.protocol.ids import OMITTED_IF_EMPTY, sentence
 from p2pdiloco.tasks.rl.environments import REWARD_MAX, SCORES_MAX
 
 EPISODE_TOKENS_MAX = 1 << 17
@@ -93,8 +92,8 @@ class _Wire(BaseModel):
     versions: bytes = Field(max_length=4 * EPISODE_TOKENS_MAX)
     reward: _Reward
     is_cut: bool
-    has_failed: bool = added(False)
-    scores: list[_Reward | None] = added([], max_length=SCORES_MAX)
+    has_failed: Annotated[bool, OMITTED_IF_EMPTY] = False
+    scores: Annotated[list[_Reward | None], Field(max_length=SCORES_MAX), OMITTED_IF_EMPTY] = []
 
 
 def pack(episode: Episode) -> bytes:

@@ -137,7 +137,7 @@ def test_a_node_that_is_too_old_for_its_run_is_told_how_to_update(
     invite = make_invite(owner, signed.run_id, [address], NEVER)
     open_directory(tmp_path, invite).keep_spec(signed)
     said = complaint(capsys, "join", "--dir", str(tmp_path), "--port=0", "--listen=127.0.0.1:0")
-    assert "the run needs version 999" in said and said.rstrip().endswith(advice_to_update())
+    assert "the run needs protocol 999" in said and said.rstrip().endswith(advice_to_update())
 
 
 def test_join_refuses_a_garbled_invite(capsys: pytest.CaptureFixture[str], home: Path) -> None:

@@ -178,7 +178,7 @@ def with_members(run: Run, *members: dict[str, object]) -> list[str]:
 
 @pytest.fixture
 def new_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
-    run = started(tmp_path, capsys, sync=SyncSpec(num_fragments=1, rules="0.7"))
+    run = started(tmp_path, capsys, sync=SyncSpec(num_fragments=1))
     run.files.remember_relays(PUBLIC_RELAYS)
     return run
 
@@ -397,13 +397,12 @@ def test_finish_is_final_and_signed_once(run: Run) -> None:
 
 def test_start_signs_nothing_in_a_run_that_does_not_wait(run: Run) -> None:
     assert "waits for nobody" in run.say("start")
-    assert not run.files.orders().orders and run.files.signed.spec.protocol_version < 8
+    assert not run.files.orders().orders
 
 
 def test_start_is_signed_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = started(tmp_path, capsys, is_open=True, sync=SyncSpec(num_fragments=1, wait_for=2))
     write_members(run.files.directory, MembersFile())
-    assert run.files.signed.spec.protocol_version == 8
     assert "starts with the members that are ready" in run.say("start")
     assert "was told to start before" in run.say("start")
     assert run.files.orders().has_start and len(run.files.orders().orders) == 1

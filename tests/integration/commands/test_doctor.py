@@ -58,7 +58,7 @@ def test_an_invite_is_tested_without_joining_and_a_bootstrap_peer_that_is_down_i
     found = doctor("p2pdiloco", "join", f"<{boot.invite[:70]}", f"{boot.invite[70:]}>.")
     assert levels(found, *CHECKS[3:]) == {"ok"}, found
     assert found["torch"]["text"].endswith("computes on cpu")
-    assert "admits this machine; the run small speaks protocol" in found["first peer"]["text"]
+    assert "admits this machine to the run small" in found["first peer"]["text"]
     assert found["first peer"]["details"][0].endswith("connection ok, handshake ok")
     assert "this run needs" in found["memory"]["text"] and "this run needs" in found["disk"]["text"]
 

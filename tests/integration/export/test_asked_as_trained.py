@@ -217,7 +217,6 @@ def test_an_rl_run_is_asked_with_the_system_message_of_its_rollouts(is_in_prompt
     member = rl_run(prompt, {} if is_in_prompts else {"system": SYSTEM})
     expected = rolled_out(member, member.task.spec, prompt)
     assert SYSTEM in expected and served(member.task) == loaded(export(member, "out")) == expected
-    assert (member.spec.protocol_version < 10) == is_in_prompts
 
 
 @pytest.mark.loopback
@@ -225,10 +224,7 @@ def test_all_nodes_of_an_rl_run_write_tools_and_a_default_system_message_alike()
     (BASE / "system_message.txt").write_text(SYSTEM)
     member = rl_run([QUESTION], {})
     spec, tool = member.task.spec, {"type": "function", "function": {"name": "add"}}
-    assert spec.protocol_version == 10 and SYSTEM in rolled_out(member, spec, [QUESTION], tool)
-    # 0.5.0 may sign a run with the same template, and lists the tools in place of the message.
-    earlier = spec.model_copy(update={"protocol_version": 9})
-    assert SYSTEM not in rolled_out(member, earlier, [QUESTION], tool)
+    assert SYSTEM in rolled_out(member, spec, [QUESTION], tool)
 
 
 @pytest.mark.loopback
@@ -236,7 +232,7 @@ def test_all_nodes_of_an_rl_run_write_tools_and_a_default_system_message_alike()
 def test_a_system_message_that_rollouts_do_not_get_is_warned_of_and_not_served(name: str) -> None:
     member = rl_run("Day 7?", {"system": SYSTEM}, format=name)
     assert any("data.system) has no effect" in each for each in member.warnings)
-    assert SYSTEM not in served(member.task) and member.spec.protocol_version == 9
+    assert SYSTEM not in served(member.task)
 
 
 def reasoning_run() -> Member:
@@ -255,7 +251,6 @@ def reasoning_run() -> Member:
 @pytest.mark.slow
 def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
     task = reasoning_run().task
-    assert task.spec.protocol_version == 12
     model = task.model("float32")
     size = task.spec.inner.step_examples
     trees = task.batches("a").next_batch(size)

@@ -45,7 +45,7 @@ def test_the_report_says_what_is_held_out_and_members_need_not_know_the_key() ->
     assert "40 examples to train on, 7 held out" in report
     assert "held out: 7 examples in data.eval_paths, and nothing of the training data" in report
     assert "held out: read: JSON Lines in UTF-8, columns question and answer: val.jsonl" in report
-    assert b"eval_paths" not in signed.spec_bytes
+    assert b'"eval_paths":[]' in signed.spec_bytes
     assert prepare_run(draft, key, Path("first")) == signed
     with pytest.raises(UserError, match=r"data\.eval_paths: the run .*val\.jsonl"):
         prepare_run(draft_of(*LORA, file="other/run.toml"), key, Path("first"))

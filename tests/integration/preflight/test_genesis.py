@@ -34,7 +34,6 @@ def test_a_draft_becomes_a_run_once(tmp_path: Path) -> None:
 
     genesis = signed.spec.genesis
     assert genesis is not None
-    assert (signed.spec.protocol_version, genesis.manifest) == (1, None)  # 0.1.0 can join
     for fragment, digest in zip(fragments_of(signed.spec), genesis.state_digests, strict=True):
         packed = bytearray(genesis_path(tmp_path, fragment.index).read_bytes())
         state = unpack_state(packed, fragment.index, fragment.size, digest)

@@ -48,7 +48,7 @@ def test_two_nodes_verify_each_other_and_answer_a_chat(kind: str, tmp_path: Path
     with ExitStack() as daemons:
         boot = BootstrapProcess(tmp_path, spec=SPEC.format(base=base))
         daemons.callback(boot.end)
-        assert boot.spec.protocol_version >= 12
+        assert boot.spec.manifest.needs_fallback_engine
         anna = NodeProcess(tmp_path / "anna", boot.invite)
         daemons.callback(anna.end)
         ben = NodeProcess(tmp_path / "ben", boot.invite)

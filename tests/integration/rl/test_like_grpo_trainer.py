@@ -87,7 +87,7 @@ def checked_run(folder: Path, tools: str) -> RunSpec:
         "adapter": {},
         "data": {"sequence_length": 400},
         "inner": {"learning_rate": RATE, "warmup_steps": 0, "clip_norm": 1e3},
-        "sync": {"num_fragments": 1, "rules": "0.4"},
+        "sync": {"num_fragments": 1},
         "rl": files
         | {"num_groups": 2, "group_size": GROUP, "turns_max": 2, "answer_tokens_max": 40},
     }

@@ -49,7 +49,6 @@ def check(source: str, rows: list[object] = ROWS) -> tuple[RunSpec, Report]:
 def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
     spec, report = check(EXACT)
     assert "\nsource =" not in Path("spec/run.toml").read_text()
-    assert spec.protocol_version == 12
     assert spec.code_digest == sha256_of(Path("rewards.py"))
     assert spec.code_digest in "".join(report.lines())
     assert f"exactly {spec.sync.inner_steps} steps apart" in "".join(report.lines())

@@ -51,7 +51,6 @@ def test_bf16_and_float32_learn_together_and_a_cheat_is_banned(tmp_path: Path) -
         wait_until("bf16 to be believed", lambda: has_replayed(whole, half))
         wait_until("bf16 to verify", lambda: has_replayed(half, whole))
         wait_until("both to learn", lambda: all(n.get()["reward_curve"] for n in (half, whole)))
-        assert half.get()["protocol_version"] == 11
         assert "in bfloat16" in half.words() and "in float32" in whole.words()
         assert not accusations(half) + accusations(whole)
 

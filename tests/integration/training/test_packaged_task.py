@@ -71,8 +71,14 @@ def signed_bytes(spec_file: Path) -> bytes:
 def test_a_member_reads_the_signed_keys_without_the_tasks_class(site: Path) -> None:
     run = spec_from_bytes(signed_bytes(site / "my_floored.toml"))
     assert run.options_as(run.task_definition.options).model_dump() == {"floor": 0.5}
-    assert run.protocol_version == 10
     assert "my_floored_task" not in sys.modules
+
+
+def test_an_option_that_is_left_out_is_signed_too(site: Path) -> None:
+    file = site / "my_floored.toml"
+    file.write_text(file.read_text().replace("task_options.floor = 0.5", ""))
+    run = spec_from_bytes(signed_bytes(file))
+    assert run.task_options == run.task_definition.options().model_dump() != {}
 
 
 def test_a_member_without_the_package_is_told_its_name_and_nothing_else(site: Path) -> None:

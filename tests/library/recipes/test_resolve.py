@@ -51,7 +51,6 @@ OTHER_VALUES: Keys = {
     "sync.merge": ["mean", "rda", "senders"],
     "sync.mix_wire": ["int8", "sparse"],
     "sync.mix": ["ring"],
-    "sync.rules": ["0.3", "0.4", "0.5", "0.6", "0.7"],
     "sync.mix2_tensors": ["ends"],
     "end.tokens": [1000],
     "end.epochs": [2.0],
@@ -173,10 +172,6 @@ def test_a_period_too_short_for_pacing_is_blamed_on_the_key_that_was_given() -> 
         ({"sync.strategy": "diloco"}, "no effect with the strategy diloco"),
         ({"sync.adaptive": False}, "needs sync.adaptive = true"),
         (SCRIPT, "needs sync.adaptive = true"),
-        (
-            {"inner.autoscale": False, "inner.schedule": "constant", "inner.optimizer": "adamw"},
-            "needs inner.autoscale = true",
-        ),
     ],
 )
 def test_a_wait_share_that_is_invalid_or_without_effect_is_refused(keys: Keys, cause: str) -> None:
@@ -243,7 +238,6 @@ def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
         ({"sync.adaptive": False}, 'sync.merge = "senders"'),
         (SCRIPT | {"outer.trend_decay": 0.8}, "outer.trend_decay has no effect"),
         ({"sync.strategy": "gossip", "outer.trend_decay": 0.8}, "trend_decay has no effect"),
-        ({"sync.strategy": "gossip", "sync.rules": "0.4"}, "sync.rules has no effect"),
         ({"inner.critical_batch_size": 64}, "critical_batch_size has no effect"),
         ({"sync.merge": "rda"}, 'sync.merge = "mean"'),
     ],
@@ -251,7 +245,3 @@ def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
 def test_a_harmful_combination_is_told_with_its_cure(keys: Keys, advice: str) -> None:
     warnings = [*draft_warnings(draft(keys)), merge_rule_warning(with_defaults(draft(keys)))]
     assert [advice in warning for warning in warnings if warning] == [True]
-
-
-def test_a_factored_run_may_name_the_rules_of_its_mix2() -> None:
-    assert not draft_warnings(draft(KINDS["factored"] | {"sync.rules": "0.6"}))

@@ -96,7 +96,6 @@ def test_a_simulated_node_has_the_config_of_a_signed_new_run() -> None:
     differing = {key for key, value in vars(signed).items() if value != getattr(config, key)}
     assert differing == {"name", "genesis_donors", "owner", "credential"}
     assert config.deck
-    assert config.protocol_version == 11  # Protocol 12 adds only a kind of shard.
 
 
 @pytest.mark.essential

@@ -8,11 +8,10 @@ import pytest
 from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import PeerError, UserError
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import GenesisSpec, RlSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec.toml import differences, parse_spec, read_spec_file
-from p2pdiloco.spec.versions import protocol_to_sign
 
 OWNER = "ab" * 32
 
@@ -215,13 +214,6 @@ def test_lists_become_tuples() -> None:
             'name = "a"\n[genesis]\nnum_parameters = 5',
             "run.toml: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table",
         ),
-        (
-            'name = "a"\nprotocol_version = 13',
-            (
-                "run.toml: protocol_version: the run needs version 13, this p2pdiloco speaks "
-                "versions up to 12; update p2pdiloco on this machine"
-            ),
-        ),
     ],
 )
 def test_a_mistake_is_named(text: str, words: str) -> None:
@@ -333,21 +325,6 @@ def test_the_source_follows_from_paths_or_dataset() -> None:
     assert "belong together" in refusal('name = "a"\ndata = {source = "kjv", paths = "notes"}')
 
 
-def test_a_run_that_names_the_columns_of_pairs_needs_nodes_that_know_the_keys() -> None:
-    text = 'name = "a"\ndata = {paths = ["a.csv"], chosen_column = "b", rejected_column = "c"}'
-    assert protocol_to_sign(parse_spec(text, "run.toml"), genesis(())) == 10
-
-
-def test_a_run_that_learns_class_names_needs_nodes_that_know_the_key() -> None:
-    text = 'name = "a"\ndata = {paths = ["a.parquet"], class_names = true}'
-    assert protocol_to_sign(parse_spec(text, "run.toml"), genesis(())) == 10
-
-
-def test_a_run_without_a_header_needs_nodes_that_know_the_key() -> None:
-    text = 'name = "a"\ndata = {paths = ["a.csv"], header = false}'
-    assert protocol_to_sign(parse_spec(text, "run.toml"), genesis(())) == 10
-
-
 def test_a_spec_is_frozen() -> None:
     with pytest.raises(ValueError, match="frozen"):
         setattr(RunSpec(name="a"), "name", "b")  # noqa: B010
@@ -415,10 +392,32 @@ def test_a_spec_in_another_form_is_refused() -> None:
         spec_from_bytes(canonical_bytes(complete_spec()) + b" ")
 
 
-def test_a_spec_of_a_newer_protocol_is_refused_before_its_unknown_keys() -> None:
-    newer = f'{{"protocol_version":{PROTOCOL_VERSION_MAX + 1},"unheard_of":1}}'
-    with pytest.raises(PeerError, match="update p2pdiloco on this machine"):
-        spec_from_bytes(newer.encode())
+@pytest.mark.parametrize(
+    ("step", "remedy"), [(1, "update p2pdiloco on this machine"), (-1, "ask its owner to update")]
+)
+def test_another_protocol_is_refused_before_its_unknown_keys(step: int, remedy: str) -> None:
+    other = f'{{"protocol_version":{PROTOCOL_VERSION + step},"unheard_of":1}}'
+    with pytest.raises(PeerError, match=f"needs protocol {PROTOCOL_VERSION + step}, .*; {remedy}"):
+        spec_from_bytes(other.encode())
+
+
+@pytest.mark.parametrize("table", ["data", "inner", "outer", "sync", "limits", "security", "end"])
+def test_a_spec_signs_every_value_and_is_refused_without_one(table: str) -> None:
+    run = complete_spec()
+    values = json.loads(canonical_bytes(run))
+    assert values["protocol_version"] == PROTOCOL_VERSION
+    assert values[table].keys() == dict(getattr(run, table)).keys()
+    values[table].popitem()
+    with pytest.raises(PeerError, match="not in canonical form"):
+        spec_from_bytes(json.dumps(values, sort_keys=True, separators=(",", ":")).encode())
+
+
+def test_an_unknown_key_is_refused_with_the_version_that_knows_it() -> None:
+    values = json.loads(canonical_bytes(complete_spec()))
+    values["sync"]["telepathy"] = True
+    values["genesis"]["manifest"] = {"versions": {"p2pdiloco": "7.0.0"}}
+    with pytest.raises(PeerError, match=r"(?s)sync\.telepathy: unknown key.*p2pdiloco 7\.0\.0"):
+        spec_from_bytes(json.dumps(values).encode())
 
 
 @pytest.mark.parametrize("spec_bytes", [b"", b"[]", b"7", b"\xff", b"[" * 100_000, b"{}"])

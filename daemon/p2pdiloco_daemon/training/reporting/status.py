@@ -20,7 +20,7 @@ from p2pdiloco.data.sharding.held_out import scored_on
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.accounting.ledger import Ledger, Totals
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MIN
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind, PeerPath
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
@@ -213,7 +213,7 @@ class StatusBuilder:
             command, audience = network.join_command() or (None, None)
             access = replace(access, join_command=command, join_audience=audience)
         return view.Status(
-            protocol_version=spec.protocol_version if spec else PROTOCOL_VERSION_MIN,
+            protocol_version=PROTOCOL_VERSION,
             app_version=_APP_VERSION,
             peer_id=self.peer_id,
             node_name=self.node_name or short_id(self.peer_id),

@@ -85,7 +85,8 @@ class _RunDescription:
         has_untrained = listed(signed.spec, f"model/{FIXED_FILE}")
         untrained = (files.model / FIXED_FILE).read_bytes() if has_untrained else b""
         layout = layout_of(signed.spec, files).model_dump_json().encode()
-        return _RunDescription(spec=signed.spec_bytes, layout=layout, untrained_tensors=untrained)
+        spec = signed.spec.model_dump_json().encode()
+        return _RunDescription(spec=spec, layout=layout, untrained_tensors=untrained)
 
 
 class Membership:

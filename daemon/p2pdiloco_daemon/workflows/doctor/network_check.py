@@ -10,7 +10,6 @@ import re
 
 from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.installation import advice_to_update
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION_MAX
 from p2pdiloco_bootstrap.libp2p.nat.reach import Reach
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_daemon.status.figures import JsonObject
@@ -122,10 +121,7 @@ def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None
     else:
         assert report.spec
         admission = "admits this machine" if report.spec.security.members_only else "admits anybody"
-        text = (
-            f"answers and {admission}; the run {report.spec.name} speaks protocol "
-            f"{report.spec.protocol_version}, this p2pdiloco up to {PROTOCOL_VERSION_MAX}"
-        )
+        text = f"answers and {admission} to the run {report.spec.name}"
     if report.peer != report.attempts[0].peer:
         return Level.WARNING, f"does not answer, but a member {text}", "tell the owner"
     return Level.OK, text, None

@@ -17,7 +17,6 @@ from p2pdiloco.recipes import fine_tuning, for_rl, learning_rate_warning, with_d
 from p2pdiloco.recipes.drafts import with_rl_rate
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
-from p2pdiloco.spec.versions import protocol_to_sign
 from p2pdiloco.tasks.rl.rules import limits_of
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.member.option_checks import require_suitable
@@ -146,7 +145,6 @@ def test_every_device_follows_the_key_however_large_it_is() -> None:
         device = Device(sys.maxsize, traits.precision, traits=traits)
         assert plan_fit(run, device, Preferences(may_quantize=False)).precision == "4bit"
     assert stored_precision(run) == "4bit" and "4-bit" in str(why_not_vllm(run))
-    assert protocol_to_sign(run, run.genesis) == 12
 
 
 def test_a_node_that_cannot_follow_the_key_is_told_the_remedy(

@@ -333,7 +333,7 @@ def test_a_node_that_cannot_use_its_ram_is_told_why(
     options: dict, reason: str, runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     install(card(8), monkeypatch)
-    signed = runs("Qwen3-14B").model_copy(update={"protocol_version": 11})
+    signed = runs("Qwen3-14B")
     with pytest.raises(UserError, match=f"RAM, because {reason}"):
         join(with_length(signed, 2048), card(8), **options)
 

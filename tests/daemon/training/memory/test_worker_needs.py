@@ -211,19 +211,16 @@ def test_a_member_may_not_quantize_a_base_whose_rollouts_are_verified() -> None:
 
 
 @pytest.mark.parametrize("verification", ["exact", None])
-def test_a_member_of_a_released_run_is_warned_of_its_worker_and_not_locked_out(
+def test_a_member_is_admitted_only_if_its_worker_fits_as_well(
     verification: str | None,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     wanted = Preferences(precision="float32")
     options = ComputeOptions(preferences=wanted, rollouts=True)
-    old, new = (run(verification).model_copy(update={"protocol_version": n}) for n in (5, 6))
-    free_bytes = resources.memory_to_join(old, options).host_bytes - DAEMON_FIXED_BYTES - 1
+    spec = run(verification)
+    free_bytes = resources.memory_to_join(spec, options).host_bytes - DAEMON_FIXED_BYTES - 1
     monkeypatch.setattr(resources, "free_host_bytes", lambda: free_bytes)
     monkeypatch.setattr(resources, "_require_disk", lambda *_: None)
-    asyncio.run(resources.require_resources_to_join(old, options, tmp_path))
-    assert "with its rollout worker, this node may need" in caplog.text
     with pytest.raises(UserError, match="this run needs about"):
-        asyncio.run(resources.require_resources_to_join(new, options, tmp_path))
+        asyncio.run(resources.require_resources_to_join(spec, options, tmp_path))

@@ -133,11 +133,8 @@ def test_a_false_claim_of_a_large_batch_is_bounded(tmp_path: Path, inner, believ
     assert swarm.play(scenario) == believed
 
 
-@pytest.mark.parametrize("rules", ["0.3", NEW.sync.rules])
-def test_a_short_run_whose_rates_have_decayed_spares_its_links_a_dense_end(
-    tmp_path: Path, rules: str
-) -> None:
-    swarm = swarm_of(tmp_path, {"rules": rules}, end=EndSpec(tokens=2 * 24 * TOKENS_PER_STEP))
+def test_a_short_run_whose_rates_have_decayed_spares_its_links_a_dense_end(tmp_path: Path) -> None:
+    swarm = swarm_of(tmp_path, {}, end=EndSpec(tokens=2 * 24 * TOKENS_PER_STEP))
 
     async def scenario() -> set[bool]:
         swarm.start(*members_of(swarm, 2, mbit_s=0.25))

@@ -21,8 +21,8 @@ FRAGMENT_VALUES = 5_000_000
 PERIOD_S = 4.0
 
 
-def swarm_of(directory: Path, rules: str = NEW.sync.rules) -> VirtualSwarm:
-    sync = dict(NEW.sync) | {"num_fragments": 2, "rules": rules}
+def swarm_of(directory: Path) -> VirtualSwarm:
+    sync = dict(NEW.sync) | {"num_fragments": 2}
     end = EndSpec(tokens=200_000)
     swarm = drifting_swarm(
         directory, sync, inner=NEW.inner, outer=NEW.outer, security=NEW.security, end=end
@@ -67,12 +67,11 @@ def test_a_round_takes_longer_by_about_the_delay_of_the_model(tmp_path: Path) ->
     assert syncs_s["charged"] - syncs_s["free"] == pytest.approx(delay_s, rel=0.3)
 
 
-@pytest.mark.parametrize(("rules", "is_longer"), [("0.6", False), ("0.7", True)])
-def test_all_members_allow_for_one_without_a_spare_core(tmp_path: Path, rules, is_longer) -> None:
-    swarm = swarm_of(tmp_path, rules)
+def test_all_members_allow_for_one_without_a_spare_core(tmp_path: Path) -> None:
+    swarm = swarm_of(tmp_path)
     ours, theirs = plans_after(8, swarm, friend(swarm, "a"), friend(swarm, "b", shares_cores=True))
     assert ours.period_s == theirs.period_s
-    assert (ours.period_s > PERIOD_S) == is_longer
+    assert ours.period_s > PERIOD_S
 
 
 @pytest.mark.exhaustive

@@ -5,11 +5,9 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from cases import exhaustive
 from tiny_run import A, B, C, Swarm, old_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, member
-from p2pdiloco.features import Rules
 from p2pdiloco.planning import scaling
 from p2pdiloco.spec import LimitsSpec
 
@@ -32,16 +30,14 @@ def test_two_stages_train_one_model_and_account_for_every_token(tmp_path: Path) 
     play_swarm(tmp_path, scenario, old_run(adaptive=True).model_copy(update={"limits": limits}))
 
 
-@pytest.mark.parametrize(("rules", "expected"), [exhaustive("0.6", 3), ("0.7", 6)])
-def test_new_runs_scale_two_stages_by_members_and_older_ones_by_groups(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rules: Rules, expected: int
+def test_two_stages_are_scaled_by_members_and_not_by_groups(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     factors = ("outer_factor", "lookahead_factor", "keep_factor")
     spies = {name: Mock(wraps=getattr(scaling, name)) for name in factors}
     for name, spy in spies.items():
         monkeypatch.setattr(scaling, name, spy)
-    settings = SCALED_RUN | {"sync": SCALED_RUN["sync"] | {"rules": rules}}
-    swarm = drifting_swarm(tmp_path, **settings, limits=LimitsSpec(max_contributors=3))
+    swarm = drifting_swarm(tmp_path, **SCALED_RUN, limits=LimitsSpec(max_contributors=3))
 
     async def scenario() -> None:
         swarm.start(*(member(swarm, name) for name in "abcdef"))
@@ -50,12 +46,12 @@ def test_new_runs_scale_two_stages_by_members_and_older_ones_by_groups(
         assert all(np.array_equal(swarm.anchors(name), swarm.anchors("a")) for name in "bcdef")
         for node in swarm.nodes.values():
             state = node.shell.node.state
-            assert round(state.plan.effective_members) == expected
+            assert round(state.plan.effective_members) == 6
             assert all(each.chain.head.num_members == 6 for each in state.registers)
 
     swarm.play(scenario)
     for spy in spies.values():
-        assert round(spy.call_args.args[0]) == expected
+        assert round(spy.call_args.args[0]) == 6
 
 
 def test_a_late_joiner_takes_up_the_schedule_where_the_run_is(tmp_path: Path) -> None:
