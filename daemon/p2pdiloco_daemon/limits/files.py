@@ -47,8 +47,8 @@ logger = logging.getLogger(__name__)
 
 
 def _read_limits(texts: object) -> Limits:
-    # Every limit must be present, except for `writes`, which the files of 0.3.0 lack.
-    if not isinstance(texts, dict) or set(NAMES) - set(texts) - {"writes"}:
+    """Reads the limits by their names. One that is not named is not set."""
+    if not isinstance(texts, dict):
         raise ValueError(f"expected {', '.join(NAMES)}")
     try:
         return Limits().changed(texts)

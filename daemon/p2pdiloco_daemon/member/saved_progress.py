@@ -15,7 +15,6 @@ from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import SEAL
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.local_runs import DAMAGE, LocalPeer
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
@@ -58,8 +57,6 @@ class SavedProgress:
         if self.end_tokens:
             return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
         merged = f"{self.tokens:,} {self.unit}s merged"
-        if self.num_merges and not self.tokens:  # Gossip in release 0.1.0 counted no tokens.
-            merged = plural(self.num_merges, "merge")
         return merged if self.is_at_end else f"{merged}, no end set"
 
 

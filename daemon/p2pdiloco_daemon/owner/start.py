@@ -177,7 +177,6 @@ def opened_run(
             )
         with logging_store_errors():
             if not signed_before:
-                OwnerFiles(directory, signed).note_new_run()
                 note_given_keys(file.draft, directory)
             signing_key_path = owner_key_path(file.path)
             OwnerFiles(directory, signed).remember_key(signing_key_path)
@@ -260,7 +259,6 @@ def _settle_relays(options: BootstrapOptions, files: OwnerFiles) -> RelayChoice:
     """Chooses the relays at which the run's tunnels meet, and saves them for the invites."""
     choice = choose_relays(
         options.meet_at,
-        is_older_run=not files.read().began_with_tunnels,
         listen_host=options.listen,
         upnp=not options.no_upnp,
         has_tickets=bool(options.relay),

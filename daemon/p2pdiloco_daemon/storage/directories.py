@@ -82,17 +82,17 @@ def is_open_to_others(directory: Path) -> bool:
 
 
 def data_directory() -> Path:
-    """Returns the platform's data directory, or the one of version 0.1.0 if that exists.
+    """Returns the folder in the platform's usual place, or else the one in XDG_DATA_HOME.
 
-    That version ignored XDG_DATA_HOME, and its keys and checkpoints must still be found.
+    An existing folder in the usual place wins, so that setting the variable hides no keys or runs.
     """
     base = "~/Library/Application Support" if sys.platform == "darwin" else "~/.local/share"
-    released = os.path.expanduser(f"{base}/p2pdiloco")
-    if os.path.lexists(released):
-        return Path(released)
+    usual = os.path.expanduser(f"{base}/p2pdiloco")
+    if os.path.lexists(usual):
+        return Path(usual)
     with suppress(RuntimeError):
         # A relative XDG_DATA_HOME is invalid, but older versions of platformdirs take it.
-        for path in (user_data_path("p2pdiloco").expanduser(), Path(released)):
+        for path in (user_data_path("p2pdiloco").expanduser(), Path(usual)):
             if path.is_absolute():
                 return path
     raise UserError("this user has no home directory; set HOME or XDG_DATA_HOME to a full path")
@@ -231,7 +231,7 @@ def _earlier_bootstrap_peers() -> list[Path]:
 def _started_at(directory: Path) -> float:
     """Returns the time of the last start, when the options file was written.
 
-    Releases that kept no options left only the lock to go by.
+    A peer whose disk was full, or whose start failed, has left only its lock to go by.
     """
     return _modified_at(directory / OPTIONS_FILE) or _modified_at(directory / "lock")
 

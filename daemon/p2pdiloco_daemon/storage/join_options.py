@@ -23,7 +23,7 @@ def remember_options(directory: Path, words: Sequence[str]) -> None:
 
 
 def remembered_options(directory: Path) -> tuple[str, ...] | None:
-    """Returns the saved options, or None if there are none, as after a start by an old release."""
+    """Returns the saved options, or None if there are none."""
     path = directory / OPTIONS_FILE
     try:
         words = json.loads(path.read_bytes())

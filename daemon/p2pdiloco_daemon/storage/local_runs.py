@@ -66,7 +66,7 @@ class Purpose(Enum):
     READ = auto()
     """The command takes the run started last, preferring one whose node is running.
 
-    Programs that were written for earlier releases expect this.
+    Reading the wrong run does no harm, and a program that reads cannot be asked.
     """
     START = auto()
     """The command starts a peer. It never asks, and takes the run that was joined last.
@@ -102,7 +102,7 @@ class LocalPeer:
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
         """Reads the peer in a directory, and ignores files that are missing or damaged.
 
-        The directory is closed to other accounts, as releases up to 0.8.0 have left it open.
+        The directory is closed to other accounts, in case it was copied or opened to them.
         """
         membership_id = ""
         run_id = ""

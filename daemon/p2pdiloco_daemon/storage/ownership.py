@@ -8,13 +8,14 @@ closed to other accounts, since it holds the data.
 import json
 import logging
 import os
-import re
 import stat
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco.errors import PeerError, UserError
+import msgpack
+
+from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.directories import is_open_to_others, make_private
 from p2pdiloco_daemon.system.log_file import LOG_FILE, OLDER_LOG_FILE
 
@@ -59,7 +60,7 @@ def claim_directory(directory: Path) -> None:
         return
     make_private(directory)
     if not (directory / MARKER).exists():
-        # Version 0.1.0 never wrote `run-files`, so without a spec that folder is the user's.
+        # A peer writes `run-files` after the spec, so without a spec that folder is the user's.
         if not _has_signed_spec(directory):
             require_absent(directory, ["run-files"])
         with suppress(OSError):  # A full disk must not keep a node from resuming.
@@ -119,14 +120,9 @@ def refuse_relay(directory: Path) -> None:
 def is_ours(directory: Path) -> bool:
     """Returns whether a peer has used the directory.
 
-    Version 0.1.0 left no marker, so its directories are recognized by their files.
+    The marker is lost if the files are copied with `cp DIR/*`, so the run's own files count too.
     """
-    return (
-        (directory / MARKER).is_file()
-        or _has_joined(directory)
-        or _has_signed_spec(directory)
-        or _has_failed_to_start(directory)
-    )
+    return (directory / MARKER).is_file() or _has_joined(directory) or _has_signed_spec(directory)
 
 
 def _has_joined(directory: Path) -> bool:
@@ -138,26 +134,9 @@ def _has_joined(directory: Path) -> bool:
 
 
 def _has_signed_spec(directory: Path) -> bool:
-    # These are imported late, because they would double the time of `pause` for a stopped node.
-    from p2pdiloco.spec.signed import SignedSpec
-    from p2pdiloco_bootstrap.membership.identity import verify_with_key
-
-    try:
-        SignedSpec.unpack((directory / "run.spec").read_bytes(), verify_with_key)
-    except (OSError, PeerError):
-        return False
-    return True
-
-
-def _has_failed_to_start(directory: Path) -> bool:
-    """Returns whether the directory has only what a failed start of version 0.1.0 leaves.
-
-    That is a lock with a process id, and perhaps the files that were written right after it.
-    """
-    try:
-        names = set(os.listdir(directory)) - {"genesis", "join.json.tmp", "run.spec.tmp"}
-        return names == {"lock"} and bool(
-            re.fullmatch(rb"\d+\n", (directory / "lock").read_bytes())
-        )
-    except OSError:
-        return False
+    """Returns whether `run.spec` has the form of a signed spec. Its reader verifies it."""
+    with suppress(OSError, ValueError, RecursionError, msgpack.UnpackException):
+        match msgpack.unpackb((directory / "run.spec").read_bytes()):
+            case {"spec": bytes(), "owner": str(), "signature": bytes()}:
+                return True
+    return False

@@ -139,7 +139,7 @@ class PeerOptions:
         earlier, unknown = self.from_saved(remembered_options(self.directory) or ())
         if unknown:
             raise UserError(
-                f"{self.directory / OPTIONS_FILE} has what this release does not know "
+                f"{self.directory / OPTIONS_FILE} has an option that cannot be used "
                 f"({unknown[0]}); start without those options: --forget all"
             )
         merged = self.merged(earlier)

@@ -125,7 +125,7 @@ def test_a_bootstrap_peer_that_has_finished_alone_may_have_missed_the_end() -> N
     assert "no member has confirmed" in doubt(
         run.bootstrap_peer(4, is_finished=True, is_confirmed=False)
     )
-    assert doubt(run.bootstrap_peer(4, is_finished=True)) is None, "as 0.3.0 wrote it"
+    assert doubt(run.bootstrap_peer(4, is_finished=True, is_confirmed=True)) is None
 
 
 def test_a_finished_model_is_not_final_once_the_end_is_moved() -> None:
@@ -139,7 +139,6 @@ def test_the_share_of_a_gossiping_node_is_that_of_its_tally() -> None:
     node = SavedRun.named("a", "gossip").node(1)
     (node / "node.json").write_text(json.dumps({"core": {"tally": [[1, 300], [2, 400]]}}))
     assert "(70 %" in doubt(node)
-    assert "(3 merges, no end set)" in doubt(SavedRun.named("b", "gossip", end={}).node(3))
 
 
 @pytest.mark.parametrize("best", [False, True])

@@ -13,7 +13,9 @@ from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.files import save_record
 from p2pdiloco_daemon.member import claim as node_claim
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile, OwnerFiles
+from p2pdiloco_daemon.storage.files import write_json
+from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 from p2pdiloco_daemon.system.sensors import this_machine
 
 OWNER = Identity.generate()
@@ -40,11 +42,11 @@ def invites_for(name: str, files: OwnerFiles) -> list[str]:
     [("anna", "anna"), ("Zoë K.", "Zoë K."), ("default", None), ("", None), ("bo (pc)", None)],
 )
 def test_an_invite_carries_a_persons_name(files: OwnerFiles, name: str, invitee: str) -> None:
-    files.note_new_run()
     assert {read_invite(text).invitee for text in invites_for(name, files)} == {invitee}
 
 
-def test_a_run_of_an_earlier_release_keeps_its_names_private(files: OwnerFiles) -> None:
+def test_a_run_that_shares_no_names_keeps_them_out_of_its_invites(files: OwnerFiles) -> None:
+    write_json(files.directory / OWNER_FILE, OwnerFile(shares_names=False))
     assert {read_invite(text).invitee for text in invites_for("anna", files)} == {None}
 
 

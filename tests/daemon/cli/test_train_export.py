@@ -60,7 +60,7 @@ def test_what_a_killed_export_has_left_is_not_taken_for_the_model(tmp_path, monk
     assert any(out.iterdir())
     export = train_export.FinalExport(file=tmp_path / "a.toml", directory=tmp_path, out=out)
     export._note_path.parent.mkdir(exist_ok=True)
-    write_json(export._note_path, train_export.ExportNote(path=str(out), merges=(0, 1)))
+    write_json(export._note_path, train_export.ExportNote(path=str(out), merges=(0, 1), tokens=0))
     export.require_place()
     monkeypatch.setattr(forked_command, "cli_command", lambda *_: ["false"])
     assert not asyncio.run(train_export._export(out, [], None))

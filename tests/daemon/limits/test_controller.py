@@ -263,7 +263,7 @@ def test_a_limit_on_writes_restarts_the_node_and_is_kept(tmp_path: Path) -> None
     asyncio.run(scenario(started(tmp_path)))
     assert started(tmp_path).limits == Limits(write_bytes_per_day=10**12)
     path = tmp_path / "node-control.json"
-    path.write_text(path.read_text().replace('"writes": "1TB/day",', ""))  # as 0.3.0 wrote it
+    path.write_text(path.read_text().replace('"writes": "1TB/day",', ""))
     assert started(tmp_path).limits == Limits()
 
 

@@ -1,4 +1,4 @@
-"""The default directories follow the platform, and those of version 0.1.0 are still found."""
+"""The default directories follow the platform, and XDG_DATA_HOME hides no existing one."""
 
 import json
 import pwd
@@ -17,10 +17,8 @@ PLATFORMS = {"linux": (Unix, ".local/share"), "darwin": (MacOS, "Library/Applica
 
 
 @pytest.fixture(params=PLATFORMS)
-def released(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Path:
-    """Simulates a platform, and returns the directory that version 0.1.0 uses on it."""
+def usual(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Simulates a platform, and returns the usual directory on it."""
     implementation, base = PLATFORMS[request.param]
     monkeypatch.setattr(platformdirs, "PlatformDirs", implementation)
     monkeypatch.setattr(directories, "sys", SimpleNamespace(platform=request.param))
@@ -29,32 +27,32 @@ def released(
     return tmp_path / base / "p2pdiloco"
 
 
-def test_the_default_is_that_of_the_release(released: Path) -> None:
-    assert directories.data_directory() == released
+def test_the_default_is_the_platforms_usual_place(usual: Path) -> None:
+    assert directories.data_directory() == usual
 
 
 def test_a_new_user_gets_xdg_data_home(
-    released: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    usual: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "xdg"))
     directories.remember_last_node(tmp_path)
     assert directories.data_directory() == tmp_path / "xdg" / "p2pdiloco"
-    assert not released.exists()
+    assert not usual.exists()
 
 
-def test_what_the_release_created_is_found_despite_xdg_data_home(
-    released: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_an_existing_directory_is_found_despite_xdg_data_home(
+    usual: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node = released / "nodes" / ("a" * 16)
+    node = usual / "nodes" / ("a" * 16)
     node.mkdir(parents=True)
-    (released / "last-node.json").write_text(json.dumps({"directory": str(node)}))
+    (usual / "last-node.json").write_text(json.dumps({"directory": str(node)}))
     (tmp_path / "xdg" / "p2pdiloco").mkdir(parents=True)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "xdg"))
     assert directories.node_directory("a" * 64) == directories.last_node() == node
-    assert directories.bootstrap_directory("run") == released / "bootstrap" / "run"
+    assert directories.bootstrap_directory("run") == usual / "bootstrap" / "run"
 
 
-@pytest.mark.usefixtures("released")
+@pytest.mark.usefixtures("usual")
 def test_a_user_without_a_home_is_told_what_to_set(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -68,15 +66,15 @@ def test_a_user_without_a_home_is_told_what_to_set(
 
 @pytest.mark.parametrize("value", ["", " ", "data", "./data"])
 def test_an_empty_or_relative_xdg_data_home_is_ignored(
-    value: str, released: Path, monkeypatch: pytest.MonkeyPatch
+    value: str, usual: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", value)
-    assert directories.data_directory() == released
+    assert directories.data_directory() == usual
     monkeypatch.setattr(directories, "user_data_path", lambda name: Path(value, name))
-    assert directories.data_directory() == released
+    assert directories.data_directory() == usual
 
 
-@pytest.mark.usefixtures("released")
+@pytest.mark.usefixtures("usual")
 def test_a_home_that_cannot_be_written_has_a_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/dev/null")
     with pytest.raises(UserError, match=r"cannot be written.*XDG_DATA_HOME.*--dir"):
@@ -88,6 +86,6 @@ def test_a_tilde_that_the_shell_has_left_is_the_home(
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    Path("~/released").mkdir(parents=True)
+    Path("~/usual").mkdir(parents=True)
     assert directories.directory_path("~/my node") == tmp_path / "my node"
-    assert directories.directory_path("~/released") == Path("~/released")
+    assert directories.directory_path("~/usual") == Path("~/usual")

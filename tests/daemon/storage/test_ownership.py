@@ -32,8 +32,8 @@ def test_our_directory_opens_whatever_a_crash_left(tmp_path: Path) -> None:
         lock_directory(tmp_path).close()
 
 
-@pytest.mark.parametrize("kind", ["node", "bootstrap", "failed start"])
-def test_a_directory_of_the_first_release_opens(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["node", "bootstrap"])
+def test_a_directory_without_its_marker_opens(tmp_path: Path, kind: str) -> None:
     (tmp_path / "lock").write_text("4711\n")
     if kind == "node":
         (tmp_path / "join.json").write_text('{"run_id": "a", "owner": "b", "bootstraps": []}')

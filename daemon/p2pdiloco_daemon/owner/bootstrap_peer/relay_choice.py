@@ -52,22 +52,16 @@ def meeting_place(text: str) -> str:
 
 
 def choose_relays(
-    asked: Sequence[str], *, is_older_run: bool, listen_host: str, upnp: bool, has_tickets: bool
+    asked: Sequence[str], *, listen_host: str, upnp: bool, has_tickets: bool
 ) -> RelayChoice:
     """Returns the relays that the owner has `asked` for with `--meet-at`, or else the default.
 
-    `is_older_run` says that the run began before there were tunnels, so that its members have not
-    agreed to a third party. `has_tickets` says that the run has dedicated relays.
+    `has_tickets` says that the run has dedicated relays.
     """
     if asked:
         return RelayChoice(named_relays(asked))
     if not default_relays() or ipaddress.ip_address(listen_host).is_loopback:
         return RelayChoice()
-    if is_older_run:
-        return RelayChoice(
-            why_none="this run began without tunnels, so it uses no public relay; "
-            "`--meet-at public` lets friends behind home routers join"
-        )
     if not upnp:
         return RelayChoice(
             why_none="--no-upnp turns the tunnel off, because iroh always asks the router for a "

@@ -24,8 +24,7 @@ from p2pdiloco_daemon.owner.preflight.input_files import (
     training_files,
     validation_files,
 )
-from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.files import logging_store_errors, warn_skipped, write_whole
 from p2pdiloco_daemon.system.terminal import say
 
 RECORD_FILE = "genesis/inputs.json"
@@ -71,15 +70,14 @@ def begin_record(draft: RunSpec, base: Path) -> InputRecord:
     )
 
 
-def keep_record(
+def with_digests(
     begun: InputRecord,
     draft: RunSpec,
     copies: Iterable[RunFile],
     pictures: Iterable[str],
     base: Path,
-    directory: Path,
-) -> None:
-    """Adds the digests and the `pictures` that rows have named, and saves the record.
+) -> InputRecord:
+    """Completes the record with the digests, and with the `pictures` that rows have named.
 
     `copies` are the manifest's entries for an adapter's base, which need not be hashed again.
     """
@@ -104,19 +102,28 @@ def keep_record(
     files = {name: with_digest(name, file.stamp) for name, file in begun.files.items()}
     names = sorted({_name(Path(path), base) for path in pictures} - files.keys())
     named = {name: with_digest(name, _stamp(base / name)) for name in names}
-    _save(begun.model_copy(update={"files": files, "pictures": named}), directory)
+    return begun.model_copy(update={"files": files, "pictures": named})
+
+
+def save_record(record: InputRecord, directory: Path) -> None:
+    """Writes the record with `json`, which unlike pydantic keeps a name that is not UTF-8."""
+    write_whole(directory / RECORD_FILE, json.dumps(record.model_dump()).encode(), ())
 
 
 def changed_input(draft: RunSpec, base: Path, directory: Path, *, asks_hub: bool) -> str | None:
     """Returns a clause such as "chats.jsonl has changed", or None if the run has these inputs.
 
     `directory` holds the draft's signed run. A repository on the hub counts as unchanged if it is
-    not asked, or does not answer.
+    not asked, or does not answer. Without a readable record, no change is known.
     """
+    path = directory / RECORD_FILE
     try:
-        record = InputRecord.model_validate(json.loads((directory / RECORD_FILE).read_bytes()))
+        record = InputRecord.model_validate(json.loads(path.read_bytes()))
+    except FileNotFoundError:
+        return None
     except (OSError, ValueError):
-        return _modified_since_signing(draft, base, directory)
+        warn_skipped(path, "is damaged, so a change of the run's data would go unnoticed")
+        return None
     names = _listed(draft, base, known=record.files)
     recorded = record.files | record.pictures
     stamps = {name: _stamp(base / name) for name in (*names, *record.pictures)}
@@ -131,7 +138,7 @@ def changed_input(draft: RunSpec, base: Path, directory: Path, *, asks_hub: bool
     )
     if restamped != record:  # The files that were touched or copied need not be read again.
         with logging_store_errors():
-            _save(restamped, directory)
+            save_record(restamped, directory)
     return _changed_on_hub(draft, base, record) if asks_hub and record.hub else None
 
 
@@ -180,16 +187,6 @@ def _changed_on_hub(draft: RunSpec, base: Path, record: InputRecord) -> str | No
     return None
 
 
-def _modified_since_signing(draft: RunSpec, base: Path, directory: Path) -> str | None:
-    """Compares by time alone, for a run without a record, such as one of 0.8.0."""
-    signed = _stamp(directory / SPEC_FILE)
-    for name in _listed(draft, base, known={}):
-        stamp = _stamp(base / name)
-        if signed and stamp and stamp.mtime_ns > signed.mtime_ns:
-            return f"{_shown(name, base)} has changed"
-    return None
-
-
 def _listed(draft: RunSpec, base: Path, known: Mapping[str, InputFile]) -> list[str]:
     """Returns the names of the draft's inputs. `known` files were found to hold data before."""
 
@@ -202,11 +199,6 @@ def _listed(draft: RunSpec, base: Path, known: Mapping[str, InputFile]) -> list[
         *model_files(draft, base),
     ]
     return list(dict.fromkeys(_name(path, base) for path in paths))
-
-
-def _save(record: InputRecord, directory: Path) -> None:
-    """Writes the record with `json`, which unlike pydantic keeps a name that is not UTF-8."""
-    write_whole(directory / RECORD_FILE, json.dumps(record.model_dump()).encode(), ())
 
 
 def _with_stamps(

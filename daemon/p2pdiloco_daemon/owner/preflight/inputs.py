@@ -20,7 +20,7 @@ from p2pdiloco.models.checkpoint import load_config, refuse_other_formats
 from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import listed
-from p2pdiloco_daemon.owner.preflight.input_record import InputRecord, keep_record
+from p2pdiloco_daemon.owner.preflight.input_record import InputRecord, save_record, with_digests
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
@@ -149,7 +149,8 @@ class Inputs:
         pictures = self.report.picture_paths
         if self.draft.traits.takes_pictures and self.draft.data.eval_paths and self.data.validation:
             pictures = pictures | self.data.validation.report.picture_paths
-        keep_record(begun, self.draft, listed(built, "base/"), pictures, self.base, directory)
+        record = with_digests(begun, self.draft, listed(built, "base/"), pictures, self.base)
+        save_record(record, directory)
 
     def positions(self, config: PretrainedConfig) -> int | None:
         """Returns the checkpoint's longest input. A new model is made to suit any length."""
@@ -169,7 +170,7 @@ class Inputs:
     def _tokenizer_of(self, checkpoint: str, template: Path | None) -> PreTrainedTokenizerBase:
         """Loads the checkpoint's tokenizer, or falls back to bytes if it has none.
 
-        Every spec file of 0.1.0 says tokenizer = "bytes", so that line counts only for a checkpoint
+        A model can only read its own tokens, so tokenizer = "bytes" counts only for a checkpoint
         without a tokenizer.
         """
         asks_for_bytes = "tokenizer" in self.draft.data.model_fields_set

@@ -128,8 +128,7 @@ def _has_finished(peer: LocalPeer) -> bool:
     """Returns whether the peer's files say that it has finished its part in the run."""
     if peer.is_node:
         return has_node_finished(peer.directory)
-    known = read_members(peer.directory) or MembersFile()
-    return known.is_finished if known.is_confirmed is None else known.is_confirmed
+    return (read_members(peer.directory) or MembersFile()).is_confirmed
 
 
 def _orders(signed: SignedSpec, run: LocalRun) -> OrderLog:

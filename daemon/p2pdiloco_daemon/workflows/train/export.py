@@ -266,7 +266,7 @@ class FinalExport:
         """Returns whether the noted export is of this model, still exists, and is where wanted."""
         if note.merges != (model.epoch, model.num_merges):
             return False
-        if note.tokens not in (None, model.tokens):
+        if note.tokens != model.tokens:
             return False
         if _is_free(Path(note.path)):
             return False

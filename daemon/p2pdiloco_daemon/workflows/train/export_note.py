@@ -14,10 +14,7 @@ class ExportNote(BaseModel, frozen=True):
     """The absolute path of the export's folder."""
     merges: tuple[int, int]
     """The number of the last rollback that the model follows, and the model's number of merges."""
-    tokens: int | None = None
-    """The model's merged tokens, which tell apart two lineages with the same number of merges.
-
-    It is None in a note of release 0.4.0 or earlier.
-    """
+    tokens: int
+    """The model's merged tokens, which tell apart two lineages with the same number of merges."""
     is_done: bool = True
     """False until the model is written, and has also reached Ollama and the hub if it was to."""

@@ -34,10 +34,12 @@ from p2pdiloco_daemon.owner.preflight.input_record import changed_input
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.owner.run_file import owner_key_path, read_owner
 from p2pdiloco_daemon.owner.tries import directory_for
+from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_from
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail, say
+from p2pdiloco_daemon.upgrade.input_record import record_inputs
 from p2pdiloco_daemon.workflows.train.earlier_run import is_delivered, may_have_trained
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
@@ -210,7 +212,11 @@ def _outdated(path: Path, named_directory: Path | None) -> _OutdatedRun | None:
     directory, _ = directory_for(draft, read_owner(path), named_directory)
     if not (directory / SIGNED_SPEC_FILE).exists():
         return None
-    change = changed_input(with_defaults(draft), path.absolute().parent, directory, asks_hub=True)
+    resolved = with_defaults(draft)
+    base = path.absolute().parent
+    with logging_store_errors():
+        record_inputs(resolved, base, directory)
+    change = changed_input(resolved, base, directory, asks_hub=True)
     return _OutdatedRun(path, directory, change) if change else None
 
 
@@ -256,7 +262,7 @@ def _fitted_to_data(found: RunSpec, wanted: RunSpec, options: DraftOptions) -> s
     may_be_default = options.expects_friends and not (options.model and options.names_an_end)
     has_default_end = may_be_default and wanted.end.epochs == FINE_TUNING_EPOCHS
     if has_no_end and options.own_data and has_default_end:
-        fitted.add("end.epochs")  # The file is of 0.6.0, or of before friends were expected.
+        fitted.add("end.epochs")  # The file was written before friends were expected.
     learns_rows_as_text = found.data.prompt_column and found.traits.packs_documents
     if learns_rows_as_text and found.task in data_task_names() and not wanted.task:
         fitted.add("task")  # Rows are learnt as text by a model without a chat template.

@@ -18,7 +18,7 @@ def _as_for_a_user(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def choose(*asked: str, **facts: Any) -> RelayChoice:
-    usual = {"is_older_run": False, "listen_host": "0.0.0.0", "upnp": True, "has_tickets": False}
+    usual = {"listen_host": "0.0.0.0", "upnp": True, "has_tickets": False}
     return choose_relays(asked, **(usual | facts))
 
 
@@ -28,16 +28,10 @@ def test_a_new_run_uses_the_public_relays_and_says_so_in_one_line() -> None:
     assert all(words in line for words in ("public relays", "sees addresses", "--meet-at", "none"))
 
 
-@pytest.mark.parametrize(
-    "facts", [{"is_older_run": True}, {"listen_host": "127.0.0.1"}, {"upnp": False}], ids=str
-)
+@pytest.mark.parametrize("facts", [{"listen_host": "127.0.0.1"}, {"upnp": False}], ids=str)
 def test_other_runs_use_them_only_if_the_owner_asks(facts: dict[str, Any]) -> None:
     assert choose(**facts).names == ()
     assert choose("public", **facts).names == PUBLIC_RELAYS
-
-
-def test_the_owner_of_an_older_run_is_told_how_to_ask() -> None:
-    assert "--meet-at public" in (choose(is_older_run=True).notice() or "")
 
 
 def test_a_run_with_a_relay_of_its_own_meets_there() -> None:

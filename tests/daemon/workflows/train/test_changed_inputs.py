@@ -229,7 +229,7 @@ def test_a_run_is_left_behind_only_if_it_is_delivered_or_nobody_can_have_trained
     if "order" in state:
         run.order(directory, state["order"])
     if "is_exported" in state:
-        note = ExportNote(path="moved", merges=(0, 1), is_done=state["is_exported"])
+        note = ExportNote(path="moved", merges=(0, 1), tokens=0, is_done=state["is_exported"])
         write_json(directory / EXPORTED_FILE, note)
     edit("chats.jsonl")
     if stops:
@@ -255,12 +255,31 @@ def test_the_commands_to_resume_and_to_start_anew_work_as_printed(
     assert read_spec_file(Path("chats-2.toml")).name == "own-data"
 
 
-def test_a_run_without_a_record_resumes_unless_its_data_is_newer() -> None:
+def test_a_run_without_a_record_resumes_and_gets_one() -> None:
     _, directory = sign(file_of(JOB))
     (directory / input_record.RECORD_FILE).unlink()
     assert file_of(JOB) == Path("chats.toml")
     os.utime("chats.jsonl", (0, (directory / "run.spec").stat().st_mtime + 9))
+    assert file_of(JOB) == Path("chats.toml")
+    edit("chats.jsonl")
     assert file_of(JOB) == Path("chats-2.toml")
+
+
+def test_data_that_is_newer_than_a_run_without_a_record_stays_changed() -> None:
+    _, directory = sign(file_of(JOB))
+    (directory / input_record.RECORD_FILE).unlink()
+    later = (directory / "run.spec").stat().st_mtime + 9
+    os.utime("chats.jsonl", (0, later))
+    assert file_of(JOB) == Path("chats-2.toml")
+    os.utime(directory / "run.spec", (0, later + 9))  # A migration signs the run anew.
+    assert file_of(JOB) == Path("chats-2.toml")
+
+
+def test_a_damaged_record_is_reported_and_the_run_resumes(caplog: pytest.LogCaptureFixture) -> None:
+    _, directory = sign(file_of(JOB))
+    (directory / input_record.RECORD_FILE).write_text("{")
+    assert file_of(JOB) == Path("chats.toml")
+    assert "inputs.json is damaged" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -431,7 +431,7 @@ class Evaluator:
     def _record(self, scores: Scores, tokens: int, score: HeldOutScore) -> None:
         """Adopts `scores` and saves them, and adds the new result to the TensorBoard curves."""
         scores = scores.model_copy(update=self._timing)
-        self._scores = scores.with_precision(score, self._scores)
+        self._scores = scores.with_precision(score)
         disk = self._storage.disk
         disk.save("scores", write_json, self._path, self._scores)
         disk.save("curves", self._curves.add, tokens, self._scores.scalars(score, self._scale))

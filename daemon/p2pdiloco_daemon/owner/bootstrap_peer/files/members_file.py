@@ -48,7 +48,7 @@ class MemberEntry(BaseModel, frozen=True):
     is_joining: bool = False
     """Whether the member is connected, but sends no heartbeats yet."""
     stage: str | None = None
-    """What the member is doing, by its own report. Releases up to 0.6.0 send none."""
+    """What the member is doing, by its own report."""
     download: str | None = None
     """The progress of its current download, in words."""
     work: str | None = None
@@ -96,11 +96,8 @@ class MembersFile(BaseModel, frozen=True):
     is_ending: bool = False
     """Whether the training is over, although its evaluation may not be."""
     is_finished: bool = False
-    is_confirmed: bool | None = None
-    """Whether a member was seen to end with this model, and none is missing who may hold another.
-
-    Releases up to 0.3.0 do not write this field.
-    """
+    is_confirmed: bool = False
+    """Whether a member was seen to end with this model, and no missing one may hold another."""
     members: tuple[MemberEntry, ...] = ()
     refused_newcomers: tuple[str, ...] = ()
     """A sentence for each expired or revoked invite with which somebody has tried to join."""

@@ -90,10 +90,8 @@ class OwnerFile(BaseModel, frozen=True):
     key_path: str | None = None
     """Where `bootstrap` last found the owner's key."""
     invites: tuple[InviteEntry, ...] = ()
-    began_with_tunnels: bool = False
-    """Whether a release with tunnels signed the run. Only then are public relays a default."""
-    shares_names: bool = False
-    """Whether invites carry their names. Up to 0.6.0, owners were told that nobody sees those."""
+    shares_names: bool = True
+    """Whether invites carry their names. If not, those names stay on the owner's machine."""
     relays: tuple[str, ...] = ()
     """The relays that invites name, as chosen at the last start of the bootstrap peer."""
 
@@ -152,11 +150,6 @@ class OwnerFiles:
     def remember_key(self, key_path: Path) -> None:
         with self.locked():
             self._write(key_path=str(key_path.absolute()))
-
-    def note_new_run(self) -> None:
-        """Records that the run was signed by a release with tunnels and named invites."""
-        with self.locked():
-            self._write(began_with_tunnels=True, shares_names=True)
 
     def remember_relays(self, relays: tuple[str, ...]) -> None:
         """Makes later invites name these relays. Nothing is written unless they have changed."""

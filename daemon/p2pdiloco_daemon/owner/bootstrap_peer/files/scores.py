@@ -125,16 +125,9 @@ class Scores(BaseModel, frozen=True):
             accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
         )
 
-    def with_precision(self, score: HeldOutScore, before: "Scores") -> "Scores":
-        """Adds the precision of a new evaluation to `precisions`.
-
-        A curve without any recorded precision is from an earlier release, which always used
-        float32.
-        """
-        earlier = self.precisions
-        if not earlier and before.curve:
-            earlier = ("float32",)
-        precisions = tuple(dict.fromkeys((*earlier, score.precision)))
+    def with_precision(self, score: HeldOutScore) -> "Scores":
+        """Adds the precision of a new evaluation to `precisions`."""
+        precisions = tuple(dict.fromkeys((*self.precisions, score.precision)))
         return self.model_copy(update={"precisions": precisions})
 
     def scalars(self, score: HeldOutScore, scale: Scale) -> dict[str, float]:
