@@ -174,7 +174,7 @@ class Swarm:
     async def _are_acquainted(self) -> bool:
         for member in self.members:
             known = (await member.status())["members"]
-            ready = [m for m in known if m["alive"] and m["ready"] and m["role"] == "learner"]
+            ready = [m for m in known if m["alive"] and m["ready"]]
             if len(ready) < len(self.members):
                 return False
         return True

@@ -77,4 +77,4 @@ def test_a_peer_that_has_dropped_the_doctor_is_dialed_again(
             found = doctor(lab.behind_nat("home"), boot.invite, tmp_path, program)
         finally:
             boot.end()
-    assert found["first peer"].startswith("answers and admits this machine")
+    assert found["bootstrap peer"].startswith("answers and admits this machine")

@@ -99,7 +99,7 @@ def test_friends_join_and_merge_while_the_owner_is_off(homes: Homes) -> None:
     ben = homes.join("ben", renewed["ben"])
     cyd = homes.join("cyd", first["cyd"])
     found = doctor(homes.lab.hosts["dan"], homes.root, renewed["dan"])
-    assert "but a member answers" in found["first peer"]["text"]
+    assert "but a member answers" in found["bootstrap peer"]["text"]
     status = ben.until("the model", lambda status: "2 of 3 members" in status["sentence"])
     assert "direct" not in {path["kind"] for path in status["network"]["paths"]}
 

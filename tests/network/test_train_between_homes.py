@@ -56,7 +56,7 @@ def test_friends_fine_tune_together_although_one_stays_relayed(
         assert "sees addresses and volumes" in owner.words()
 
         found = doctor(homes["ann"], tmp_path, invite)
-        assert found["first peer"]["level"] == found["tunnel"]["level"] == "ok"
+        assert found["bootstrap peer"]["level"] == found["tunnel"]["level"] == "ok"
         assert found["paths"]["details"][0].endswith("direct, by tunnel")
         assert "Mbit/s" in found["upload"]["text"]
         found = doctor(homes["cyd"], tmp_path, invite)

@@ -65,7 +65,7 @@ def run(arguments: argparse.Namespace) -> int:
         from p2pdiloco_daemon.cli.runs.saved_status import show_saved
 
         return show_saved(local, arguments.json)
-    if status and bootstrap_peer and bootstrap_peer.get("remaining"):
+    if status and bootstrap_peer and bootstrap_peer["remaining"]:
         main = status | {"remaining": bootstrap_peer["remaining"]}  # This machine is not done.
     if arguments.json:
         document = main | {"first_peer": bootstrap_peer} if status and bootstrap_peer else main
@@ -124,7 +124,7 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
     `own` is the status of this machine's node, and `whole` that of its bootstrap peer. If only one
     of them is there, it serves as both.
     """
-    if whole.get("remaining"):  # The node may be finished, but this machine is not.
+    if whole["remaining"]:  # The node may be finished, but this machine is not.
         own = whole
     rows = [
         *_advice(own),
@@ -133,9 +133,8 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
         *_advice(whole),
         _run_row(own),
         *_accounts(whole, _MEMBERS_IN_BRIEF),
-        ("problem", _unexplained_error(own)),
-        ("problem", (own.get("control") or {}).get("problem")),
-        ("for newcomers", (own.get("access") or {}).get("join_command")),
+        ("problem", (own["control"] or {}).get("problem")),
+        ("for newcomers", (own["access"] or {}).get("join_command")),
         ("page", _address(whole)),
         ("node's page", None if whole is own else _address(own)),
     ]
@@ -185,13 +184,6 @@ def _run_row(status: JsonObject) -> tuple[str, str]:
     return "run", f"{status['run']['name']} ({status['run']['id']})".lstrip()
 
 
-def _unexplained_error(status: JsonObject) -> str | None:
-    """Returns why the learner restarts, for a node of release 0.1.0, which has no findings."""
-    learner = status["learner"] or {}
-    is_unexplained = learner.get("state") == LearnerState.RESTARTING and not status.get("findings")
-    return learner["last_error"] if is_unexplained else None
-
-
 def _only_serves(status: JsonObject) -> bool:
     """Returns whether the node holds a finished run's model, and has started no learner."""
     learner = status["learner"] or {}
@@ -206,16 +198,16 @@ def _last_round(status: JsonObject) -> str | None:
 
 def _advice(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows with the advice for each problem, and with the work that is in progress."""
-    for finding in status.get("findings", ()):
+    for finding in status["findings"]:
         if finding["tone"] in ("warn", "bad"):
             yield "what to do", finding["advice"]
-    for work in status.get("progress", ()):
+    for work in status["progress"]:
         yield "in progress", f"{work['what']}: {work['words']}"
 
 
 def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows on the node's limits, and on the threads and traffic that it uses."""
-    control = status.get("control")
+    control = status["control"]
     if not control:
         return
     limits = control["limits"]
@@ -224,22 +216,22 @@ def _control(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     period = "in the limit's period" if limits["traffic"] else "today"
     yield "limits", " ".join(flags) or "none"
     yield "in use", f"{threads}, {decimal(control['traffic_bytes'])} of traffic {period}"
-    yield "problem", control.get("problem")
+    yield "problem", control["problem"]
 
 
 def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     """Yields rows on the flagged members, the export command, the progress and the results."""
-    defences = status.get("defences")
+    defences = status["defences"]
     if defences:
         for flagged in defences["named"]:
             yield "FAULTY", flagged["words"]
-    completion = status.get("completion")
+    completion = status["completion"]
     if completion:
-        if not status.get("remaining"):
+        if not status["remaining"]:
             yield "export with", completion["export_command"]
         yield "progress", completion["words"]
-    yield "deadline", (status.get("deadline") or {}).get("words")
-    for row in status.get("results", ()):
+    yield "deadline", (status["deadline"] or {}).get("words")
+    for row in status["results"]:
         yield "result", f"{row['member']}: {row['words']}"
         yield "warning", row["warning"]
 
@@ -250,30 +242,30 @@ def _whole_run(status: JsonObject) -> Iterator[tuple[str, str | None]]:
     An audit is a member's recomputation of a merge, and an order is a signed command such as a
     revocation.
     """
-    access = status.get("access")
+    access = status["access"]
     if access:
         yield "access", access["words"]
         for address in access["addresses"]:
             yield "join --via", address
-        if access.get("join_command"):
+        if access["join_command"]:
             yield "for newcomers", access["join_command"]
             yield "", f"who can use it: {access['join_audience']}"
         for reason, count in access["refusals"].items():
             yield "not admitted", f"{count:,}: {reason}"
     for reason, count in status["refusals"].items():
         yield "refused", f"{count:,}: {reason}"
-    defences = status.get("defences")
+    defences = status["defences"]
     if defences:
         yield "audits", defences["words"]
-    for order in status.get("orders") or ():
+    for order in status["orders"] or ():
         yield f"order {order['number']}", order["words"]
 
 
 def _accounts(status: JsonObject, shown: int = _MEMBERS_SHOWN) -> Iterator[tuple[str, str | None]]:
     """Yields a row for each member. A bootstrap peer's `overview` adds their merged tokens."""
-    overview = status.get("overview")
+    overview = status["overview"]
     members = overview["accounts"] if overview else status["members"]
-    paths = {each["peer"]: each["words"] for each in status.get("network", {}).get("paths", ())}
+    paths = {each["peer"]: each["words"] for each in status["network"]["paths"]}
     for member in members[:shown]:
         yield "member", _describe_member(member, status, paths.get(member["peer"]))
     total = overview["num_accounts"] if overview else status["num_members"]
@@ -281,7 +273,7 @@ def _accounts(status: JsonObject, shown: int = _MEMBERS_SHOWN) -> Iterator[tuple
         yield "", f"and {total - shown} more"
     if overview:
         yield "problem", overview["evaluation"]["problem"]
-        for refusal in overview.get("refused_newcomers", ()):
+        for refusal in overview["refused_newcomers"]:
             yield "refused", refusal
 
 
@@ -290,7 +282,7 @@ def _describe_member(member: JsonObject, status: JsonObject, path: str | None) -
     facts = [name_and_id(member["peer"], member["name"])]
     if member.get("invite_name"):
         facts.append(f"invite {member['invite_name']}")
-    if status.get("overview"):
+    if status["overview"]:
         facts.append(f"{member['tokens_merged']:,} {figures.unit_of(status)}s merged")
     elif not member["alive"]:
         facts.append("away" if member.get("has_left") else "silent")
@@ -305,13 +297,8 @@ def _describe_member(member: JsonObject, status: JsonObject, path: str | None) -
 
 
 def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
-    """Returns the main rows, as pairs of a label and a text. Rows without text are not printed.
-
-    The status of a node of release 0.1.0 has no files or findings, and has the loss only per byte.
-    """
+    """Returns the main rows, as pairs of a label and a text. Rows without text are not printed."""
     learner = status["learner"] or {}
-    files = status.get("files", {})
-    per_byte = None if learner.get("held_out_loss_per_token") else learner.get("held_out_loss")
     unit = figures.unit_of(status)
     sent = decimal(status["traffic"]["sent_bytes"])
     received = decimal(status["traffic"]["received_bytes"])
@@ -328,7 +315,6 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
     return [
         *identity,
         ("state", f"{status['state']}, learner {learner['state']}" if learner else status["state"]),
-        ("held out", f"{per_byte:.3f} nats per byte" if per_byte and unit == "token" else None),
         ("last round", _last_round(status)),
         ("others", f"{num_others} alive"),
         # Only a run that gossips reports a disagreement, and such a run has no synchronizer.
@@ -336,8 +322,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
         ("pacing", _pacing(status)),
         tokens,
         ("traffic", f"{sent} sent, {received} received"),
-        *(("data", note) for note in files.get("data_notes", ())),
-        ("problem", _unexplained_error(status)),
+        *(("data", note) for note in status["files"]["data_notes"]),
         ("page", _address(status)),
     ]
 
@@ -352,11 +337,11 @@ def _synchronizer(status: JsonObject) -> str:
     else:
         names = {member["peer"]: member["name"] for member in status["members"]}
         who = name_and_id(known["peer"], names.get(known["peer"], ""))
-    which = "of fragment 0, " if status.get("plan") else ""
+    which = "of fragment 0, " if status["plan"] else ""
     return f"{who} ({which}term {status['term']})"
 
 
 def _pacing(status: JsonObject) -> str | None:
     """Returns the pacing policy and the next merge, or None unless the run is paced."""
-    pacing = status.get("pacing")
+    pacing = status["pacing"]
     return f"{pacing['policy']}: {pacing['sentence']}" if pacing else None

@@ -49,7 +49,7 @@ class EndWatch:
         """The last answer since this node started."""
 
     async def ask(self) -> None:
-        """Keeps asking until cancelled. A peer of an earlier release never tells."""
+        """Keeps asking until cancelled."""
         while True:
             await asyncio.sleep(POLL_S)
             if self._is_connected():

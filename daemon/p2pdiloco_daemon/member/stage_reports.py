@@ -127,7 +127,7 @@ class StageSender:
                 await self._exchange.hand(self._peer, STAGE_PATH, body)
         except OSError as error:
             logger.debug("cannot tell the bootstrap peer this node's stage: %r", error)
-            return isinstance(error, Refused)  # Releases up to 0.6.0 lack the route.
+            return isinstance(error, Refused)  # A refusal is an answer, so it is not asked anew.
         return True
 
 

@@ -94,8 +94,8 @@ def in_unit(text: str, unit: str) -> str:
 
 
 def unit_of(document: JsonObject) -> str:
-    """Returns the run's unit. Older nodes name none, and count tokens."""
-    return str(document.get("run", {}).get("unit", "token"))
+    """Returns the unit in which the run counts its progress."""
+    return str(document["run"]["unit"])
 
 
 def plural(number: int, noun: str) -> str:
@@ -152,7 +152,7 @@ def _annotations(schema: type) -> list[tuple[tuple[str, ...], object]]:
 def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
     """Formats the figures of a status document, and returns them by card.
 
-    Fields that are missing, as they are on older nodes, are skipped.
+    The figures of a section that is null are skipped.
     """
     cards: dict[str, list[JsonObject]] = {}
     for (*parents, name), figure in declared(schema, Figure):
@@ -163,7 +163,7 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
             continue
         if section[name] is not None or _is_shown_without_value(figure, document):
             row = _row(figure, name, document | section, unit_of(document))
-            _use_words_of_task(row, document.get("run", {}))
+            _use_words_of_task(row, document["run"])
             cards.setdefault(figure.card, []).append(row)
     return cards
 
@@ -185,7 +185,7 @@ def _use_words_of_task(row: JsonObject, run: JsonObject) -> None:
 def _is_shown_without_value(figure: Figure, document: JsonObject) -> bool:
     """Returns whether a figure keeps its place on its card while it has no value."""
     if figure.optional == "for scripts":
-        is_script_run = document.get("run", {}).get("is_script")
+        is_script_run = document["run"]["is_script"]
         return not (is_script_run or (document.get("learner") or {}).get("is_script"))
     return not figure.optional and figure.unit != "text" and figure.card not in _BRIEF_CARDS
 

@@ -19,12 +19,6 @@ class FragmentSync(StrEnum):
     EMPTY = "empty"
 
 
-class Role(StrEnum):
-    LEARNER = "learner"
-    BOOTSTRAP = "bootstrap"
-    """Only earlier releases list the bootstrap peer, which trains nothing."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DispatchedWorker:
     """What one rollout worker has delivered since this node started."""
@@ -99,7 +93,6 @@ class Member:
     """Whether the member holds every fragment, and can take part in a round."""
     is_loading: bool = False
     """Whether the member still fetches or loads the model. It then counts in no speed."""
-    role: Role = Role.LEARNER
     versions_behind: int | None = None
     step_s: float | None = None
     tokens_per_s: float | None = None

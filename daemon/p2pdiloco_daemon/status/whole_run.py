@@ -319,7 +319,7 @@ class Account:
     is_joining: bool = False
     """Whether the member is connected, but sends no heartbeats yet."""
     stage: str | None = None
-    """What the member is doing, by its own report. Releases up to 0.6.0 send none."""
+    """What the member is doing, by its own report."""
     download: str | None = None
     """The progress of its current download, in words."""
     work: str | None = None

@@ -3,7 +3,7 @@
 Every account of the machine can reach a loopback port, and can take it once the peer has stopped.
 A client therefore gets both from `running_page`, which only the peer's own account can use.
 
-All calls block. Quick commands import this module, so it needs only the standard library.
+All calls block. Quick commands import this module, so it imports little.
 """
 
 import json
@@ -13,8 +13,10 @@ import secrets
 import socket
 from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib.metadata import version
 from pathlib import Path
 
+from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 
 PAGE_FILE = "node-page.json"
@@ -22,6 +24,8 @@ TOKEN_BYTES = 16
 """128 bits cannot be guessed, and the line with the page's address stays short."""
 CONNECT_S = 0.2
 """On loopback, a connection takes longer than this only if the listener's backlog is full."""
+_VERSION = version("p2pdiloco")
+"""It is read at the start, since another version may be installed while a peer runs."""
 
 logger = logging.getLogger(__name__)
 
@@ -45,14 +49,16 @@ class Page:
 
 
 def note_page(directory: Path, port: int, pid: int | None = None) -> Page:
-    """Notes the page's port and the process that serves it. A failure is only logged.
+    """Notes the page's port, and the process and version that serve it. A failure is only logged.
 
     The directory keeps its token, or gets its first one. Port 0 says that the page is closed.
     """
     path = directory / PAGE_FILE
     earlier = _read_note(path)
     token = earlier[1].token if earlier else secrets.token_hex(TOKEN_BYTES)
-    note = json.dumps({"pid": pid or os.getpid(), "port": port, "token": token})
+    note = json.dumps(
+        {"pid": pid or os.getpid(), "port": port, "token": token, "version": _VERSION}
+    )
     try:
         if earlier is None:
             path.unlink(missing_ok=True)  # Another account may own that file, or have it open.
@@ -66,11 +72,32 @@ def note_page(directory: Path, port: int, pid: int | None = None) -> Page:
 
 
 def running_page(directory: Path) -> Page | None:
-    """Returns the page of this account's peer that runs in the directory, or None."""
+    """Returns the page of this account's peer that runs in the directory, or None.
+
+    Raises UserError if that peer runs another version, whose requests and answers may differ.
+    """
+    if runs_other_version(directory):
+        raise UserError(
+            f"the peer in {directory} runs another version than p2pdiloco {_VERSION}, so restart "
+            "it with Ctrl-C and its command, or with `p2pdiloco service install`"
+        )
     page = noted_page(directory)
     # The lock is tested last. The test holds a free lock for a moment, which could make a starting
     # `join` fail.
     return page if page and is_listening(page.port) and is_in_use(directory) else None
+
+
+def runs_other_version(directory: Path) -> bool:
+    """Returns whether a peer runs in the directory, and has not noted this version of p2pdiloco."""
+    with suppress(OSError, ValueError, RecursionError):
+        note = json.loads((directory / PAGE_FILE).read_bytes())
+        match note:
+            case {"pid": int(pid), "port": int(port)} if note.get("version") != _VERSION:
+                is_last = pid == int((directory / "lock").read_bytes())
+                return (
+                    is_last and 0 < port < 1 << 16 and is_listening(port) and is_in_use(directory)
+                )
+    return False
 
 
 def noted_page(directory: Path) -> Page | None:

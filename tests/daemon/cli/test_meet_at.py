@@ -47,9 +47,6 @@ def test_only_a_new_run_uses_the_default_relays_unasked(
     assert relays_with("--meet-at", "own") == relays_with() == (OWN_RELAYS,)
     assert relays_with("--meet-at", "none") == relays_with() == ()
     assert relays_with("--forget", "meet-at") == (DEFAULT,)
-
-    OWNER_FILE.write_text('{"invites": []}')  # Release 0.5.0 wrote no more than this.
-    assert relays_with() == ()
     assert relays_with("--meet-at", "public") == (DEFAULT,)
 
 

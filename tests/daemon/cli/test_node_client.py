@@ -21,7 +21,7 @@ from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.page_file import note_page
+from p2pdiloco_daemon.storage.page_file import PAGE_FILE, note_page
 from tests.daemon.status.test_view import status
 
 ASKING = ("status", "pause", "resume", "limit", "leave")
@@ -47,7 +47,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
         self.server.num_actions += 1
-        self._answer(asdict(Control()) | {"added_by_a_later_release": 1})
+        self._answer(asdict(Control()))
 
     def _answer(self, document: object) -> None:
         self.server.tokens.update(self.headers["Authorization"].split()[1:])
@@ -192,3 +192,19 @@ def test_the_quick_commands_import_nothing_heavy(words: list[str], other: Page) 
 
 def test_pausing_a_stopped_node_imports_only_what_its_files_need(last: Path) -> None:
     assert imports_of(last, "pause") & HEAVY <= {"numpy", "pydantic"}
+
+
+@pytest.mark.parametrize("command", ASKING)
+@pytest.mark.parametrize("noted", [{}, {"version": "99.0", "token": "ab" * 16}])
+def test_a_command_tells_the_user_to_restart_a_node_of_another_version(
+    command: str, noted: dict[str, str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directory = tmp_path / "node"
+    with running(directory) as page:
+        note = {"pid": os.getpid(), "port": page.port} | noted
+        (directory / PAGE_FILE).write_text(json.dumps(note))
+        for choice in (f"--dir={directory}", f"--port={page.port}"):
+            assert main([command, choice]) == 2
+            assert "runs another version" in capsys.readouterr().err
+        assert not page.num_actions
+    assert main(["pause", f"--dir={directory}"]) == 0

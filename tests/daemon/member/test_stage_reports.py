@@ -68,7 +68,7 @@ def test_a_member_that_waits_for_the_start_needs_no_other_member() -> None:
     assert report_of([Cause.ISOLATED], ProvisionReport()).obstacle is MemberObstacle.ISOLATED
 
 
-def test_an_owner_of_an_earlier_release_is_not_asked_more_often() -> None:
+def test_an_owner_who_refuses_reports_is_not_asked_more_often() -> None:
     assert sent_at(lambda _: FETCHING, error=Refused("owner", 404, "")) == [0, 60]
 
 

@@ -114,16 +114,6 @@ def test_durations_take_the_unit_that_fits() -> None:
     assert texts == ["50 ms", "0.24 s", "31 s", "1 min", "1 h 2 min", "1 d 1 h"]
 
 
-def test_the_command_reads_a_node_of_the_first_release() -> None:
-    document = replace(status(), learning=None).to_json()
-    del document["files"], document["progress"], document["held_out_per_token_curve"]
-    for key in ("completion", "access", "orders", "learning_rates", "defences", "overview"):
-        del document[key]
-    del document["members"][0]["invite_name"]
-    del document["learner"]["fit"], document["learner"]["held_out_loss_per_token"]
-    assert "held out      2.600 nats per byte" in command.summary(document)
-
-
 def test_a_loss_on_training_examples_is_not_called_held_out() -> None:
     run = view.Run(id="beef", name="facts", scored_on="training-set")
     own = replace(status(), run=run, learning=None, rollouts=None)

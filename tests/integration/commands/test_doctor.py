@@ -17,7 +17,7 @@ from p2pdiloco_daemon.system.processes.command import cli_command
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 Doctor = Callable[..., dict[str, JsonObject]]
-CHECKS = ["run", "python", "torch", "first peer", "clock", "reach", "upload", "memory", "disk"]
+CHECKS = ["run", "python", "torch", "bootstrap peer", "clock", "reach", "upload", "memory", "disk"]
 
 
 @pytest.fixture
@@ -58,15 +58,15 @@ def test_an_invite_is_tested_without_joining_and_a_bootstrap_peer_that_is_down_i
     found = doctor("p2pdiloco", "join", f"<{boot.invite[:70]}", f"{boot.invite[70:]}>.")
     assert levels(found, *CHECKS[3:]) == {"ok"}, found
     assert found["torch"]["text"].endswith("computes on cpu")
-    assert "admits this machine to the run small" in found["first peer"]["text"]
-    assert found["first peer"]["details"][0].endswith("connection ok, handshake ok")
+    assert "admits this machine to the run small" in found["bootstrap peer"]["text"]
+    assert found["bootstrap peer"]["details"][0].endswith("connection ok, handshake ok")
     assert "this run needs" in found["memory"]["text"] and "this run needs" in found["disk"]["text"]
 
     boot.leave()
     assert read_members(boot.directory).members == ()
     found = doctor(boot.invite, code=1)
-    assert found["first peer"]["details"][0].endswith("connection failed: connection refused")
-    assert "start `p2pdiloco bootstrap` again" in found["first peer"]["advice"]
+    assert found["bootstrap peer"]["details"][0].endswith("connection failed: connection refused")
+    assert "start `p2pdiloco bootstrap` again" in found["bootstrap peer"]["advice"]
     assert levels(found, "clock", "reach", "upload") == {"skipped"}
     assert not (tmp_path / "guest").exists()
 
@@ -97,13 +97,16 @@ def test_a_node_is_examined_while_it_trains_is_paused_is_stopped_and_is_revoked(
     wait_until("a measured link", lambda: node.get()["traffic"]["upload_capacity_bytes_per_s"])
     found, status = doctor(*where), node.get()
     assert found["torch"]["text"].startswith("the running node computes on cpu")
-    assert levels(found, "first peer", "clock", "reach", "upload") == {"ok"}
+    assert levels(found, "bootstrap peer", "clock", "reach", "upload") == {"ok"}
     assert status["network"]["restarts"] == status["learner"]["restarts"] == 0
 
     assert main(["limit", "--upload", "2mbit", *where]) == main(["pause", *where]) == 0
     wait_until("the pause", lambda: node.get()["state"] == "paused")
     found = doctor(boot.invite, *where)
-    assert "Paused" in found["run"]["text"] and "admits this machine" in found["first peer"]["text"]
+    assert (
+        "Paused" in found["run"]["text"]
+        and "admits this machine" in found["bootstrap peer"]["text"]
+    )
     assert node.get()["state"] == "paused"
 
     node.leave()
@@ -116,5 +119,5 @@ def test_a_node_is_examined_while_it_trains_is_paused_is_stopped_and_is_revoked(
 
     assert main(["revoke", status["peer_id"], "--dir", str(boot.directory)]) == 0
     wait_until("the order at the bootstrap peer", lambda: read_members(boot.directory).num_orders)
-    assert doctor(*where, code=1)["first peer"]["text"].endswith("a revoked member")
+    assert doctor(*where, code=1)["bootstrap peer"]["text"].endswith("a revoked member")
     assert [each.peer for each in read_members(boot.directory).members] == [status["peer_id"]]

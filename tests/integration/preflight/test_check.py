@@ -399,7 +399,7 @@ def test_the_commands_work_from_any_directory(
     report = json.loads(capsys.readouterr().out)
     assert (report["task"], report["model"]["logit_difference"]) == ("chat", 0)
     assert [cost["uplink_mbit"] for cost in report["merges"]] == [5, 20, 100]
-    assert [each["members"] for each in report["outlook"]][1:] == ["gaming cards"]
+    assert [each["members"] for each in report["outlook"]][1:] == ["gaming GPUs"]
 
     chats.write_text('{"foo": 1}\n')
     assert main(["check", spec, "--examples", "1"]) == 1

@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
@@ -48,7 +48,6 @@ RETRY_S = 0.2
 
 _ANSWER_BYTES_MAX = 4 << 20
 _NAME_IT = "name the port of the node's status page with --port, or its directory with --dir"
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,8 +138,8 @@ def send_request(
             return target, store_request(target.directory, action, fields)
         if time.monotonic() > deadline:
             raise DirectoryInUseError(
-                f"{target} has not recorded its port: another account or an older p2pdiloco runs "
-                "it, or its disk is full; use its status page, or stop it with Ctrl-C"
+                f"{target} has not recorded its port: another account runs it, or its disk is "
+                "full; use its status page, or stop it with Ctrl-C and start it again"
             )
         time.sleep(RETRY_S)
         target = in_directory(target.directory)
@@ -178,10 +177,10 @@ def _post(page: Page, action: str, fields: Mapping[str, object]) -> Control:
     code, answer = _request(port, page.token, f"/api/{action}", json.dumps(fields), ANSWER_S)
     match code, answer:
         case 200, {"limits": dict(), "pause": dict() | None}:
-            with suppress(TypeError):  # A field is missing.
-                limits = _section(LimitTexts, answer["limits"])
-                pause = answer["pause"] and _section(Pause, answer["pause"])
-                return _section(Control, answer | {"limits": limits, "pause": pause})
+            with suppress(TypeError):  # A field is missing or unknown.
+                limits = LimitTexts(**answer["limits"])
+                pause = answer["pause"] and Pause(**answer["pause"])
+                return Control(**answer | {"limits": limits, "pause": pause})
         case 400, {"error": str(message)}:
             raise UserError(printable(message))
         case 404, {"error": str()}:
@@ -190,12 +189,6 @@ def _post(page: Page, action: str, fields: Mapping[str, object]) -> Control:
                 f"through its page; {_NAME_IT}"
             )
     raise _not_a_node(port, "its answer is not a node's", code)
-
-
-def _section(kind: type[_T], document: JsonObject) -> _T:
-    """Builds a dataclass from JSON, and ignores the keys that a newer node may add."""
-    names = kind.__annotations__
-    return kind(**{name: document[name] for name in names if name in document})
 
 
 def _request(

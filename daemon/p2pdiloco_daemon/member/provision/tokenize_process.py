@@ -64,8 +64,7 @@ def update_shards(
     kept = _kept(data, files.root)
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
-        # Shards from before ignore rules were honoured stay valid, so that a run keeps its data.
-        is_same = receipt["inputs"] == inputs and receipt.get("kept", kept) == kept
+        is_same = receipt["inputs"] == inputs and receipt["kept"] == kept
         if is_same and _has_shards(files):
             done = "read" if TRAITS[kind].classifies_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]

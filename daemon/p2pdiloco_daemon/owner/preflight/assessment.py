@@ -123,7 +123,7 @@ def _groups(
     elif built.data:
         input_tokens *= built.data.num_tokens / built.data.num_targets
     num_parameters = model.num_trained_parameters + model.num_frozen_parameters
-    gpus = {"gaming cards": outlook.gaming_gpus(spec, num_parameters, input_tokens, step_tokens)}
+    gpus = {"gaming GPUs": outlook.gaming_gpus(spec, num_parameters, input_tokens, step_tokens)}
     if step is None:
         return gpus
     kind = "CPU threads" if step.device == "cpu" else "GPUs"

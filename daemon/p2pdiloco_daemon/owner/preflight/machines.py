@@ -48,11 +48,6 @@ class Admission(BaseModel):
     num_rows: int = 0
     """In RL, the trajectories of the greatest length that the machine generates at once."""
 
-    @property
-    def label(self) -> str:
-        """The machine's name for text output. `machine` keeps its released wording for JSON."""
-        return self.machine.replace("card", "GPU")
-
     def words(self) -> str:
         vram = f"{decimal(self.card_bytes)} of VRAM and " if self.card_bytes else ""
         needs = f"needs {vram}{decimal(self.host_bytes)} of RAM"
@@ -71,7 +66,7 @@ class Admission(BaseModel):
 
 def who_can_join(spec: RunSpec, download_bytes: int) -> list[Admission]:
     """Returns how each common GPU and Mac would take part. GPUs are NVIDIA's RTX 30 or later."""
-    cards = [(f"card of {n} GB", "cuda", (n << 30) - CARD_TAKEN_BYTES) for n in CARDS_GIB]
+    cards = [(f"GPU of {n} GB", "cuda", (n << 30) - CARD_TAKEN_BYTES) for n in CARDS_GIB]
     macs = [(f"Mac of {n} GB", "mps", int(MAC_FREE_SHARE * (n << 30))) for n in MACS_GIB]
     return [
         _admission(spec, machine, kind, free, download_bytes)

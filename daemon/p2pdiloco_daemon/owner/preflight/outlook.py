@@ -52,11 +52,6 @@ class Prospect(BaseModel):
     """The duration of the run with one member alone."""
     forecasts: list[SpeedUps] = []
 
-    @property
-    def label(self) -> str:
-        """The kind of members for text output. `members` keeps its released wording for JSON."""
-        return self.members.replace("gaming cards", "gaming GPUs")
-
 
 def gaming_gpus(spec: RunSpec, num_parameters: int, input_tokens: float, tokens: float) -> Group:
     """Returns a group of assumed GPUs. Of a batch's `input_tokens`, `tokens` count for the end."""

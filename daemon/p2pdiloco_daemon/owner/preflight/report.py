@@ -281,7 +281,7 @@ class Report(BaseModel):
             "step": [self.step.line() if self.step else "not tried"],
             "length": [self.length.line()] if self.length else [],
             "a node": _node_lines(self.node),
-            "members": _grouped((each.label, each.words()) for each in self.machines),
+            "members": _grouped((each.machine, each.words()) for each in self.machines),
             "QLoRA": self.advice_on_4bit(),
             "merges": self._merge_lines(),
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
@@ -486,7 +486,7 @@ def _adaptive_words(cost: MergeCost) -> str:
 
 
 def _swarm_verdict(prospect: Prospect) -> str:
-    swarm = f"{MEMBERS} {prospect.label}"
+    swarm = f"{MEMBERS} {prospect.members}"
     least = prospect.uplink_mbit_min
     if least is None:
         return f"{swarm} are unlikely to beat one alone on any uplink"
@@ -499,7 +499,7 @@ def _outlook_lines(prospects: list[Prospect]) -> list[str]:
     for each in prospects:
         # No group of any size would gain, so no forecast is shown.
         if each.uplink_mbit_min is None:
-            lines.append(f"{each.label}: {_too_short(each)}")
+            lines.append(f"{each.members}: {_too_short(each)}")
         else:
             lines += [_prospect_line(each), *map(_forecast_line, each.forecasts)]
     if any(each.forecasts and each.uplink_mbit_min for each in prospects):
@@ -530,7 +530,7 @@ def _prospect_line(prospect: Prospect) -> str:
     if least and least > UPLINKS_TRIED_MBIT[0]:
         verdict = f"unlikely with uplinks much below {least} Mbit/s"
     times = f"{duration(prospect.run_s)}, one alone {duration(prospect.alone_s)}"
-    return f"{prospect.label} take about {times}: {verdict}"
+    return f"{prospect.members} take about {times}: {verdict}"
 
 
 def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:

@@ -72,7 +72,7 @@ function drawHeadline(status) {
 }
 
 function learnersHere(status) {
-  return status.members.filter((m) => m.alive && !m.is_loading && m.role === "learner").length;
+  return status.members.filter((m) => m.alive && !m.is_loading).length;
 }
 
 function drawMembers(status) {
@@ -85,7 +85,7 @@ function drawMembers(status) {
   const invited = inviteNames(status);
   const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${invited.get(m.peer) ?? clean(m.name)} ${m.peer}`;
   const sorted = [...status.members].sort((a, b) => (order(a) < order(b) ? -1 : 1));
-  const paths = new Map((status.network.paths ?? []).map((path) => [path.peer, path]));
+  const paths = new Map(status.network.paths.map((path) => [path.peer, path]));
   // Only the bootstrap peer has accounts. They also cover members that send no heartbeats yet.
   const accounts = new Map((status.overview?.accounts ?? []).filter((each) => !each.is_revoked).map((each) => [each.peer, each]));
   const newcomers = [...accounts.values()]

@@ -17,7 +17,7 @@ has called `attach`, and takes the place of the learner process.
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import astuple, dataclass
 from itertools import accumulate, starmap
 from typing import NamedTuple
 
@@ -51,10 +51,6 @@ class Responses(NamedTuple):
     answers: Answers
     """If there are `general_losses`, the first answer is to the general prompt."""
     general_losses: tuple[ExampleLoss, ...] = ()
-
-    @property
-    def prompts(self) -> list[str]:
-        return [prompt for prompt, _, _ in self.answers]
 
 
 class HeldOutScore(NamedTuple):
@@ -437,27 +433,6 @@ class IncomingScored:
     """The precision of the model's base. The daemon fills this in."""
     num_examples: int = 0
     seconds: float = 0.0
-
-    @property
-    def times_its_sample(self) -> bool:
-        """Whether `seconds` is the time of the whole sample, and so predicts other evaluations."""
-        return self.was_scored
-
-    @property
-    def score(self) -> HeldOutScore:
-        accuracy = None if math.isnan(self.accuracy) else self.accuracy
-        return HeldOutScore(self.loss, accuracy, self.precision, self.num_examples)
-
-    @property
-    def responses(self) -> Responses:
-        """The reply to a request for answers. A release before 0.8.0 sends no general losses."""
-        return Responses(json.loads(self.answers), self.score.examples)
-
-
-@dataclass(frozen=True, slots=True)
-class ExamplesScored(IncomingScored):
-    """An `IncomingScored` with each example's loss, which releases before 0.7.0 cannot read."""
-
     examples: str = "[]"
     """A list of `ExampleLoss` as JSON. Beside `answers`, they are those of the general chats."""
     has_reused: bool = False
@@ -465,18 +440,21 @@ class ExamplesScored(IncomingScored):
 
     @property
     def times_its_sample(self) -> bool:
+        """Whether `seconds` is the time of the whole sample, and so predicts other evaluations."""
         return self.was_scored and not self.has_reused
 
     @property
     def score(self) -> HeldOutScore:
+        accuracy = None if math.isnan(self.accuracy) else self.accuracy
         examples = tuple(ExampleLoss(*each) for each in json.loads(self.examples))
-        return self.without_examples().score._replace(examples=examples)
+        return HeldOutScore(
+            self.loss, accuracy, self.precision, self.num_examples, examples=examples
+        )
 
-    def without_examples(self) -> IncomingScored:
-        values = asdict(self)
-        del values["examples"]
-        del values["has_reused"]
-        return IncomingScored(**values)
+    @property
+    def responses(self) -> Responses:
+        """The reply to a request for answers."""
+        return Responses(json.loads(self.answers), self.score.examples)
 
 
 @dataclass(frozen=True, slots=True)
@@ -618,7 +596,6 @@ Notice = (
     | SampleCounted
     | Evaluated
     | IncomingScored
-    | ExamplesScored
     | ShardOpened
     | Fitted
     | Remarked

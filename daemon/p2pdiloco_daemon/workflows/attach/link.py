@@ -164,7 +164,7 @@ class NodeLink:
             self._hang_up()
             raise UserError(
                 f"the node in {self.directory} runs p2pdiloco {welcome.version}, this script "
-                f"{ours}; stop that node"
+                f"{ours}; restart that node"
             )
         attachment = Attachment(self._connection, memory_fd, welcome.page_url)
         self._connection = None

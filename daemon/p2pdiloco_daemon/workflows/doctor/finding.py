@@ -6,8 +6,8 @@ from enum import StrEnum
 
 from p2pdiloco.display import printable
 
-BOOTSTRAP_PEER = "first peer"
-"""The released name of the bootstrap peer's check in the JSON report."""
+BOOTSTRAP_PEER = "bootstrap peer"
+"""The name of the bootstrap peer's check."""
 
 
 class Level(StrEnum):
@@ -32,15 +32,10 @@ class Finding:
     def __post_init__(self) -> None:
         assert self.advice or self.level in (Level.OK, Level.SKIPPED), "say what to do"
 
-    @property
-    def label(self) -> str:
-        """The check's name in the report for people."""
-        return "bootstrap peer" if self.check == BOOTSTRAP_PEER else self.check
-
     def lines(self) -> list[str]:
         """Formats the finding, replacing any control characters that came from paths or peers."""
         level = self.level.upper() if self.level is Level.PROBLEM else self.level
-        head = f"{level:<8} {self.label:<14} "
+        head = f"{level:<8} {self.check:<14} "
         below = (*self.details, *([f"-> {self.advice}"] if self.advice else []))
         lines = [head + self.text, *(" " * len(head) + line for line in below)]
         return [printable(line, "?") for line in lines]
@@ -52,10 +47,10 @@ def is_fine(findings: Sequence[Finding]) -> bool:
 
 def conclusion(findings: Sequence[Finding]) -> str:
     """Returns the last line of the report."""
-    problems = [each.label for each in findings if each.level is Level.PROBLEM]
+    problems = [each.check for each in findings if each.level is Level.PROBLEM]
     if problems:
         return f"To fix: {', '.join(problems)}."
-    skipped = [each.label for each in findings if each.level is Level.SKIPPED]
+    skipped = [each.check for each in findings if each.level is Level.SKIPPED]
     return "No problem found." + (f" Not checked: {', '.join(skipped)}." if skipped else "")
 
 

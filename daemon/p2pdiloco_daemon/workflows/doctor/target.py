@@ -102,7 +102,7 @@ def run_finding(target: Target, now: float) -> Finding:
     if target.status:
         return _state_finding(name, target.status)
     if target.is_running:
-        text = f"{name}; the node runs, but has noted no port: it is older, or its disk is full"
+        text = f"{name}; the node runs, but has noted no port, so its disk may be full"
         return Finding("run", Level.WARNING, text, "make room, and start it again")
     if target.has_joined:
         state = f"has {target.ended}" if target.ended else "is stopped"

@@ -14,10 +14,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.provision.tokenize_process import RECEIPT_FILE, update_shards
 
 
-@pytest.mark.parametrize("is_of_earlier_release", [False, True])
-def test_new_ignore_rules_change_the_shards_unless_an_earlier_release_made_them(
-    tmp_path: Path, is_of_earlier_release: bool
-) -> None:
+def test_new_ignore_rules_change_the_shards(tmp_path: Path) -> None:
     folder = tmp_path / "mine"
     folder.mkdir()
     for name in ("notes.txt", "diary.txt"):
@@ -25,12 +22,8 @@ def test_new_ignore_rules_change_the_shards_unless_an_earlier_release_made_them(
     data = DataSpec(source="own", paths=(str(folder),))
     files = RunFiles.in_directory(tmp_path)
     counts = update_shards(data, "text", files, lambda *_: None)[-1]
-    if is_of_earlier_release:
-        receipt = json.loads((files.root / RECEIPT_FILE).read_text())
-        del receipt["kept"]
-        (files.root / RECEIPT_FILE).write_text(json.dumps(receipt))
     (folder / ".gitignore").write_text("diary.txt")
-    assert (counts in update_shards(data, "text", files, lambda *_: None)) == is_of_earlier_release
+    assert counts not in update_shards(data, "text", files, lambda *_: None)
 
 
 def test_max_tokens_limits_own_data_and_no_segment_stays(

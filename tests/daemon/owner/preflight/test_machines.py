@@ -51,10 +51,10 @@ def llama(draft: RunSpec = DRAFT, times: int = 1) -> RunSpec:
 def test_every_machine_takes_the_best_precision_that_fits() -> None:
     found = who_can_join(llama(), 16 * GB)
     assert {each.machine: each.precision for each in found} == {
-        "card of 8 GB": "4bit",
-        "card of 12 GB": "4bit",
-        "card of 16 GB": "4bit",
-        "card of 24 GB": "bf16",
+        "GPU of 8 GB": "4bit",
+        "GPU of 12 GB": "4bit",
+        "GPU of 16 GB": "4bit",
+        "GPU of 24 GB": "bf16",
         "Mac of 16 GB": "4bit",
         "Mac of 32 GB": "bf16",
     }
@@ -64,7 +64,7 @@ def test_every_machine_takes_the_best_precision_that_fits() -> None:
 
 def test_a_machine_that_is_too_small_is_named_with_what_it_lacks() -> None:
     first, *_, mac, _ = who_can_join(llama(times=2), 30 * GB)
-    assert first.machine == "card of 8 GB" and first.words().startswith("cannot join; needs 1")
+    assert first.machine == "GPU of 8 GB" and first.words().startswith("cannot join; needs 1")
     assert mac.precision is None
 
 

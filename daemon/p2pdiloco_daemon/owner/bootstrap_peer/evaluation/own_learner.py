@@ -41,23 +41,21 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
     GaveWay,
 )
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
+from p2pdiloco_daemon.storage.page_file import runs_other_version
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 from p2pdiloco_daemon.system.progress import Count, CountFollower
 from p2pdiloco_daemon.training.learner.comparison import compare
 from p2pdiloco_daemon.training.learner.handshake import Refused
 from p2pdiloco_daemon.training.learner.messages import (
-    ExamplesScored,
     HeldOutScore,
     IncomingScored,
     Responses,
 )
 from p2pdiloco_daemon.training.learner.supervision.lending import (
+    AMOUNT,
     BEAT_S,
-    BUSY,
     FAILING,
     READY,
-    SAMPLE_SHARE,
-    SECONDS,
     ExamplesCounted,
     Request,
     Stopping,
@@ -94,11 +92,14 @@ class Presence(Enum):
     PAUSED = "Evaluation waits while this machine's node is paused."
     READY = "This machine's node evaluates between its steps."
     FAILING = "This machine's learner does not respond, so the bootstrap peer evaluates instead."
-    OUTDATED = "This machine's node runs an older release, so the bootstrap peer evaluates instead."
+    OTHER_VERSION = (
+        "This machine's node runs another version, so the bootstrap peer evaluates until you "
+        "restart it."
+    )
 
 
-_PRESENCE_BY_BEAT = {READY: Presence.READY, BUSY: Presence.READY, FAILING: Presence.FAILING}
-_WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING, Presence.OUTDATED)
+_PRESENCE_BY_BEAT = {READY: Presence.READY, FAILING: Presence.FAILING}
+_WITHOUT_LEARNER = (Presence.ABSENT, Presence.FAILING, Presence.OTHER_VERSION)
 
 
 class OwnLearner:
@@ -174,15 +175,14 @@ class OwnLearner:
         self.presence = Presence.EXPECTED
         while True:
             absence = Presence.ABSENT
-            if not concluded.is_set():
+            if await self._runs_other_version():
+                absence = Presence.OTHER_VERSION
+            elif not concluded.is_set():
                 with suppress(OSError):
-                    if await self._is_outdated():
-                        absence = Presence.OUTDATED
-                    else:
-                        async with self._calling(Request.WATCH) as node:
-                            with suppress(OSError):
-                                await self._follow_beats(node, concluded)
-                        expected_until = now() + RETURN_S
+                    async with self._calling(Request.WATCH) as node:
+                        with suppress(OSError):
+                            await self._follow_beats(node, concluded)
+                    expected_until = now() + RETURN_S
             if await self._is_paused():
                 self.presence = Presence.PAUSED
                 expected_until = now() + RETURN_S
@@ -193,17 +193,9 @@ class OwnLearner:
     async def _is_paused(self) -> bool:
         return await asyncio.to_thread(self._probe.is_paused) if self._probe else False
 
-    async def _is_outdated(self) -> bool:
-        """Whether the node hangs up on a request of the first release that can evaluate this run.
-
-        Raises OSError if there is no node.
-        """
-        request = Request.COUNT if self._spec.traits.rolls_out else Request.SIZE
-        with suppress(TimeoutError):  # The heartbeats tell whether it hangs.
-            async with asyncio.timeout(COSTS_S):
-                kinds: list[type[HeldOutSize | ExamplesCounted]] = [HeldOutSize, ExamplesCounted]
-                return await self._reply_to(request, kinds) is None
-        return False
+    async def _runs_other_version(self) -> bool:
+        directory = self._node_directory
+        return await asyncio.to_thread(runs_other_version, directory) if directory else False
 
     async def _follow_beats(self, node: socket.socket, concluded: asyncio.Event) -> None:
         """Updates `presence` from the node's heartbeats, until it hangs up or the run concludes."""
@@ -296,9 +288,6 @@ class OwnLearner:
             if wanted.answers and anchors:
                 self.work.take(evaluation_child.count_of_answers(1))
                 responses = await self._responses(anchors, ANSWERS_S_MAX)
-                # A node that has been upgraded in the meantime chooses other prompts.
-                if self._base_responses and self._base_responses.prompts != responses.prompts:
-                    self._base_responses = None
                 samples, general = compare(await self._ask_base(wanted.answers_s), responses)
                 found = found._replace(samples=samples, general=general)
         except (OSError, P2PDilocoError) as error:
@@ -324,7 +313,7 @@ class OwnLearner:
         return await asyncio.to_thread(evaluation_child.base_anchors, self._directory, self._spec)
 
     async def _responses(self, anchors: Sequence[Vector], budget_s: float) -> Responses:
-        reply = await self._ask(Request.ANSWERS + SECONDS.pack(budget_s), anchors)
+        reply = await self._ask(Request.ANSWERS + AMOUNT.pack(budget_s), anchors)
         return reply.responses
 
     async def _score_of(
@@ -332,7 +321,7 @@ class OwnLearner:
     ) -> HeldOutScore:
         """Has the learner compute a loss, and notes how long a check takes."""
         self.work.take(count)
-        request = Request.EVALUATE_EXAMPLES + SAMPLE_SHARE.pack(sample_share)
+        request = Request.EVALUATE + AMOUNT.pack(sample_share)
         counting = asyncio.create_task(self._count_examples(count), name="counting examples")
         try:
             reply = await self._ask(request, anchors)
@@ -354,12 +343,7 @@ class OwnLearner:
     async def _ask(self, request: bytes, anchors: Sequence[Vector]) -> IncomingScored:
         """Sends the learner a request with these weights. Raises ConnectionError if it has no
         result."""
-        kinds: list[type[IncomingScored | Refused | Stopping]] = [
-            IncomingScored,
-            ExamplesScored,
-            Refused,
-            Stopping,
-        ]
+        kinds: list[type[IncomingScored | Refused | Stopping]] = [IncomingScored, Refused, Stopping]
         async with evaluation_child.weights_file(self._directory, anchors) as weights:
             reply = await self._reply_to(request, kinds, weights.fileno())
         if reply is None:

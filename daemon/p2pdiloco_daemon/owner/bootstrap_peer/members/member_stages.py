@@ -100,7 +100,7 @@ class MemberStages:
             self._warn(f"member {label} is {stage}: {obstacle.words}. {obstacle.advice}")
 
     def _show_without_report(self, entry: MemberEntry, is_connected: bool) -> None:
-        """Handles a member of an earlier release, or one whose reports do not reach this peer."""
+        """Handles a relay, or a member whose reports do not reach this peer."""
         registry = self._registry
         is_relay = entry.peer in registry.run.relays
         if entry.is_alive or is_relay:

@@ -222,7 +222,7 @@ class LearnerProcess:
         self._control.counts = (0, 0)
         if responses is not None:
             # A request for answers computes no held-out loss, so NaN stands in for it.
-            return messages.ExamplesScored(
+            return messages.IncomingScored(
                 math.nan,
                 was_scored=True,
                 answers=json.dumps(responses.answers),
@@ -230,7 +230,7 @@ class LearnerProcess:
             )
         if score is None:
             return messages.IncomingScored(math.nan, was_scored=False)
-        return messages.ExamplesScored(
+        return messages.IncomingScored(
             score.nats_per_token,
             was_scored=True,
             accuracy=score.accuracy,

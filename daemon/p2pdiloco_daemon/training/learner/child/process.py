@@ -105,16 +105,15 @@ class _Rank:
 
 class _Descriptors(NamedTuple):
     memory: int
-    threads: int | None
-    """None under a daemon of 0.7.0 or earlier, which may outlive an upgrade."""
+    threads: int
 
 
-def main(control_fd: int, memory_fd: int, threads_fd: int | None = None) -> None:
+def main(control_fd: int, memory_fd: int, threads_fd: int) -> None:
     """Runs one learner, and returns when it is told to stop or the daemon is gone."""
     # Ctrl-C is left to the daemon, which then stops the learner in an orderly way.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     fds = _Descriptors(memory_fd, threads_fd)
-    for fd in filter(None, (control_fd, *fds)):
+    for fd in (control_fd, *fds):
         os.set_inheritable(fd, False)
     control = LearnerSocket(socket.socket(fileno=control_fd))
     with suppress(EOFError):
@@ -355,7 +354,7 @@ def _lead(
     )
     # The priority is lowered only now, because everything else waits for the learner's start.
     work_in_background()
-    if local.shared is None or fds.threads is None:
+    if local.shared is None:
         with heartbeats(control.beat):
             process.run()
         return

@@ -29,7 +29,7 @@ from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 from p2pdiloco_daemon.training.learner.handshake import Refused
-from p2pdiloco_daemon.training.learner.messages import ExamplesScored, IncomingScored
+from p2pdiloco_daemon.training.learner.messages import IncomingScored
 from p2pdiloco_daemon.training.learner.supervision.learner import StoppedError
 from p2pdiloco_daemon.training.learner.supervision.listener import listening
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
@@ -38,14 +38,12 @@ from p2pdiloco_daemon.training.learner.supervision.local_evaluations import Loca
 STARTING = b"0"
 READY = b"1"
 FAILING = b"2"
-BUSY = b"3"
-"""The learner is running, but its time budget does not cover the standard sample."""
 
 BEAT_S = 0.5
 UNUSED_S = 600.0
 """A finished node waits this long for the bootstrap peer's next request before it gives up."""
-SAMPLE_SHARE = struct.Struct("<d")
-SECONDS = struct.Struct("<d")
+AMOUNT = struct.Struct("<d")
+"""The number that follows the first byte of a request for an evaluation or for answers."""
 REQUEST_S = 5.0
 """The timeout for a caller's request, which it sends at once."""
 
@@ -55,25 +53,17 @@ class Request(bytes, Enum):
 
     WATCH = b"w"
     """Asks for the learner's state every `BEAT_S`, until the caller disconnects."""
-    EVALUATE = b"s"
-    """Asks for an evaluation. `IncomingScored`, `Refused` or `Stopping` answers this request, and
-    also `ANSWERS`."""
+    EVALUATE = b"e"
+    """Asks for an evaluation on a sample whose size follows, packed as `AMOUNT`. `IncomingScored`,
+    `Refused` or `Stopping` answers this request, and also `ANSWERS`."""
     ANSWERS = b"a"
-    """Asks for sample answers. Since 0.7.0, their time may follow, packed as `SECONDS`. Since
-    0.8.0, `ExamplesScored` then answers, with the losses of the general chats."""
-    EVALUATE_PART = b"p"
-    """Like `EVALUATE`, but followed by the size of the sample, packed as `SAMPLE_SHARE`."""
+    """Asks for sample answers within the seconds that follow, packed as `AMOUNT`."""
     COSTS = b"c"
-    """Asks for the learner's `Costs`. A node of 0.5.0 or earlier disconnects instead, and does not
-    know `EVALUATE_PART` either."""
-    EVALUATE_EXAMPLES = b"e"
-    """Like `EVALUATE_PART`, but `ExamplesScored` answers."""
+    """Asks for the learner's `Costs`."""
     SIZE = b"n"
-    """Asks for the `HeldOutSize`. A node of 0.6.0 or earlier disconnects instead. It knows neither
-    `EVALUATE_EXAMPLES` nor samples above the standard one."""
+    """Asks for the `HeldOutSize`."""
     COUNT = b"k"
-    """Asks for `ExamplesCounted`. A node of 0.7.0 or earlier disconnects instead, and cannot
-    evaluate the reward of an RL run either."""
+    """Asks for `ExamplesCounted`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +124,7 @@ class Lender:
         send = asyncio.get_running_loop().sock_sendall
         with connection, suppress(OSError):  # the caller has left
             connection.settimeout(REQUEST_S)
-            size = 1 + max(SAMPLE_SHARE.size, SECONDS.size)
+            size = 1 + AMOUNT.size
             request, fds, *_ = await asyncio.to_thread(socket.recv_fds, connection, size, 1)
             connection.setblocking(False)
             for fd in fds:
@@ -165,9 +155,7 @@ class Lender:
     def _health(self) -> bytes:
         if self.learner and self.learner.is_failing:
             return FAILING
-        if not (self.learner and self.learner.is_up):
-            return STARTING
-        return READY if self._costs().affords(STANDARD_SAMPLE) else BUSY
+        return READY if self.learner and self.learner.is_up else STARTING
 
     async def _reply(self, request: bytes, fd: int) -> bytes:
         """Evaluates the weights in the file `fd`, closes it, and returns the packed reply."""
@@ -177,11 +165,12 @@ class Lender:
                 raise P2PDilocoError("the learner is not running")
             anchors = mapped_anchors(fd, self.learner.sizes)
             wants_answers = Request(request[:1]) is Request.ANSWERS
+            amount = _amount_in(request)
+            sample_share = STANDARD_SAMPLE if wants_answers else amount
+            answers_s = amount if wants_answers else ANSWERS_S_MAX
             result = await self.learner.evaluate_anchors(
-                anchors, wants_answers, _sample_share(request), _answers_s(request)
+                anchors, wants_answers, sample_share, answers_s
             )
-            if isinstance(result, ExamplesScored) and not _reads_examples(request):
-                result = result.without_examples()
             return pack(result)
         except StoppedError:
             return pack(Stopping())
@@ -206,27 +195,9 @@ def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
     return np.split(np.frombuffer(weights, np.float32), np.cumsum(sizes)[:-1])
 
 
-def _reads_examples(request: bytes) -> bool:
-    """Returns whether the request shows that its sender knows `ExamplesScored`, as 0.7.0 does."""
-    has_seconds = request[:1] == Request.ANSWERS and len(request) > 1
-    return has_seconds or request[:1] == Request.EVALUATE_EXAMPLES
-
-
-def _answers_s(request: bytes) -> float:
-    """Returns the requested time for sample answers. Raises ValueError or struct.error."""
-    if request[:1] != Request.ANSWERS or not request[1:]:
-        return ANSWERS_S_MAX
-    answers_s: float = SECONDS.unpack(request[1:])[0]
-    if not 0 < answers_s < math.inf:
-        raise ValueError(f"the time for answers is positive and finite, got {answers_s}")
-    return answers_s
-
-
-def _sample_share(request: bytes) -> float:
-    """Returns the requested size of the sample. Raises ValueError or struct.error."""
-    if request[:1] not in (Request.EVALUATE_PART, Request.EVALUATE_EXAMPLES):
-        return STANDARD_SAMPLE
-    sample_share: float = SAMPLE_SHARE.unpack(request[1:])[0]
-    if not 0 < sample_share < math.inf:
-        raise ValueError(f"the size of a sample is positive and finite, got {sample_share}")
-    return sample_share
+def _amount_in(request: bytes) -> float:
+    """Returns the number that ends a request. Raises ValueError or struct.error."""
+    amount: float = AMOUNT.unpack(request[1:])[0]
+    if not 0 < amount < math.inf:
+        raise ValueError(f"a sample's size or a time is positive and finite, got {amount}")
+    return amount

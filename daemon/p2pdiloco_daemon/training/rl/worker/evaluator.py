@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
-from p2pdiloco_daemon.training.learner.messages import ExamplesScored, IncomingScored
+from p2pdiloco_daemon.training.learner.messages import IncomingScored
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, StoppedError
 from p2pdiloco_daemon.training.rl.worker.messages import Evaluating
 from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent, Rollouts
@@ -53,7 +53,7 @@ class WorkerEvaluator:
         has_reused = not evaluated.seconds
         if self.evaluations.has_stepped and not has_reused:  # Time before the first step is free.
             self.evaluations.account.charge(evaluated.seconds, STANDARD_SAMPLE)
-        return ExamplesScored(
+        return IncomingScored(
             -evaluated.reward,
             was_scored=True,
             precision=evaluated.precision,

@@ -22,7 +22,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
     HeldOutSize,
 )
-from p2pdiloco.spec import RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child, own_learner
@@ -36,15 +36,13 @@ from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.training.learner.messages import (
     Alive,
-    ExamplesScored,
     HeldOutScore,
     IncomingScored,
 )
 from p2pdiloco_daemon.training.learner.supervision import lending
 from p2pdiloco_daemon.training.learner.supervision.learner import StoppedError
 from p2pdiloco_daemon.training.learner.supervision.lending import (
-    SAMPLE_SHARE,
-    SECONDS,
+    AMOUNT,
     Lender,
     Request,
 )
@@ -69,7 +67,6 @@ class Machine:
         self.precision = "4bit"
         self.examples = "[]"
         self.answers_s = 0.0
-        self.prompt = "?"
         self.sample_shares: list[float] = []
 
     async def child(self, *_: object) -> Findings:
@@ -85,8 +82,8 @@ class Machine:
         self.num_asked += 1
         await self.may_end.wait()
         loss = float(anchors[1][-1])
-        answers = json.dumps([(self.prompt, str(loss), False)]) if wants_answers else ""
-        return ExamplesScored(
+        answers = json.dumps([("?", str(loss), False)]) if wants_answers else ""
+        return IncomingScored(
             loss,
             True,
             examples=self.examples,
@@ -254,15 +251,13 @@ def test_the_curve_does_not_displace_the_base_of_the_result(play: Play) -> None:
     play(scene)
 
 
-def test_the_learner_gets_the_time_for_answers_or_else_that_of_0_6(play: Play) -> None:
+def test_the_learner_gets_the_time_for_answers(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         async with machine.node():
             await machine.own.evaluate((), FINAL._replace(answers_s=7.0))
             assert machine.answers_s == 7
-            assert type(await machine.own._ask(Request.ANSWERS, MODEL)) is IncomingScored
-            assert machine.answers_s == 45
             with pytest.raises(ConnectionError, match="positive and finite"):
-                await machine.own._ask(Request.ANSWERS + SECONDS.pack(float("nan")), MODEL)
+                await machine.own._ask(Request.ANSWERS + AMOUNT.pack(float("nan")), MODEL)
 
     play(scene)
 
@@ -276,17 +271,6 @@ def test_a_trained_model_may_finish_its_answers_which_come_with_the_general_loss
             found = await machine.own.evaluate(MODEL, FINAL._replace(answers_s=7.0, loss=False))
         assert machine.answers_s == 45 and found.merged is None
         assert (found.general.loss, found.general.sample.after.text) == (1.5, "2.0")
-
-    play(scene)
-
-
-def test_the_base_answers_again_if_the_node_has_other_prompts_now(play: Play) -> None:
-    async def scene(machine: Machine) -> None:
-        async with machine.node():
-            await machine.own.evaluate(MODEL, FINAL)
-            machine.prompt = "Why?"
-            found = await machine.own.evaluate(MODEL, FINAL)
-        assert [sample.prompt for sample in found.samples] == ["Why?"]
 
     play(scene)
 
@@ -321,22 +305,7 @@ def test_one_evaluation_gives_the_speed_of_a_learner_without_steps(play: Play) -
     play(scene)
 
 
-def test_the_beats_tell_a_released_bootstrap_peer_when_the_budget_covers_a_score(
-    play: Play,
-) -> None:
-    async def scene(machine: Machine) -> None:
-        async with machine.node() as lender:
-            account = lender.learner.evaluations.account
-            assert lender._health() == b"3"
-            account.add_steps(asyncio.get_running_loop().time(), 1000.0, tokens=1)
-            assert lender._health() == b"1"
-            account.charge(1000.0, sample_share=1.0)
-            assert lender._health() == b"3"
-
-    play(scene)
-
-
-def test_the_examples_losses_go_only_to_a_peer_that_asks_for_them(play: Play) -> None:
+def test_the_node_tells_the_examples_losses_and_their_number(play: Play) -> None:
     async def scene(machine: Machine) -> None:
         machine.examples = "[[2.0, 7]]"
         async with machine.node() as lender:
@@ -345,34 +314,19 @@ def test_the_examples_losses_go_only_to_a_peer_that_asks_for_them(play: Play) ->
             assert found.merged.examples == ((2.0, 7),) and machine.sample_shares == [8]
             await machine.own.learner_costs()
             assert machine.own.held_out == HeldOutSize(2, 20)
-            assert type(await machine.own._ask(Request.EVALUATE, MODEL)) is IncomingScored
 
     play(scene)
 
 
-def test_a_child_evaluates_beside_a_node_of_0_6(
+def test_a_child_evaluates_beside_a_node_of_another_version(
     play: Play, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scene(machine: Machine) -> None:
         async with lending.lending(machine.directory):
-            await until(lambda: machine.own.presence is Presence.OUTDATED)
+            await until(lambda: machine.own.presence is Presence.OTHER_VERSION)
             assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
 
-    # A node hangs up on a request that it does not know.
-    monkeypatch.setattr(own_learner, "Request", Stub(WATCH=b"w", SIZE=b"?"))
-    play(scene)
-
-
-def test_a_child_plays_the_held_out_tasks_beside_a_node_of_0_7(
-    play: Play, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def scene(machine: Machine) -> None:
-        machine.own._spec = RunSpec(name="rl", rl=RlSpec(), sync=SyncSpec(num_fragments=1))
-        async with lending.lending(machine.directory):
-            await until(lambda: machine.own.presence is Presence.OUTDATED)
-            assert await machine.own.evaluate(MODEL, FINAL) == BY_CHILD
-
-    monkeypatch.setattr(own_learner, "Request", Stub(WATCH=b"w", SIZE=b"n", COUNT=b"?"))
+    monkeypatch.setattr(own_learner, "runs_other_version", lambda _: True)
     play(scene)
 
 
@@ -403,13 +357,13 @@ def test_the_socket_is_private_and_outlives_wrong_requests(play: Play) -> None:
         async with machine.node():
             [path] = sockets_of(machine.directory / SCORES_SOCKET)
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
-            for words in (b"", b"s", b"GET / HTTP/1.1\r\n\r\n"):
+            for words in (b"", b"e", b"GET / HTTP/1.1\r\n\r\n"):
                 with socket.socket(socket.AF_UNIX) as caller:
                     caller.connect(str(path))
                     caller.sendall(words)
-            for part in (b"", SAMPLE_SHARE.pack(0.0), SAMPLE_SHARE.pack(float("nan"))):
+            for part in (b"", AMOUNT.pack(0.0), AMOUNT.pack(float("nan"))):
                 with pytest.raises(ConnectionError, match="on this machine"):
-                    await machine.own._ask(Request.EVALUATE_PART + part, MODEL)
+                    await machine.own._ask(Request.EVALUATE + part, MODEL)
             with pytest.raises(ConnectionError, match="on this machine"):
                 await machine.own.evaluate(MODEL[:1], EvaluationOptions())
             assert (await machine.own.evaluate(MODEL, EvaluationOptions())).merged.loss == 2

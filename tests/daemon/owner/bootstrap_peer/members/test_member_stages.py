@@ -100,7 +100,7 @@ def test_a_member_whose_heartbeats_arrive_is_never_called_silent() -> None:
     assert owner.sees() == (None, False)
 
 
-def test_a_member_of_an_earlier_release_is_shown_as_connected() -> None:
+def test_a_member_without_reports_is_shown_as_connected() -> None:
     owner = Owner()
     owner.registry.update("ben", invite="a" * 64)
     assert owner.sees("ben") == ("connected", True)

@@ -369,7 +369,7 @@ def test_an_evaluation_comes_between_steps(scene: Scene) -> None:
 
 def test_another_model_is_evaluated_at_once_on_the_part_that_is_asked_for(scene: Scene) -> None:
     heard = scene.run({0: BOTH, 1: [messages.ScoreIncoming(sample_share=0.5)], 2: [Stop()]})
-    assert [type(each) for each in heard[2:]] == [StepsDone, messages.ExamplesScored, StepsDone]
+    assert [type(each) for each in heard[2:]] == [StepsDone, messages.IncomingScored, StepsDone]
     assert heard[3].loss == 2.5 and heard[3].seconds > 0
 
 
