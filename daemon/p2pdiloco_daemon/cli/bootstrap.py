@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pdiloco.spec import WAIT_FOR_MAX
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
 from p2pdiloco_daemon.cli.options.limit_flags import add_bootstrap_limit_flags
 from p2pdiloco_daemon.cli.options.network import (
@@ -19,9 +20,6 @@ from p2pdiloco_daemon.cli.options.network import (
 from p2pdiloco_daemon.network.ports import host_without_port, port_number
 from p2pdiloco_daemon.owner.bootstrap_peer.options import PAGE_PORT, PORT, BootstrapOptions
 from p2pdiloco_daemon.owner.start import run_bootstrap
-from p2pdiloco_daemon.storage.directories import (
-    directory_path,
-)
 from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 
@@ -45,9 +43,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="for a small machine or link: keep no merged model, and have no status page",
     )
     add_bootstrap_limit_flags(parser)
-    # A released abbreviation of --wait-for, which --writes would make ambiguous.
-    members = count_of("members", WAIT_FOR_MAX)
-    parser.add_argument("--w", dest="wait_for", type=members, help=argparse.SUPPRESS)
     add_supervisor_option(parser)
     # A training script that starts its own run passes this. The peer then outlasts that script,
     # for as long as the run has members. The flag is ignored without `--supervisor-fd`.

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.network import add_tunnel_option
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.runs.node_client import read_status
@@ -23,7 +24,7 @@ from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.place import place_for_member
 from p2pdiloco_daemon.network.ports import host_and_port, require_free
-from p2pdiloco_daemon.storage.directories import data_directory, directory_path
+from p2pdiloco_daemon.storage.directories import data_directory
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.local_runs import (
     Need,
@@ -75,8 +76,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         help="in place of the other checks, compare every task on the device with the CPU for up "
         "to three minutes, and write a report without personal details",
     )
-    # A released abbreviation of --report, which --run would make ambiguous.
-    parser.add_argument("--r", dest="report", type=Path, help=argparse.SUPPRESS)
     parser.add_argument(
         "--listen",
         type=host_and_port,

@@ -26,12 +26,12 @@ from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
 from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.cli.ollama import give_to_ollama
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
-from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
 from p2pdiloco_daemon.storage.local_runs import (
     LocalPeer,
@@ -137,10 +137,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         choices=DTYPES,
         default="float32",
         help="of a whole model; bf16 takes half the room and rounds (default: %(default)s)",
-    )
-    # A released abbreviation of --dtype, which --device would make ambiguous.
-    parser.add_argument(
-        "--d", dest="dtype", choices=DTYPES, default=argparse.SUPPRESS, help=argparse.SUPPRESS
     )
     parser.add_argument(
         "--device",

@@ -9,8 +9,9 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
-from p2pdiloco_daemon.cli.options.limit_flags import add_limit_abbreviation, add_limit_flags
+from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.options.network import (
     add_announce_option,
     add_tunnel_option,
@@ -21,7 +22,7 @@ from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
 from p2pdiloco_daemon.member.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
 from p2pdiloco_daemon.member.own_settings import checked_setting
 from p2pdiloco_daemon.network.ports import listen_host_and_port, port_number
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, directory_path
+from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.peer_options import flag_of
 from p2pdiloco_daemon.system.number_arguments import count_of, token_count
 from p2pdiloco_daemon.system.processes.command import take_invite
@@ -120,8 +121,6 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         help="start no learner, and wait for a script that calls p2pdiloco.attach; such a script "
         "starts a node by itself, but this one outlives it",
     )
-    # A released abbreviation of --attach, which --allow-code would make ambiguous.
-    parser.add_argument("--a", dest="attach", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
         "--allow-code",
         type=digest_prefix,
@@ -137,18 +136,8 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
     _add_file_options(parser)
     _add_own_data_options(parser)
     add_fit_options(parser)
-    _add_abbreviations(parser)
     add_supervisor_option(parser)
     parser.add_argument("--handover-fd", type=int, help=argparse.SUPPRESS)  # See `member.handover`.
-
-
-def _add_abbreviations(parser: argparse.ArgumentParser) -> None:
-    """Keeps the released abbreviations that the options for columns would make ambiguous."""
-    hidden = argparse.SUPPRESS
-    parser.add_argument("--co", "--com", "--comp", dest="compile", action="store_true", help=hidden)
-    parser.add_argument("--no", "--no-", dest="no_upnp", action="store_true", help=hidden)
-    parser.add_argument("--pr", dest="precision", choices=PRECISIONS, help=hidden)
-    add_limit_abbreviation(parser, "--me", "memory")
 
 
 def _add_network_options(parser: argparse.ArgumentParser) -> None:
@@ -167,8 +156,6 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
         help="what the other members see as this node's name; is remembered, and an empty one "
         "clears it (default: the name in the invite, or else the end of its id)",
     )
-    # A released abbreviation of --name, which --no-upnp would make ambiguous.
-    group.add_argument("--n", dest="name", help=argparse.SUPPRESS)
     group.add_argument(
         "--new-key",
         action="store_true",
@@ -189,8 +176,6 @@ def _add_network_options(parser: argparse.ArgumentParser) -> None:
         help="also try this member, for when the peers of the invite are down; its status page "
         "and `p2pdiloco status` show the line for newcomers; may be repeated",
     )
-    # A released abbreviation of --via, which --verbose would make ambiguous.
-    group.add_argument("--v", dest="via", action="append", type=str.strip, help=argparse.SUPPRESS)
 
 
 def add_serving_options(parser: argparse.ArgumentParser) -> None:
@@ -224,12 +209,6 @@ def add_device_options(parser: argparse.ArgumentParser) -> None:
         "--device",
         help="where to train: auto, cpu, cuda, cuda:1, xpu, mps (default: auto, the GPU with the "
         "most free memory, if there is one)",
-    )
-    # Released abbreviations of --device, which --devices would make ambiguous.
-    group.add_argument(
-        *("--de", "--dev", "--devi", "--devic"),
-        dest="device",
-        help=argparse.SUPPRESS,
     )
     group.add_argument(
         "--devices",

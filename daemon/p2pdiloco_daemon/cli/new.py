@@ -7,7 +7,7 @@ import argparse
 import shlex
 from pathlib import Path
 
-from p2pdiloco_daemon.cli.options.draft_flags import add_abbreviations, add_draft_options
+from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
@@ -28,7 +28,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         action="store_true",
         help="write every key with its description (default: those most often changed)",
     )
-    add_abbreviations(parser)
     parser.set_defaults(run=run)
 
 

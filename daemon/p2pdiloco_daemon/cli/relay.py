@@ -8,6 +8,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.network import (
     add_announce_option,
     add_tunnel_option,
@@ -26,7 +27,7 @@ from p2pdiloco_daemon.relay.directory import (
     remember_settings,
     remembered_settings,
 )
-from p2pdiloco_daemon.storage.directories import directory_path, relay_directory
+from p2pdiloco_daemon.storage.directories import relay_directory
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 

@@ -90,10 +90,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
                 const=role,
                 help=f"the service of this machine's {role.noun}",
             )
-    # A released abbreviation of --relay, which --run would make ambiguous.
-    installing.add_argument(
-        "--r", dest="role", action="store_const", const=RELAY, help=argparse.SUPPRESS
-    )
 
 
 def run_install(arguments: argparse.Namespace) -> int:

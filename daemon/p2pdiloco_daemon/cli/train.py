@@ -12,9 +12,9 @@ from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
 from p2pdiloco_daemon.cli import bootstrap, join
 from p2pdiloco_daemon.cli.export import add_allow_public, gguf_type
 from p2pdiloco_daemon.cli.invite import invite_name
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
-from p2pdiloco_daemon.storage.directories import directory_path
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option
 from p2pdiloco_daemon.workflows.train.job import run_train

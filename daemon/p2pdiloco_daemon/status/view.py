@@ -38,7 +38,6 @@ from p2pdiloco_daemon.status.tables import FragmentSync as FragmentSync
 from p2pdiloco_daemon.status.tables import Member as Member
 from p2pdiloco_daemon.status.tables import NextSync as NextSync
 from p2pdiloco_daemon.status.tables import Pacing as Pacing
-from p2pdiloco_daemon.status.tables import Role as Role
 from p2pdiloco_daemon.status.tables import Round as Round
 from p2pdiloco_daemon.status.whole_run import ResultRow
 from p2pdiloco_daemon.status.workers import Dispatching as Dispatching

@@ -4,7 +4,6 @@ The notes say which node was joined last, and where bootstrap peers were started
 run's state belongs to one account, which `make_private` sees to.
 """
 
-import argparse
 import json
 import logging
 import os
@@ -33,24 +32,6 @@ _BOOTSTRAP_PEERS_FILE = "first-peers"
 """The file that lists the directories of earlier bootstrap peers, each ended by a zero byte."""
 
 logger = logging.getLogger(__name__)
-
-
-def directory_path(text: str) -> Path:
-    """Parses a directory option and expands its tilde.
-
-    A shell does not expand the tilde in `--dir=~/x`, or in quotes. Version 0.1.0 took such a tilde
-    for the name of a folder, so a path that exists literally is left as it is.
-    """
-    path = Path(text if os.path.lexists(text) else os.path.expanduser(text))
-    with suppress(OSError):  # The command reports any other problem.
-        try:
-            os.stat(os.path.join(path, "."))
-        except PermissionError:
-            raise argparse.ArgumentTypeError(
-                f"this account may not open {path}; a run's directory belongs to the account "
-                "that has started it"
-            ) from None
-    return path
 
 
 def make_private(directory: Path) -> None:

@@ -27,8 +27,6 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.network.ports import collides_with_loopback, host_and_port, require_free
 from p2pdiloco_daemon.status.view import (
     JsonObject,
-    Learner,
-    LearnerState,
     NodeState,
     Run,
     Status,
@@ -326,28 +324,6 @@ def test_status_prints_what_the_node_tells(
     assert text.startswith("Training, 2 other nodes.\nrun           kjv (")
     assert "9 processed = 4 merged + 2 pending + 2 rejected + 1 lost" in text
     assert json.loads(capsys.readouterr().out) == told.to_json() | {"page_token": token}
-
-
-def test_status_says_what_keeps_the_learner_from_starting(
-    tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    told = Status(
-        protocol_version=1,
-        app_version="0.1.0",
-        peer_id="peer",
-        node_name="lab",
-        run=Run(id="ab" * 16, name="kjv"),
-        state=NodeState.ISOLATED,
-        sentence="The learner process has stopped, and is being restarted.",
-        uptime_s=5.0,
-        directory=str(tmp_path),
-        learner=Learner(state=LearnerState.RESTARTING, last_error="no text here"),
-    )
-    with lock_directory(tmp_path), answering(200, json.dumps(told.to_json()).encode()) as port:
-        note_page(tmp_path, port)
-        assert main(["status", "--port", str(port)]) == 0
-    assert "\nproblem       no text here\n" in capsys.readouterr().out
 
 
 # -------------------------------------------------------------------- simulate

@@ -18,7 +18,7 @@ from p2pdiloco_daemon.member import option_checks
         (["--base", "model"], "model: there is no such folder"),
         (["--precision", "4bit"], " -m pip install bitsandbytes"),
         (["--shard"], "--shard needs two devices or more"),
-        (["--devices", "2", "--dev", "cpu"], "--device and --devices"),
+        (["--devices", "2", "--device", "cpu"], "--device and --devices"),
         (["--devices", "2", "--attach"], "start the script with torchrun"),
         (["--devices", "2", "--shard", "--precision", "4bit"], "--shard cannot split"),
     ],
@@ -32,8 +32,7 @@ def test_a_mistake_is_told_at_once(
         join.run(build_parser().parse_args(["join", "--dir", "node", *flags]))
 
 
-@pytest.mark.parametrize("flag", ["--de", "--dev", "--devi", "--devic", "--device"])
-def test_abbreviations_of_device_still_mean_it(flag: str) -> None:
-    arguments = build_parser().parse_args(["join", flag, "cuda:1"])
+def test_the_device_is_chosen_automatically_unless_it_is_named() -> None:
+    arguments = build_parser().parse_args(["join", "--device", "cuda:1"])
     assert (arguments.device, arguments.devices) == ("cuda:1", None)
     assert join.parse_options([]).device == "auto"

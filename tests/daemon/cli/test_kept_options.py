@@ -59,7 +59,7 @@ def test_a_plain_join_takes_the_last_options_and_says_so(
 @pytest.mark.parametrize(
     ("before", "now", "left"),
     [
-        ("--device cpu --stay", "--dev cuda", "--device=cuda --stay"),
+        ("--device cpu --stay", "--device cuda", "--device=cuda --stay"),
         ("--device cpu --precision bf16", "--device auto --precision auto", ""),
         ("--listen 127.0.0.1:0 --via a", "--listen 0.0.0.0:0 --via b", "--via=b"),
         ("--devices 2 --shard", "--device cpu", "--device=cpu"),

@@ -30,7 +30,9 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_limits_are_stored_for_the_next_start(
     node: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["limit", "--upload", "600", "kB/s", "--traffic", "20GB/day", "--t", "3"]) == 0
+    assert (
+        main(["limit", "--upload", "600", "kB/s", "--traffic", "20GB/day", "--threads", "3"]) == 0
+    )
     assert main(["limit", "--dir", str(node), "--traffic", "none"]) == 0
     capsys.readouterr()
     assert main(["limit"]) == 0

@@ -15,10 +15,9 @@ from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.files import BOOTSTRAP_TRAFFIC_FILE, load_record, save_usage
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.service.job import RELAY
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -124,9 +123,7 @@ def test_a_run_is_chosen_by_name_or_by_the_beginning_of_its_id(both_running: lis
         take_directory("", Need.NODE)
 
 
-def test_bootstrap_peers_in_other_places_are_found_also_that_of_a_release(
-    tmp_path: Path, data: Path
-) -> None:
+def test_bootstrap_peers_in_other_places_are_found(tmp_path: Path, data: Path) -> None:
     released, later = (
         MONDAY.bootstrap_peer(at=tmp_path / "a"),
         TUESDAY.bootstrap_peer(at=tmp_path / "b"),
@@ -138,13 +135,6 @@ def test_bootstrap_peers_in_other_places_are_found_also_that_of_a_release(
     for directory in (later, later, later):
         directories.remember_bootstrap_peer(directory)
     assert [peer.directory for peer in local_peers()] == [later, released, unnoted]
-
-
-def test_abbreviations_from_before_there_was_run_keep_their_meaning() -> None:
-    parse = build_parser(["doctor", "service"]).parse_args
-    assert parse(["doctor", "--r", "x"]).report == Path("x")
-    assert parse(["service", "install", "--r"]).role == RELAY
-    assert parse(["service", "install"]).role is None
 
 
 def test_status_shows_a_finished_run(capsys: Output) -> None:
@@ -184,7 +174,9 @@ def test_status_says_that_a_bootstrap_peer_without_a_page_is_out_of_traffic(caps
 def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
     capsys: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    of_run = {"run": {"id": MONDAY.signed.run_id, "name": "monday"}}
+    of_run = {
+        "run": page_status().to_json()["run"] | {"id": MONDAY.signed.run_id, "name": "monday"}
+    }
     pages = {
         1: replace(page_status(), overview=Overview()).to_json()
         | of_run

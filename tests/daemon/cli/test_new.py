@@ -355,16 +355,7 @@ def test_a_full_disk_leaves_nothing_that_blocks_the_next_try(
 
 
 def test_max_tokens_goes_into_the_file_of_a_run_of_text(tmp_path: Path) -> None:
-    draft = written(tmp_path, "--m", MODEL, "--data", "some/corpus", "--max-tokens", "1.5B")
+    draft = written(tmp_path, "--model", MODEL, "--data", "some/corpus", "--max-tokens", "1.5B")
     assert (draft.model.checkpoint, draft.data.max_tokens) == (MODEL, 1_500_000_000)
     for options in (["33B"], ["1M", *KINDS["vision"]], ["1M", *KINDS["rl"]]):
         assert main(["new", str(tmp_path / "other.toml"), "--max-tokens", *options]) == 2
-
-
-@pytest.mark.parametrize("line", ["--t text", "--co a", "--dat a", "--max 5", "--prompt a", "--al"])
-def test_abbreviations_from_before_the_tuning_options_keep_their_meaning(line: str) -> None:
-    short, *value = line.split()
-    flags = ("--task", "--code", "--data", "--max-tokens", "--prompts", "--all")
-    whole, parse = next(f for f in flags if f.startswith(short)), build_parser(["new"]).parse_args
-    parsed = [vars(parse(["new", "a", flag, *value])) for flag in (short, whole)]
-    assert parsed[0] == parsed[1]

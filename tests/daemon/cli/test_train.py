@@ -114,7 +114,10 @@ def test_the_same_job_finds_its_file_even_if_that_was_tuned(again: str) -> None:
         "--model other --data chats.jsonl",
         "--model base --data more/chats.jsonl",
         *(f"{JOB} {more}" for more in ("--epochs 1", "--adapter none", "--max-tokens 1k")),
-        *(f"{JOB} {more}" for more in ("--lr 1e-4", "--epochs 5", "--system Hi", "--seq-len 64")),
+        *(
+            f"{JOB} {more}"
+            for more in ("--lr 1e-4", "--epochs 5", "--system Hi", "--max-length 64")
+        ),
         *(f"{JOB} {more}" for more in ("--set end.tokens=900", "--text-column answer")),
     ],
 )
@@ -274,7 +277,3 @@ def test_a_finished_run_prints_invites_only_for_late_members_and_programs(
     monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
     monkeypatch.setattr(train_job, "_has_finished", lambda _: True)
     assert train_job._prints_invites(train_options(line.split()), Path()) == prints
-
-
-def test_the_released_abbreviation_of_an_export_s_dtype_still_works() -> None:
-    assert build_parser(["export"]).parse_args(["export", "out", "--d", "bf16"]).dtype == "bf16"

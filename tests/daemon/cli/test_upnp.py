@@ -81,7 +81,12 @@ def of_node(*words: str) -> list[str]:
 
 @pytest.mark.parametrize(
     ("line", "flag"),
-    [("--n anna", ON), ("--no-upnp", OFF), ("--listen 127.0.0.2:0", OFF), ("--listen ::1:0", OFF)],
+    [
+        ("--name anna", ON),
+        ("--no-upnp", OFF),
+        ("--listen 127.0.0.2:0", OFF),
+        ("--listen ::1:0", OFF),
+    ],
 )
 def test_a_node_keeps_the_choice_through_a_pause(line: str, flag: str) -> None:
     after_pause = join.parse_options(line.split()).for_successor().to_argv()

@@ -56,8 +56,8 @@ def network_with(traffic: Traffic) -> Network:
     return Network(lambda: HostOptions(identity_path=Path("unused")), traffic)
 
 
-def test_bootstrap_takes_limits_and_keeps_its_abbreviation() -> None:
-    options = bootstrap_options(["bootstrap", "a", "--writes=9GB/day", "--w", "3"])
+def test_bootstrap_takes_limits() -> None:
+    options = bootstrap_options(["bootstrap", "a", "--writes=9GB/day", "--wait-for", "3"])
     assert (options.limits, options.wait_for) == ({"writes": "9GB/day"}, 3)
 
 

@@ -57,7 +57,7 @@ loop_lag.max_ms loop_lag.p50_ms loop_lag.p99_ms
 loss_curve[]
 members[].is_loading
 members[].alive members[].is_self members[].is_synchronizer members[].last_heard_s members[].name
-members[].peer members[].ready members[].role members[].step_s members[].tokens_per_s
+members[].peer members[].ready members[].step_s members[].tokens_per_s
 members[].versions_behind members[].has_left
 members[].processed_tokens_per_s learner.processed_tokens_per_s
 is_redacted merges_total network.connected network.last_error

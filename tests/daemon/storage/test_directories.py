@@ -79,13 +79,3 @@ def test_a_home_that_cannot_be_written_has_a_way_out(monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("HOME", "/dev/null")
     with pytest.raises(UserError, match=r"cannot be written.*XDG_DATA_HOME.*--dir"):
         directories.remember_last_node(Path())
-
-
-def test_a_tilde_that_the_shell_has_left_is_the_home(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.chdir(tmp_path)
-    Path("~/usual").mkdir(parents=True)
-    assert directories.directory_path("~/my node") == tmp_path / "my node"
-    assert directories.directory_path("~/usual") == Path("~/usual")

@@ -1,4 +1,4 @@
-"""A run's directories belong to one account, whatever the umask and the release that made them."""
+"""A run's directories belong to one account, whatever the umask."""
 
 import errno
 import os
@@ -13,6 +13,7 @@ from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.member.place import reserve_for_owner
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -40,7 +41,7 @@ def test_new_directories_are_private_up_to_the_data_directory(data: Path) -> Non
 
 @pytest.mark.parametrize("command", ["status", "pause", "limit", "members"])
 @pytest.mark.parametrize("is_named", [True, False])
-def test_a_command_closes_the_open_directory_of_an_earlier_release(
+def test_a_command_closes_a_directory_that_is_open(
     command: str, is_named: bool, data: Path
 ) -> None:
     run = SavedRun.named("old")
@@ -91,4 +92,4 @@ def test_a_file_system_without_modes_works_and_is_named(
 def test_the_directory_of_another_account_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch, pytest.raises(ArgumentTypeError, match="may not open"):
         patch.setattr(os, "stat", Mock(side_effect=PermissionError))
-        directories.directory_path("theirs")
+        directory_path("theirs")

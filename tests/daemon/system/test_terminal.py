@@ -137,7 +137,3 @@ def test_a_librarys_progress_bar_leaves_no_line_behind() -> None:
     )
     output = subprocess.check_output([sys.executable, "-c", script], stderr=subprocess.STDOUT)
     assert b"Loading weights" in output and b"\n" not in output
-
-
-def test_the_released_abbreviation_of_via_still_works() -> None:
-    assert build_parser(["join"]).parse_args(["join", "--v", "address"]).via == ["address"]

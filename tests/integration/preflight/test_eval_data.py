@@ -12,7 +12,7 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.preflight.signing import prepare_run
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
@@ -97,8 +97,3 @@ def test_new_refuses_it_where_it_cannot_work(
 def test_so_does_a_spec_file(keys: str) -> None:
     with pytest.raises(UserError, match="eval_paths"):
         parse_spec(f'name = "a"\ndata.eval_paths = ["val.jsonl"]\n{keys}', "run.toml")
-
-
-def test_abbreviations_of_the_end_still_mean_it() -> None:
-    assert build_parser().parse_args(["new", "run.toml", "--ep", "2"]).epochs == 2
-    assert build_parser().parse_args(["new", "run.toml", "--en", "2M"]).end_tokens == 2_000_000

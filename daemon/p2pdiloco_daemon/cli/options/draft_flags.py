@@ -25,21 +25,6 @@ def add_draft_options(
     _add_setting_options(parser.add_argument_group("hyperparameters and other settings"))
 
 
-def add_abbreviations(parser: argparse.ArgumentParser) -> None:
-    """Keeps the abbreviations of `new` that later options have made ambiguous."""
-
-    def keep(flags: str, dest: str, **how: Any) -> None:
-        parser.add_argument(*flags.split(), dest=dest, help=argparse.SUPPRESS, **how)
-
-    keep("--a", "adapter", type=str.lower, choices=("lora", "none"))
-    keep("--al", "all", action="store_true")
-    keep("--c --co", "code")
-    keep("--d --da --dat", "data", nargs="+", action="extend")
-    keep("--ma --max --max-", "max_tokens", type=token_count)
-    keep("--pro --prom --promp --prompt", "prompts")
-    keep("--t", "task", type=_task_name)
-
-
 def _add_model_options(parser: argparse._ActionsContainer, default_adapter_help: str) -> None:
     model = parser.add_mutually_exclusive_group()
     model.add_argument(
@@ -52,11 +37,6 @@ def _add_model_options(parser: argparse._ActionsContainer, default_adapter_help:
         choices=get_args(Preset),
         help="which new model to train (default: tiny, or for images tiny-vit)",
     )
-    # Released abbreviations of --preset and --model, ambiguous with --prompts and --max-tokens.
-    model.add_argument(
-        "--p", "--pr", dest="preset", choices=get_args(Preset), help=argparse.SUPPRESS
-    )
-    model.add_argument("--m", dest="model", help=argparse.SUPPRESS)
     parser.add_argument(
         "--adapter",
         type=str.lower,

@@ -2,7 +2,6 @@
 
 import argparse
 from collections.abc import Iterable
-from typing import Any
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES, NAMES, Limits, Machine
@@ -46,31 +45,25 @@ class _Checked(argparse.Action):
         namespace.limits = {**namespace.limits, self.dest: text}
 
 
-_CHECKED: dict[str, Any] = {"action": _Checked, "default": argparse.SUPPRESS}
-
-
 def add_limit_flags(parser: argparse.ArgumentParser, takes_words: bool = False) -> None:
     """Adds a flag for each limit. With `takes_words`, `--upload 5 Mbit/s` needs no quotes."""
-    group = _add_flags(parser, NAMES, "+" if takes_words else None)
-    # Released abbreviations of --threads and --help, ambiguous with --traffic and --hours.
-    add_limit_abbreviation(group, "--t", "threads")
-    group.add_argument("--h", action="help", help=argparse.SUPPRESS)
-
-
-def add_limit_abbreviation(parser: argparse._ActionsContainer, flag: str, name: str) -> None:
-    parser.add_argument(flag, dest=name, **_CHECKED, help=argparse.SUPPRESS)
+    _add_flags(parser, NAMES, "+" if takes_words else None)
 
 
 def add_bootstrap_limit_flags(parser: argparse.ArgumentParser) -> None:
     _add_flags(parser, BOOTSTRAP_PEER_NAMES, None)
 
 
-def _add_flags(
-    parser: argparse.ArgumentParser, names: Iterable[str], nargs: str | None
-) -> argparse._ArgumentGroup:
+def _add_flags(parser: argparse.ArgumentParser, names: Iterable[str], nargs: str | None) -> None:
     group = parser.add_argument_group("limits (each is remembered; none lifts it)")
     parser.set_defaults(limits={})
     for name in names:
         metavar, words = _FLAGS[name]
-        group.add_argument(flag_of(name), **_CHECKED, nargs=nargs, metavar=metavar, help=words)
-    return group
+        group.add_argument(
+            flag_of(name),
+            action=_Checked,
+            default=argparse.SUPPRESS,
+            nargs=nargs,
+            metavar=metavar,
+            help=words,
+        )

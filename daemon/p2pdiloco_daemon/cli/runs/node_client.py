@@ -20,11 +20,12 @@ from typing import Any
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.network.ports import port_number
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause, request_headers
 from p2pdiloco_daemon.status.figures import JsonObject
-from p2pdiloco_daemon.storage.directories import directory_path, keep_private
+from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.local_runs import (
     LocalRun,
     Need,

@@ -13,6 +13,7 @@ from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     WRITE_PERIOD_S,
@@ -22,7 +23,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.storage.directories import directory_path, keep_private
+from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE

@@ -37,13 +37,13 @@ SETTING_FLAGS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
     ),
     "inner.learning_rate": ("learning-rate lr", float, "RATE", "AdamW's peak rate, such as 2e-4"),
     "inner.batch_size": (
-        "batch-size per-device-train-batch-size batch bs",
+        "batch-size per-device-train-batch-size",
         *(int, "N", "examples per update of one machine; gradients are accumulated as needed"),
     ),
-    "adapter.rank": ("rank lora-r lora-rank", int, "N", "the adapter's rank"),
+    "adapter.rank": ("rank lora-r", int, "N", "the adapter's rank"),
     "adapter.alpha": ("lora-alpha alpha", float, "X", "its output is scaled by alpha / rank"),
     "data.sequence_length": (
-        "max-length max-seq-length max-seq-len sequence-length seq-length seq-len length",
+        "max-length max-seq-length",
         *(int, "N", "the most tokens of an example"),
     ),
     "seed": ("seed", int, "N", "seeds the first weights, the data's order, and the tasks of rl"),

@@ -125,11 +125,6 @@ def test_the_options_last_until_other_data_is_named() -> None:
     assert not parse_options(["--data=b.csv"]).merged(saved).set
 
 
-def test_released_abbreviations_keep_their_meaning() -> None:
-    whole = parse_options(["--compile", "--no-upnp", "--precision=bf16", "--memory=1GB"])
-    assert parse_options(["--comp", "--no", "--pr=bf16", "--me=1GB"]) == whole
-
-
 def test_pictures_are_read_from_a_members_own_columns(tmp_path: Path) -> None:
     Image.linear_gradient("L").save(tmp_path / "ramp.png")
     table = tmp_path / "mine.csv"
