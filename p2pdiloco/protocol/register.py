@@ -78,6 +78,8 @@ class RevertCause(Enum):
 
     UNSOUND = auto()
     """The lineage is discredited, or fails its check."""
+    USURPED = auto()
+    """Flagged members have made most of the merges that a lagging member lacks, and refuses."""
     FINAL_MODEL = auto()
     """The run has ended, and the fragment must become part of the sealed model or our old one."""
     ABANDONED = auto()

@@ -61,8 +61,7 @@ def test_reading_leaves_no_lease_or_speed_in_the_caches() -> None:
     script.beat(C, step_s=1.0)
     state = script.node.state
     assert isinstance(state, QuorumState)
-    state.has_several_invites = True
-    vars(state)["member_of"] = lambda peer: f"invite of {peer}"
+    state._speed_caps.measured.clear()
     state._posts.clear()
     read_all(script.node)
     assert not state._posts and not state._speed_caps.measured

@@ -17,6 +17,7 @@ from protocol_builders import (
     D,
     Script,
     committed,
+    credential_of,
     digest,
     head_of,
     make_chain,
@@ -177,10 +178,12 @@ def test_a_synchronizer_tells_its_deputies_of_itself() -> None:
 def test_a_newcomer_without_state_is_answered_once() -> None:
     script = training(B, version=1)
     empty = make_heartbeat(1, heads=(NO_HEAD, NO_HEAD), ready=False)
-    told = [peer for peer, _ in heartbeats(script, events.MessageArrived(D, empty))]
+    told = [
+        peer for peer, _ in heartbeats(script, events.MessageArrived(D, empty, credential_of(D)))
+    ]
     again = replace(empty, sequence=2)
     assert told == [D]
-    assert heartbeats(script, events.MessageArrived(D, again)) == []
+    assert heartbeats(script, events.MessageArrived(D, again, credential_of(D))) == []
 
 
 def test_who_leaves_a_large_swarm_tells_some() -> None:
@@ -399,7 +402,7 @@ def test_no_message_makes_a_node_raise(happened: list[tuple[str, Any, Any]], see
     for kind, what, message in happened:
         if kind == "message":
             shell.script.now += 0.01
-            shell.do(events.MessageArrived(what, message))
+            shell.do(events.MessageArrived(what, message, credential_of(what)))
         elif kind == "steps":
             shell.steps(what)
         else:

@@ -6,19 +6,25 @@ The fake signature is a hash, so that anybody can make any; tests forge it on pu
 import hashlib
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
+from functools import cache
 from typing import Any, TypeVar
 
-from p2pdiloco.features import Rules, features_of
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
-from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.mixing_plan import GossipPlan
+from p2pdiloco.protocol.signed.credentials import (
+    NEVER,
+    Credential,
+    Grant,
+    credential_bytes,
+    grant_bytes,
+)
 from p2pdiloco.protocol.signed.lineage import Chain, Contributor, Record
 from p2pdiloco.protocol.signed.orders import Order, OrderBody, OrderLog
+from p2pdiloco.protocol.trust import witnesses
 from p2pdiloco.protocol.trust.merge_limits import attest
 from p2pdiloco.protocol.wire import (
     PROTOCOL_VERSION,
@@ -29,7 +35,7 @@ from p2pdiloco.protocol.wire import (
     Message,
     RoundOpened,
 )
-from p2pdiloco.simulation.machine import sign_with_key
+from p2pdiloco.simulation.machine import OWNER_KEY, invite_key, sign_with_key
 
 A, B, C, D, BOOT = (PeerId(name) for name in ("anna", "bert", "cleo", "dora", "boot"))
 OWNER = PeerId("owner")
@@ -59,6 +65,14 @@ class FakeSigner:
         return sign_with_key(public_key, data) == signature
 
 
+@cache
+def credential_of(peer: PeerId) -> Credential:
+    """Each peer has an invite of its own. That of `BOOT` is the owner's key."""
+    invite, expiry = (OWNER_KEY, NEVER) if peer == BOOT else (invite_key(peer), NEVER - 1)
+    grant = Grant(invite, expiry, sign_with_key(OWNER_KEY, grant_bytes(RUN, invite, expiry)))
+    return Credential(peer, grant, sign_with_key(invite, credential_bytes(RUN, peer, grant)))
+
+
 def signed(record: Record) -> Record:
     return record.signed(FakeSigner(record.synchronizer))
 
@@ -70,9 +84,13 @@ def make_record(
     synchronizer: PeerId = B,
     fragment: int = 0,
     branch: str = "main",
+    is_witnessed: bool = True,
     **changes: Any,
 ) -> Record:
-    """The record that follows `after` (genesis if None); `branch` tells siblings apart."""
+    """The record that follows `after` (genesis if None); `branch` tells siblings apart.
+
+    A single contributor gets a bystander as the second witness, if the merge `is_witnessed`.
+    """
     version = after.version + 1 if after else 1
     parts = {B: 100, C: 100} if tokens is None else tokens
     record = Record(
@@ -90,20 +108,30 @@ def make_record(
         tokens_total=(after.tokens_total if after else 0) + sum(parts.values()),
         reason="all invited have answered: 2 of 2 ready",
         synchronizer=synchronizer,
+        tokens_attested=witnesses.tokens_attested_after(after, changes.get("epoch", 0)),
     )
-    return signed(replace(record, **changes))
+    record = replace(record, **changes)
+    if is_witnessed and len(parts) == 1:
+        record = replace(record, bystander=witnesses.bystander(C if D in parts else D))
+    shown = witnesses.credentials_to_show(synchronizer, record.signers, credential_of)
+    record = replace(record, credentials=shown)
+    if not record.witnesses:
+        record = replace(record, voucher=witnesses.voucher_after(after, record.epoch))
+    return signed(_attested(record))
 
 
-def attested_record(
-    after: Record | None = None, tokens: dict[PeerId, int] | None = None, **changes: Any
-) -> Record:
-    """The same in a robust run, where each contributor has signed its part."""
-    record, parts = make_record(after, tokens, **changes), []
+def _attested(record: Record) -> Record:
+    """Adds the signatures of the contributors and the bystander."""
+    subject, parts = str(record.subject), []
     for part in record.contributors:
-        signer, payload = FakeSigner(part.peer), digest("contribution", part)
-        attestation = attest(signer, RUN, record.parent, part, payload, 500)
+        payload = digest("contribution", part.peer)
+        attestation = attest(FakeSigner(part.peer), RUN, subject, part, payload, 500)
         parts.append(replace(part, attestation=attestation))
-    return signed(replace(record, contributors=tuple(parts)))
+    if record.bystander:
+        peer = record.bystander.peer
+        attestation = witnesses.attest_as_bystander(FakeSigner(peer), make_config(peer), subject)
+        record = replace(record, bystander=witnesses.bystander(peer, attestation))
+    return replace(record, contributors=tuple(parts))
 
 
 def make_records(
@@ -123,7 +151,9 @@ def make_chain(records: Sequence[Record] = (), fragment: int = 0) -> Chain:
 def head_of(record: Record | None, fragment: int = 0) -> Head:
     if record is None:
         return Head(0, GENESIS[fragment], 0)
-    return Head(record.version, record.digest, record.tokens_total)
+    return Head(
+        record.version, record.digest, record.tokens_total, record.tokens_witnessed, record.epoch
+    )
 
 
 NO_HEAD = Head(-1, "0" * 64, 0)
@@ -163,24 +193,9 @@ def issue(*bodies: OrderBody) -> list[Order]:
 # -------------------------------------------------------------------- a node and its surroundings
 
 
-def make_node(
-    me: PeerId = A,
-    *,
-    chains: Sequence[Chain | None] = (),
-    saved: dict[str, Any] | None = None,
-    term_merges: int = 4,
-    pacing: str = "fixed",
-    pacing_tokens: int = 1,
-    gossip: GossipPlan | None = None,
-    blocks: bool = False,
-    rolls_out: bool = False,
-    mixes_below_quorum: bool = False,
-    is_robust: bool = False,
-    protocol: int = PROTOCOL_VERSION,
-    adaptive: Payloads | None = None,
-    rules: Rules = "0.3",
-    **times: Any,
-) -> Node:
+def make_config(me: PeerId = A, **settings: Any) -> NodeConfig:
+    """The settings are fields of `NodeConfig` or its `times`. Only gossip is not robust."""
+    times = {each.name: settings.pop(each.name) for each in fields(TIMES) if each.name in settings}
     config = NodeConfig(
         run_id=RUN,
         membership_id=RUN,
@@ -190,18 +205,23 @@ def make_node(
         genesis_digests=GENESIS,
         genesis_donors=(BOOT,),
         times=replace(TIMES, **times),
-        term_merges=term_merges,
-        pacing=pacing,
-        pacing_tokens=pacing_tokens,
-        gossip=gossip,
-        blocks=blocks,
-        rolls_out=rolls_out,
-        mixes_below_quorum=mixes_below_quorum,
-        protocol_version=protocol,
-        features=features_of(protocol, rules, bool(adaptive)),
-        adaptive=adaptive,
-        is_robust=is_robust,
+        term_merges=4,
+        pacing_tokens=1,
+        is_robust=not settings.get("gossip"),
+        owner=OWNER_KEY,
+        credential=credential_of(me),
     )
+    return replace(config, **settings)
+
+
+def make_node(
+    me: PeerId = A,
+    *,
+    chains: Sequence[Chain | None] = (),
+    saved: dict[str, Any] | None = None,
+    **settings: Any,
+) -> Node:
+    config = make_config(me, **settings)
     return Node(config, FakeSigner(me), random.Random(1), 0.0, chains, saved, orders=make_log())
 
 
@@ -223,7 +243,7 @@ class Script:
         return done
 
     def hear(self, peer: PeerId, message: Message) -> list[actions.Action]:
-        return self.do(events.MessageArrived(peer, message))
+        return self.do(events.MessageArrived(peer, message, credential_of(peer)))
 
     def wait(self, seconds: float) -> list[actions.Action]:
         """Wakes the node whenever it asks for it."""
@@ -239,7 +259,6 @@ class Script:
     def beat(self, *peers: PeerId, **changes: Any) -> list[actions.Action]:
         """A heartbeat of each."""
         sequence = int(self.now * 100) + 1
-        changes.setdefault("protocol_version", self.node.state.config.protocol_version)
         return [a for p in peers for a in self.hear(p, make_heartbeat(sequence, **changes))]
 
 
@@ -248,22 +267,17 @@ def _is_routine(action: actions.Action) -> bool:
     return note or (isinstance(action, actions.Send) and isinstance(action.message, Heartbeat))
 
 
-def training(*peers: PeerId, version: int = 0, me: PeerId = A, **times: Any) -> Script:
+def training(*peers: PeerId, version: int = 0, me: PeerId = A, **settings: Any) -> Script:
     """A node whose learner stands on `version` of both fragments, among `peers` that stand there
     too.
     """
     records = [make_records(version, fragment=p) for p in (0, 1)]
-    node = make_node(me, chains=[make_chain(records[p], p) for p in (0, 1)], **times)
+    node = make_node(me, chains=[make_chain(records[p], p) for p in (0, 1)], **settings)
     script = Script(node)
-    script.do(events.PeersFound(peers), events.LearnerStarted())
+    script.do(found(*peers), events.LearnerStarted())
     script.do(*(events.FragmentInstalled(p, version, 0) for p in (0, 1)))
     script.beat(*peers, heads=heads_at(records))
     return script
-
-
-def protocol_4(*peers: PeerId, version: int = 0) -> Script:
-    """The same in a robust run that takes orders."""
-    return training(*peers, version=version, protocol=4)
 
 
 def sent(done: Sequence[actions.Action], kind: type[M]) -> list[M]:
@@ -288,5 +302,16 @@ def ready(
     return ContributionReady(round_id, opening, steps, tokens, num_bytes=500, step_s=1.0)
 
 
+def signed_by(peer: PeerId, report: ContributionReady, subject: str) -> ContributionReady:
+    """The report with its sender's signature for the round of this subject."""
+    part, payload = Contributor(peer, report.tokens, report.steps), digest("contribution", peer)
+    attestation = attest(FakeSigner(peer), RUN, subject, part, payload, report.num_bytes)
+    return replace(report, attestation=attestation)
+
+
+def found(*peers: PeerId) -> events.PeersFound:
+    return events.PeersFound(peers, tuple(map(credential_of, peers)))
+
+
 def committed(peer: PeerId, record: Record) -> events.MessageArrived:
-    return events.MessageArrived(peer, Committed(record))
+    return events.MessageArrived(peer, Committed(record), credential_of(peer))

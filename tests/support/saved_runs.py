@@ -73,7 +73,8 @@ class SavedRun:
         (directory / "join.json").write_text(json.dumps(joined))
         save_record(directory, replace(NEW_RECORD, ended=ended))
         if ended == "finished":
-            core = {"confirmed": [head.digest for head in saved_heads(directory)]}
+            digests = [head.digest for head in saved_heads(directory)]
+            core = {"agreed": digests, "confirmed": digests}
             (directory / "node.json").write_text(json.dumps({"core": core}))
         return directory
 

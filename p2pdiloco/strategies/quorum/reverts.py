@@ -4,6 +4,8 @@ A fragment is reverted in these cases:
 
 - A member that is proven faulty has made one of its newest merges.
 - Flagged members have usurped it, by making most of its recent merges among themselves.
+- They have usurped the part of it that a lagging member lacks. That member will not follow, and
+  holds the state from before.
 - The bootstrap peer has sealed another model.
 - This node is proven faulty, and all others have left its lineage.
 
@@ -17,10 +19,12 @@ owner's newest rollback are not judged at all.
 
 from collections.abc import Callable, Sequence
 
+from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.events import RecordsFetched
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import Revert, RevertCause
 from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Chain, Record
+from p2pdiloco.protocol.state import STRIKE_MAX_S
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
@@ -39,6 +43,8 @@ class Reverts:
         self._unreviewed: dict[int, QuorumRegister] = {}
         self._usurped: set[int] = set()
         """The fragments that were reverted because they were usurped, and that still are."""
+        self._returns = [Backoff(2 * REVERT_S, STRIKE_MAX_S) for _ in node.registers]
+        """For each fragment, the members to whose head it has lately tried to return."""
 
     def review_all(self) -> None:
         """Marks every fragment's newest merges to be judged, once no catch-up is changing them."""
@@ -67,6 +73,7 @@ class Reverts:
             if register.chain and not register.pursuit:
                 self._check_timeout(register)
                 self._check_usurped(register, register.chain)
+                self._check_lagging(register, register.chain)
                 self._check_abandoned(register, register.chain)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
@@ -111,6 +118,29 @@ class Reverts:
         elif register.index not in self._usurped and not register.revert:
             self._usurped.add(register.index)
             self.begin(register, chain.version + 1, "faulty members made most of it alone")
+
+    def _check_lagging(self, register: QuorumRegister, chain: Chain) -> None:
+        """Returns to the head of a lagging member, if our lineage is usurped from there on.
+
+        Otherwise the two could not merge with each other. Going back further than `USURPED_WINDOW`
+        would lose too much, so such a member must wait until honest merges prevail again.
+        """
+        node = self.node
+        if register.revert or node.end.sealed_by or not node.faulty:
+            return
+        returns = self._returns[register.index]
+        for member, heartbeat in node.membership.recent_heartbeats(node.now):
+            head = heartbeat.heads[register.index]
+            is_near = chain.version - head.version <= USURPED_WINDOW
+            lags = is_near and chain.digest_at(head.version) == head.digest
+            lagger = node.member_of(member.peer)
+            if not lags or member.peer in node.faulty or not returns.over(lagger, node.now):
+                continue
+            if is_usurped(node, [r for r in chain.records if r.version > head.version]):
+                returns.begin(lagger, node.now)
+                why = f"faulty members made most of it alone after v{head.version}"
+                self.begin(register, head.version + 1, why, RevertCause.USURPED)
+                return
 
     def _check_abandoned(self, register: QuorumRegister, chain: Chain) -> None:
         """Reverts the lineage of a node that is proven faulty, if all others are on lighter forks.
@@ -173,8 +203,9 @@ def sound_part(
         return records  # A node that is proven faulty follows the others.
     # A revert either looks for another lineage, or undoes as much of ours as it can.
     seeks_another = revert and revert.version > chain.version
-    has_no_choice = is_usurped(node, chain.records) or _only_lags(chain, page)
-    if is_usurped(node, records) and (seeks_another or not has_no_choice):
+    if is_usurped(node, records) and (seeks_another or not is_usurped(node, chain.records)):
+        return None
+    if revert and revert.cause is RevertCause.USURPED and not _is_way_back(node, revert, records):
         return None
     oldest = min((snapshot.version for snapshot in page.snapshots), default=0)
     if revert:
@@ -190,13 +221,11 @@ def sound_part(
     return records
 
 
-def _only_lags(chain: Chain, page: RecordsFetched) -> bool:
-    """Returns whether the donor has trained on our lineage, and offers its continuation.
-
-    Such a donor is not a newcomer with a foreign branch. It has merely kept what it could not undo.
-    """
-    is_old_member = any(record.tokens_of(page.peer) for record in chain.records)
-    return is_old_member and chain.common_version(page.records) == chain.version
+def _is_way_back(node: QuorumState, revert: Revert, records: Sequence[Record]) -> bool:
+    """Returns whether the records keep all versions before the revert's, and are sound after it."""
+    version = records[-1].version if records else 0
+    rest = [record for record in records if record.version >= revert.version]
+    return version >= revert.version - 1 and not is_usurped(node, rest)
 
 
 def _since_order(node: QuorumState, records: Sequence[Record]) -> Sequence[Record]:

@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from protocol_builders import BOOT, B, C, D, protocol_4
+from protocol_builders import BOOT, B, C, D, training
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_daemon.member.cut_off import has_lost_the_swarm
@@ -30,7 +30,7 @@ HERE = 1
 def test_who_is_cut_off(
     heard: dict[PeerId, int], lost: dict[PeerId, int], is_cut_off: bool
 ) -> None:
-    script = protocol_4()
+    script = training()
     script.node.state.config = replace(script.node.state.config, machine=HERE)
     for peers in (lost, heard):
         script.wait(60)

@@ -4,7 +4,7 @@ from pathlib import Path
 from types import SimpleNamespace as Stub
 
 import pytest
-from protocol_builders import BOOT, protocol_4
+from protocol_builders import BOOT, training
 from tiny_run import new_run
 
 from p2pdiloco.protocol import events
@@ -24,7 +24,7 @@ from p2pdiloco_daemon.status.stages import MemberStage
 def test_only_a_load_that_the_end_has_overtaken_is_not_waited_for(
     tmp_path: Path, came_in_time: bool, has_trained: bool, stage: MemberStage
 ) -> None:
-    script = protocol_4()
+    script = training()
     script.beat(BOOT, is_observer=True, is_ending=not came_in_time)
     if has_trained:
         script.do(events.StepsDone(1, 100, 1.0))

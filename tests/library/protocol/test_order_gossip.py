@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from protocol_builders import B, C, issue, make_log, protocol_4, sent
+from protocol_builders import B, C, issue, make_log, sent, training
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, Revocation
@@ -10,14 +10,14 @@ from p2pdiloco.protocol.wire import Ordered
 
 
 def test_a_new_order_is_saved_and_passed_on_once() -> None:
-    script, message = protocol_4(B, C), Ordered(tuple(issue(Amendment(end_tokens=10))))
+    script, message = training(B, C), Ordered(tuple(issue(Amendment(end_tokens=10))))
     done = script.hear(B, message)
     assert done[0] == actions.SaveOrders() and actions.Send(C, message) in done
     assert script.hear(C, message) == []
 
 
 def test_a_heartbeat_is_answered_with_the_orders_that_its_sender_lacks() -> None:
-    script, orders = protocol_4(B, C), issue(Amendment(0.1), Amendment(0.2), Amendment(0.3))
+    script, orders = training(B, C), issue(Amendment(0.1), Amendment(0.2), Amendment(0.3))
     script.do(events.OrdersFound(tuple(orders)))
 
     def answer(*held: int) -> set[int]:
@@ -32,14 +32,14 @@ def test_a_heartbeat_is_answered_with_the_orders_that_its_sender_lacks() -> None
 
 
 def test_a_false_order_is_refused_and_the_true_ones_before_it_are_kept() -> None:
-    script, [true] = protocol_4(B), issue(Amendment(0.1))
+    script, [true] = training(B), issue(Amendment(0.1))
     done = script.hear(B, Ordered((true, replace(true, body=Finish()))))
     state = script.node.state
     assert actions.SaveOrders() in done and not state.is_ending and not state.cooled_down(B)
 
 
 def test_a_revoked_member_is_dropped_and_does_not_come_back() -> None:
-    script = protocol_4(B, C)
+    script = training(B, C)
     script.do(events.OrdersFound(tuple(issue(Revocation((B,))))), events.PeersFound((B, C)))
     script.beat(B)
     assert list(script.node.state.membership.members) == [C]

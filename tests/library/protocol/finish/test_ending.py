@@ -17,7 +17,7 @@ from protocol_builders import (
     issue,
     make_heartbeat,
     make_records,
-    protocol_4,
+    training,
 )
 
 from p2pdiloco.node import Node
@@ -33,7 +33,7 @@ DONE = {"is_ending": True, "is_drained": True}
 
 
 def ending(*peers: PeerId) -> Script:
-    script = protocol_4(*peers)
+    script = training(*peers)
     assert actions.PauseLearner(True) in script.do(events.OrdersFound(tuple(issue(Finish()))))
     return script
 
@@ -96,7 +96,7 @@ def test_only_the_bootstrap_peer_can_seal() -> None:
 
 
 def test_the_learner_pauses_at_the_end_and_resumes_when_it_moves() -> None:
-    script = protocol_4(B, version=1)
+    script = training(B, version=1)
     near, never = issue(Amendment(end_tokens=200), Amendment(end_tokens=0))
     assert actions.PauseLearner(True) in script.do(events.OrdersFound((near,)))
     assert actions.PauseLearner(False) in script.do(events.OrdersFound((never,)))
@@ -109,7 +109,7 @@ END = Amendment(end_tokens=200)
 
 def bootstrap_peer(friends_machine: int = THERE) -> Script:
     """It has heard the friend C. The owner's own node is B."""
-    script = protocol_4(version=1)
+    script = training(version=1)
     state = script.node.state
     state.config = replace(state.config, is_observer=True, machine=HERE)
     script.beat(C, name="cleo", machine=friends_machine, heads=state.heads)
@@ -196,7 +196,7 @@ def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
 def test_a_confirmed_model_gives_way_only_to_a_lineage_at_the_end(is_confirmed: bool) -> None:
-    script = protocol_4(B, version=1)
+    script = training(B, version=1)
     state = script.node.state
     script.do(events.OrdersFound(tuple(issue(END))))
     agreeing = {"bert": DONE | {"heads": state.heads}} if is_confirmed else {}
@@ -228,7 +228,7 @@ def sealed(script: Script, **fields: Any) -> list[actions.Action]:
 
 
 def test_a_seal_ends_the_run_until_a_later_order_moves_the_end() -> None:
-    script = protocol_4(B, version=1)
+    script = training(B, version=1)
     orders = issue(Amendment(end_tokens=1500), Revocation((C,)), Amendment(end_tokens=9000))
     script.do(events.OrdersFound(tuple(orders[:1])))
     assert actions.PauseLearner(True) in sealed(script, last_order=1)
@@ -241,22 +241,22 @@ def test_a_seal_ends_the_run_until_a_later_order_moves_the_end() -> None:
 
 
 def test_a_seal_ends_no_heavier_lineage_and_no_member_can_claim_one() -> None:
-    script = protocol_4(B, version=10)
+    script = training(B, version=10)
     sealed(script)
     script.beat(B, is_sealed=True, heads=script.node.state.heads, **DONE)
     assert not script.node.state.is_ending
 
 
 def test_a_seal_is_forgotten_if_the_bootstrap_peer_trains_on() -> None:
-    script = protocol_4(B)
+    script = training(B)
     sealed(script)
-    script.hear(BOOT, make_heartbeat(1, protocol_version=4, is_observer=True))
+    script.hear(BOOT, make_heartbeat(1, is_observer=True))
     assert script.node.state.is_ending, "that heartbeat was older than the seal"
     script.now += 1
     assert actions.PauseLearner(False) in script.beat(BOOT, is_observer=True)
 
 
 def test_a_seal_from_before_the_start_of_the_core_counts() -> None:
-    script = protocol_4()
+    script = training()
     seal = Seal(heads_at([make_records(9, fragment=p) for p in (0, 1)]), 0)
     assert actions.PauseLearner(True) in script.do(events.SealFound(seal))

@@ -1,16 +1,14 @@
 """Which invite a key belongs to, and what hearsay can change."""
 
-from dataclasses import replace
 from random import Random
 
-from p2pdiloco.node import Node
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.credentials import Credential, Grant
 from p2pdiloco.protocol.suspicion import Finding, Suspicion
 from p2pdiloco.protocol.wire import Sighting
 from p2pdiloco.strategies.quorum.election import draw_places
-from tests.support.protocol_builders import A, B, C, D, Script, make_heartbeat, make_node
+from tests.support.protocol_builders import B, C, D, Script, make_heartbeat, make_node
 
 X, Y = "1" * 64, "2" * 64
 
@@ -19,19 +17,13 @@ def credential(peer: PeerId, invite: str, expires_at: int = 100) -> Credential:
     return Credential(peer, Grant(invite, expires_at, bytes(64)), bytes(64))
 
 
-def new_script() -> Script:
-    plain = make_node().state
-    config = replace(plain.config, is_robust=True, credential=credential(A, "a" * 64))
-    return Script(Node(config, plain.signer, plain.rng, 0.0, orders=plain.orders))
-
-
 def speak(script: Script, shown: Credential, **changes) -> None:
-    heartbeat = make_heartbeat(protocol_version=4, **changes)
+    heartbeat = make_heartbeat(**changes)
     script.do(events.MessageArrived(shown.peer, heartbeat, shown))
 
 
 def test_a_key_changes_its_invite_only_for_one_that_lasts_longer() -> None:
-    script, invites = new_script(), []
+    script, invites = Script(make_node()), []
     for invite, expires_at in ((X, 100), (Y, 100), (Y, 200), (X, 100)):
         speak(script, credential(B, invite, expires_at))
         invites.append(script.node.state.invite_of(B))
@@ -40,16 +32,16 @@ def test_a_key_changes_its_invite_only_for_one_that_lasts_longer() -> None:
 
 
 def test_a_key_without_a_credential_is_neither_heard_nor_elected() -> None:
-    script = new_script()
+    script = Script(make_node())
     script.do(events.PeersFound((C,)))
-    script.beat(C)
+    script.do(events.MessageArrived(C, make_heartbeat()))
     speak(script, credential(B, X), sightings=(Sighting(C, 1, 9, True, 16.0),))
 
     assert script.node.state.drawing(0, 0, 0).in_order() == [B]
 
 
 def test_hearsay_cannot_take_a_member_out_of_the_election() -> None:
-    script = new_script()
+    script = Script(make_node())
     speak(script, credential(C, Y))
     speak(script, credential(B, X), sightings=(Sighting(C, 9, 9, False, 0.001),))
 
@@ -57,7 +49,7 @@ def test_hearsay_cannot_take_a_member_out_of_the_election() -> None:
 
 
 def test_evidence_follows_an_invite_from_key_to_key() -> None:
-    script = new_script()
+    script = Script(make_node())
     script.do(events.PeersFound((B, C, D), tuple(credential(peer, X) for peer in (B, C, D))))
     for bad in (B, C):
         findings = Finding(bad, "harmful", 0.5), Finding(D, "harmful", -0.5)

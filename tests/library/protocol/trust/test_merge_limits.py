@@ -3,10 +3,9 @@
 from dataclasses import replace
 
 import pytest
-from protocol_builders import RUN, A, B, C, D, FakeSigner, attested_record, protocol_4
+from protocol_builders import RUN, A, B, C, D, FakeSigner, make_config, make_record
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.features import features_of
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.protocol.signed.lineage import Contributor
@@ -22,19 +21,19 @@ from p2pdiloco.protocol.trust.merge_limits import (
     validation_error,
 )
 
-CONFIG, SIGNER = protocol_4().node.state.config, FakeSigner(A)
+CONFIG, SIGNER = make_config(step_tokens_max=100), FakeSigner(A)
 H = CONFIG.times.inner_steps
 PLANNED = replace(CONFIG, adaptive=Payloads(num_values=1000, density=None))
 
 
-def test_an_attestation_holds_only_for_its_counters_parent_and_run() -> None:
-    record = attested_record()
-    part = record.contributors[0]
-    assert is_attested(SIGNER, RUN, record.parent, part)
-    assert not is_attested(SIGNER, "another", record.parent, part)
+def test_an_attestation_holds_only_for_its_counters_round_and_run() -> None:
+    record = make_record()
+    part, subject = record.contributors[0], str(record.subject)
+    assert is_attested(SIGNER, RUN, subject, part)
+    assert not is_attested(SIGNER, "another", subject, part)
     assert not is_attested(SIGNER, RUN, record.digest, part)
     for changed in ({"tokens": 101}, {"steps": 11}, {"peer": D}, {"attestation": None}):
-        assert not is_attested(SIGNER, RUN, record.parent, replace(part, **changed))
+        assert not is_attested(SIGNER, RUN, subject, replace(part, **changed))
 
 
 @pytest.mark.parametrize(
@@ -60,24 +59,24 @@ def test_steps_count_up_to_a_multiple_of_the_others(steps, counted) -> None:
 def test_a_lone_fast_member_counts_for_a_planned_period(changes, claimed, counted) -> None:
     config, parts = replace(PLANNED, **changes), [Contributor(B, 1, claimed), Contributor(C, 1, 5)]
     assert counted_steps(parts, config, False) == [counted, 5]
-    assert steps_limit(None, parts, config, False) >= counted + 5
+    assert steps_limit(None, parts, config) >= counted + 5
 
 
 def test_planned_periods_are_a_small_share_of_a_run() -> None:
     config = replace(PLANNED, end_tokens=MERGES_MIN * 3000 * PLANNED.step_tokens_max)
     parts = [Contributor(peer, 1, 10**9) for peer in (B, C, D)]
     assert counted_steps(parts[:1], config, False) == [3000]
-    assert steps_limit(None, parts, config, False) == 3000
+    assert steps_limit(None, parts, config) == 3000
 
 
 def test_a_record_can_be_false_on_its_face() -> None:
-    record = attested_record()
+    record = make_record()
     unsigned = (replace(record.contributors[0], tokens=99),)
     hastened = (replace(record.contributors[0], rate=4.0), *record.contributors[1:])
     flawed = {
         "rates of their own": replace(record, contributors=hastened),
         "twice": replace(record, contributors=record.contributors * 2),
-        "more tokens": attested_record(tokens={B: 10**9, C: 100}),
+        "more tokens": make_record(tokens={B: 10**9, C: 100}),
         "larger": replace(record, norm=2.0, norm_limit=1.0),
         "not signed": replace(record, contributors=unsigned),
     }
@@ -87,8 +86,8 @@ def test_a_record_can_be_false_on_its_face() -> None:
 
 
 def test_a_record_keeps_the_limits_that_follow_from_its_parent() -> None:
-    parent = attested_record()
-    record = attested_record(parent)
+    parent = make_record()
+    record = make_record(parent)
     check_successor(parent, record, CONFIG)
     colluding = tuple(Contributor(peer, 10**9, 10**8) for peer in (B, C))
     for words, changed in {
@@ -106,14 +105,13 @@ def test_the_norm_limit_follows_the_norms_slowly() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rolls_out", "protocol", "norm", "limit"),
-    [(True, 8, 0.0, 10.0), (True, 8, 0.1, 8.0), (True, 7, 0.0, 8.0), (False, 8, 0.0, 8.0)],
+    ("rolls_out", "norm", "limit"), [(True, 0.0, 10.0), (True, 0.1, 8.0), (False, 0.0, 8.0)]
 )
 def test_an_rl_step_without_advantages_keeps_the_limit(
-    rolls_out: bool, protocol: int, norm: float, limit: float
+    rolls_out: bool, norm: float, limit: float
 ) -> None:
-    config = replace(CONFIG, rolls_out=rolls_out, features=features_of(protocol))
-    parent = replace(attested_record(), norm=norm, norm_limit=10.0)
+    config = replace(CONFIG, rolls_out=rolls_out)
+    parent = replace(make_record(), norm=norm, norm_limit=10.0)
     assert norm_limit_after(parent, config=config) == limit
 
 
@@ -124,6 +122,6 @@ def test_keys_of_one_member_do_not_vouch_for_each_others_steps() -> None:
     assert set(counted_steps([honest, *keys], CONFIG, False)) == set(alone) and max(alone) < 10**6
 
 
-def test_made_up_contributors_add_one_period_each_in_a_run_by_invite() -> None:
+def test_made_up_contributors_add_one_period_each() -> None:
     parts = [Contributor(B, 1, 10**9, member=number) for number in range(64)]
-    assert steps_limit(None, parts, replace(CONFIG, by_invite=True), True) < 2 * 64 * H
+    assert steps_limit(None, parts, CONFIG) < 2 * 64 * H

@@ -1,6 +1,6 @@
 """Whom a node takes to be faulty."""
 
-from protocol_builders import B, C, D, protocol_4
+from protocol_builders import B, C, D, training
 
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
@@ -10,7 +10,7 @@ AGAINST_D = (Suspicion(D, "harmful"),)
 
 
 def test_a_member_is_named_while_enough_suspect_it() -> None:
-    script = protocol_4(B, C, D)
+    script = training(B, C, D)
     for suspicions, named in ((AGAINST_D, [D]), ((), [])):
         script.wait(0.1)
         script.beat(B, C, suspicions=suspicions)
@@ -19,7 +19,7 @@ def test_a_member_is_named_while_enough_suspect_it() -> None:
 
 
 def test_the_first_members_that_a_node_hears_are_no_majority() -> None:
-    script = protocol_4()
+    script = training()
     script.do(events.PeersFound((B, C, D, *map(PeerId, "efgh"))))
     script.beat(B, C, suspicions=AGAINST_D)
     script.wait(2.0)

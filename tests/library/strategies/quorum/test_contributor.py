@@ -6,10 +6,12 @@ from protocol_builders import (
     Script,
     committed,
     digest,
+    head_of,
     make_record,
     make_records,
     opened,
     ready,
+    signed_by,
     training,
 )
 
@@ -26,7 +28,7 @@ from p2pdiloco.protocol.actions import (
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.learning.learner import LEARNER_DIED
 from p2pdiloco.protocol.signed.lineage import Record, Refused
-from p2pdiloco.protocol.wire import Head, RoundDeclined, RoundOpened
+from p2pdiloco.protocol.wire import RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.contributor import ATTEMPT_LEAP_MAX, NOT_IN_TIME
 from p2pdiloco.strategies.quorum.follower import NEWS_S
@@ -37,7 +39,13 @@ ROUND = FIRST.round
 
 
 def prepared(round_id: RoundId = ROUND, tokens: int = 1000) -> events.ContributionPrepared:
-    return events.ContributionPrepared(round_id, steps=10, tokens=tokens, num_bytes=500)
+    return events.ContributionPrepared(round_id, 10, tokens, 500, digest("contribution", A))
+
+
+def our_report(tokens: int = 1000, opening: int = 0) -> Send:
+    """Returns our signed answer to B's first round."""
+    subject = str(make_record(synchronizer=B).subject)
+    return Send(B, signed_by(A, ready(ROUND, tokens=tokens, opening=opening), subject))
 
 
 def worked(tokens: int) -> events.StepsDone:
@@ -76,7 +84,7 @@ def test_in_synchronous_diloco_the_learner_stands_still_after_its_snapshot() -> 
 def test_a_member_answers_an_open_round_with_its_outer_gradient() -> None:
     script = training(B)
     assert script.hear(B, FIRST) == [PrepareContribution(ROUND)]
-    assert script.do(worked(1000), prepared()) == [Send(B, ready(ROUND))]
+    assert script.do(worked(1000), prepared()) == [our_report()]
 
 
 def test_a_learner_that_has_not_received_the_base_receives_it_first() -> None:
@@ -101,7 +109,7 @@ def test_a_repeated_opening_gets_the_same_report_again() -> None:
     script.hear(B, FIRST)
     assert script.hear(B, FIRST) == []
     script.do(worked(1000), prepared())
-    assert script.hear(B, FIRST) == [Send(B, ready(ROUND))]
+    assert script.hear(B, FIRST) == [our_report()]
 
 
 def test_a_round_that_is_opened_anew_gets_what_was_learnt_since() -> None:
@@ -111,15 +119,14 @@ def test_a_round_that_is_opened_anew_gets_what_was_learnt_since() -> None:
     anew = opened(None, opening=7)
     assert script.hear(B, anew) == [DropContribution(0), PrepareContribution(ROUND)]
     assert script.hear(B, anew) == []
-    report = ready(ROUND, tokens=3000, opening=7)
-    assert script.do(worked(2000), prepared(tokens=3000)) == [Send(B, report)]
+    assert script.do(worked(2000), prepared(tokens=3000)) == [our_report(3000, opening=7)]
 
 
 def test_what_is_being_prepared_is_new_enough_for_a_round_that_is_opened_anew() -> None:
     script = training(B)
     script.hear(B, FIRST)
     assert script.hear(B, opened(None, opening=7)) == []
-    assert script.do(worked(1000), prepared()) == [Send(B, ready(ROUND, opening=7))]
+    assert script.do(worked(1000), prepared()) == [our_report(opening=7)]
 
 
 def test_what_lies_ready_for_a_round_that_was_replaced_is_not_reported() -> None:
@@ -340,7 +347,7 @@ def test_a_fork_names_the_tokens_of_the_losing_branch() -> None:
     script.hear(B, FIRST)
     script.do(worked(100), prepared(tokens=100), committed(C, ours), reached(ours))
     script.do(events.FragmentInstalled(0, 1, 100))
-    theirs = make_records(2, branch="theirs", tokens={C: 500})
+    theirs = make_records(2, branch="theirs", tokens={C: 500}, synchronizer=C)
     adopt(script, theirs)
     assert fates(script) == (0, {}, {"merged on a lineage that lost": 100})
 
@@ -350,7 +357,7 @@ def adopt(script: Script, lineage: list[Record]) -> list[Action]:
     head = lineage[-1]
     snapshot = events.SnapshotInfo(head.version, head.state_digest)
     script.now += 1
-    heads = (Head(head.version, head.digest, head.tokens_total), Head(0, digest("genesis", 1), 0))
+    heads = (head_of(head), head_of(None, 1))
     script.beat(B, heads=heads)
     script.now += NEWS_S + 0.1  # A node first waits to be sent the next merge.
     script.beat(B, heads=heads)

@@ -13,6 +13,7 @@ from protocol_builders import (
     FakeSigner,
     Script,
     committed,
+    found,
     head_of,
     make_chain,
     make_heartbeat,
@@ -27,7 +28,9 @@ from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import (
     Action,
+    AuditMerge,
     CatchUp,
+    DropFallback,
     DropRound,
     FetchRecords,
     InstallFragment,
@@ -50,7 +53,7 @@ NEXT = make_record()
 def joiner(*peers: PeerId) -> Script:
     """A node that holds nothing yet."""
     script = Script(make_node())
-    script.do(events.PeersFound(peers))
+    script.do(found(*peers))
     return script
 
 
@@ -93,8 +96,8 @@ def snapshot_of(record: Record) -> SnapshotInfo:
 
 
 def catch_up(actions: list[Action]) -> CatchUp:
-    (found,) = [a for a in actions if isinstance(a, CatchUp)]
-    return found
+    (action,) = [a for a in actions if isinstance(a, CatchUp)]
+    return action
 
 
 # -------------------------------------------------------------------- the next merge
@@ -104,7 +107,7 @@ def test_the_next_merge_is_applied_and_given_to_the_learner() -> None:
     script = training(B)
     follow = catch_up(script.do(committed(B, NEXT)))
     assert (follow.snapshot, follow.records, follow.donors) == (None, (NEXT,), (B, BOOT))
-    assert script.do(reached(NEXT)) == [InstallFragment(0, 1)]
+    assert script.do(reached(NEXT)) == [AuditMerge(NEXT, (B,)), InstallFragment(0, 1)]
     assert register(script).version == 1
 
 
@@ -558,7 +561,8 @@ def test_a_state_damaged_in_memory_is_replaced_from_our_own_disk() -> None:
     assert plan.records == tuple(lineage[4:])
     assert plan.donors == (B, BOOT), "for what our own disk has not"
     assert script.do(loaded(snapshot), reached(lineage[4])) == []
-    assert script.do(reached(lineage[5])) == [InstallFragment(0, 6)], "the learner may have it too"
+    done = script.do(reached(lineage[5]))
+    assert done == [InstallFragment(0, 6), DropFallback()], "the learner may have it too"
     healed = register(script)
     assert (healed.distrusted, healed.damaged, healed.mended_at) == (False, 1, script.now)
 
@@ -597,7 +601,7 @@ def test_a_node_alone_heals_from_its_own_disk_as_soon_as_that_reads() -> None:
     script.do(events.CatchUpFailed(0, "the snapshot does not read"))
     assert FetchRecords(A, 0, 0) in script.wait(2.5)
     answer(script, A, [], ZERO)
-    assert script.do(loaded(ZERO)) == [InstallFragment(0, 0)]
+    assert script.do(loaded(ZERO)) == [InstallFragment(0, 0), DropFallback()]
 
 
 def test_others_heal_what_our_own_disk_cannot() -> None:

@@ -23,7 +23,7 @@ NEW = make_record(TARGET, epoch=2)
 def node() -> QuorumState:
     state = make_node().state
     assert isinstance(state, QuorumState)
-    state.config, state.orders = replace(state.config, is_robust=True), make_log(*ORDERS)
+    state.orders = make_log(*ORDERS)
     return state
 
 

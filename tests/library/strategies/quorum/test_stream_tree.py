@@ -58,7 +58,7 @@ def test_as_the_spreader_it_serves_that_node() -> None:
 
 def test_a_claim_that_is_contested_empty_or_useless_is_ignored() -> None:
     failed = synchronizer(B)
-    failed.failed_spreaders.begin(B, failed.now)
+    failed.failed_spreaders.begin(failed.member_of(B), failed.now)
     for state in (synchronizer(B, C), synchronizer(B, tag=0), synchronizer(B, ready=False), failed):
         assert local_pair(state, RECORD) is None
         assert BOOT in parents_in(plan_descendants(state, RECORD, 1e6))

@@ -15,6 +15,7 @@ from protocol_builders import (
     make_heartbeat,
     make_records,
     ready,
+    signed_by,
     training,
 )
 
@@ -33,7 +34,6 @@ from p2pdiloco.protocol.actions import (
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import (
     CONTRIBUTORS_MAX,
-    Contributor,
     Record,
     check_record,
     unpack_record,
@@ -43,6 +43,7 @@ from p2pdiloco.strategies.quorum.round import Round, RoundStage
 from p2pdiloco.strategies.quorum.timing import IMPATIENT_MIN_S
 
 H = 12
+WITHOUT_B = [(A, 1000, 10), (C, 1000, 10)]
 
 
 def mine(*peers: PeerId, **times: object) -> Script:
@@ -80,19 +81,36 @@ def report(script: Script, *peers: PeerId, tokens: int = 1000) -> list[Action]:
     id_, done = round_of(script).id, list[Action]()
     for peer in peers:
         if peer == A:
-            done += script.do(events.ContributionPrepared(id_, 10, tokens, 500))
+            done += script.do(
+                events.ContributionPrepared(id_, 10, tokens, 500, digest("contribution", A))
+            )
         else:
-            opening = round_of(script).opening
-            done += script.hear(peer, ready(id_, tokens=tokens, opening=opening))
+            unsigned = ready(id_, tokens=tokens, opening=round_of(script).opening)
+            subject = script.node.state.trust.subject(0, round_of(script).parent, A)
+            done += script.hear(peer, signed_by(peer, unsigned, subject))
     return done
 
 
 def pulled(round_id: RoundId, peer: PeerId, tokens: int = 1000) -> events.ContributionPulled:
-    return events.ContributionPulled(round_id, peer, 10, tokens)
+    return events.ContributionPulled(round_id, peer, 10, tokens, digest("contribution", peer), 500)
 
 
 def merged(round_id: RoundId) -> events.RoundMerged:
     return events.RoundMerged(round_id, digest("payload"), 777, digest("state"))
+
+
+def merging(actions: list[Action]) -> list[tuple[PeerId, int, int]]:
+    """Returns the peer, tokens and steps of each contributor of the merge that begins."""
+    (merge,) = [a for a in actions if isinstance(a, MergeRound)]
+    return [(part.peer, part.tokens, part.steps) for part in merge.parts]
+
+
+def pulling_from_b() -> tuple[Script, RoundId]:
+    """A, B and C have reported, and only the contribution of B has not arrived."""
+    script, id_ = due(B, C)
+    report(script, A, B, C)
+    script.do(pulled(id_, A), pulled(id_, C))
+    return script, id_
 
 
 def commit(actions: list[Action]) -> Record:
@@ -243,31 +261,40 @@ def test_the_round_closes_when_all_have_answered() -> None:
 
 def test_a_silent_peer_is_left_out_when_grace_is_over() -> None:
     script, id_ = due(B, C)
-    assert report(script, A) == [PullContribution(id_, A)], "downloads overlap the grace window"
+    pulls = [PullContribution(id_, A), PullContribution(id_, C)]
+    assert report(script, A, C) == pulls, "downloads overlap the grace window"
     assert not round_of(script).admitted
     script.wait(2.5)
-    assert round_of(script).admitted == (A,)
+    assert round_of(script).admitted == (A, C)
 
 
 def test_a_member_that_declines_is_not_waited_for() -> None:
-    script, id_ = due(B)
-    report(script, A)
+    script, id_ = due(B, C)
+    report(script, A, C)
     script.hear(B, RoundDeclined(id_, "on another lineage"))
-    assert round_of(script).admitted == (A,)
+    assert round_of(script).admitted == (A, C)
+
+
+@pytest.mark.parametrize("is_robust", [True, False])
+def test_only_a_robust_round_needs_a_second_member_while_one_is_there(is_robust: bool) -> None:
+    script, id_ = due(B, is_robust=is_robust)
+    report(script, A)
+    done = script.hear(B, RoundDeclined(id_, "on another lineage"))
+    assert (DropRound(id_) in done) == is_robust
 
 
 def test_a_member_that_leaves_is_not_waited_for() -> None:
-    script, _ = due(B)
-    report(script, A)
+    script, _ = due(B, C)
+    report(script, A, C)
     script.hear(B, Left())
-    assert round_of(script).admitted == (A,)
+    assert round_of(script).admitted == (A, C)
 
 
 def test_our_own_learner_may_fail_too() -> None:
-    script, id_ = due(B)
-    report(script, B)
+    script, id_ = due(B, C)
+    report(script, B, C)
     script.do(events.ContributionFailed(id_, "the learner died"))
-    assert round_of(script).admitted == (B,)
+    assert round_of(script).admitted == (B, C)
     assert round_of(script).refused == {A: "the learner died"}
 
 
@@ -364,16 +391,14 @@ def test_what_was_pulled_is_merged_with_its_counters() -> None:
     script, id_ = due(B)
     report(script, A, B)
     assert script.do(pulled(id_, B)) == []
-    parts = (Contributor(A, 1000, 10), Contributor(B, 1000, 10))
-    assert script.do(pulled(id_, A)) == [MergeRound(id_, parts)]
+    assert merging(script.do(pulled(id_, A))) == [(A, 1000, 10), (B, 1000, 10)]
     assert round_of(script).stage is RoundStage.MERGING
 
 
 def test_wrong_bytes_are_a_strike_and_left_out() -> None:
-    script, id_ = due(B)
-    report(script, A, B)
-    script.do(events.PullFailed(id_, B, "PayloadError: a NaN", hostile=True))
-    assert script.do(pulled(id_, A)) == [MergeRound(id_, (Contributor(A, 1000, 10),))]
+    script, id_ = pulling_from_b()
+    failed = events.PullFailed(id_, B, "PayloadError: a NaN", hostile=True)
+    assert merging(script.do(failed)) == WITHOUT_B
     assert not script.node.state.cooled_down(B)
     script.do(merged(id_))
     record = script.node.state.registers[0].chain.head  # type: ignore[union-attr]
@@ -382,26 +407,22 @@ def test_wrong_bytes_are_a_strike_and_left_out() -> None:
 
 
 def test_an_unreachable_contributor_is_left_out_without_a_strike() -> None:
-    script, id_ = due(B)
-    report(script, A, B)
-    script.do(pulled(id_, A), events.PullFailed(id_, B, "timed out"))
+    script, id_ = pulling_from_b()
+    script.do(events.PullFailed(id_, B, "timed out"))
     assert round_of(script).stage is RoundStage.MERGING
     assert script.node.state.cooled_down(B)
 
 
 def test_other_counters_than_reported_are_a_strike() -> None:
-    script, id_ = due(B)
-    report(script, A, B)
-    script.do(pulled(id_, B, tokens=10**6), pulled(id_, A))
+    script, id_ = pulling_from_b()
+    script.do(pulled(id_, B, tokens=10**6))
     assert round_of(script).refused == {B: "other counters than it reported"}
     assert not script.node.state.cooled_down(B)
 
 
 def test_a_pull_that_takes_too_long_is_left_out() -> None:
-    script, id_ = due(B)
-    report(script, A, B)
-    script.do(pulled(id_, A))
-    assert script.wait(10.0) == [MergeRound(id_, (Contributor(A, 1000, 10),))]
+    script, _ = pulling_from_b()
+    assert merging(script.wait(10.0)) == WITHOUT_B
     assert round_of(script).refused == {B: "its outer gradient did not arrive in time"}
 
 
@@ -409,7 +430,7 @@ def test_a_quorum_that_cannot_be_pulled_gives_the_round_up() -> None:
     script, id_ = due(B, quorum=2)
     report(script, A, B)
     script.do(pulled(id_, A))
-    assert script.do(events.PullFailed(id_, B, "gone")) == [DropRound(id_)]
+    assert script.do(events.PullFailed(id_, B, "gone"))[-1] == DropRound(id_)
 
 
 def test_a_merge_that_fails_gives_the_round_up() -> None:
@@ -435,11 +456,11 @@ def test_a_merge_is_committed_told_and_given_to_the_learner() -> None:
 
 
 def test_those_that_came_too_late_are_named_in_the_record() -> None:
-    script, id_ = due(B, C)
-    report(script, A)
+    script, id_ = due(B, C, D)
+    report(script, A, D)
     script.wait(2.5)
     report(script, C)
-    script.do(pulled(id_, A))
+    script.do(pulled(id_, A), pulled(id_, D))
     record = commit(script.do(merged(id_)))
     assert record.refusal_of(C) == "late: the round had closed"
     assert record.refusal_of(B) is None
@@ -452,14 +473,15 @@ def test_whatever_members_decline_with_their_synchronizers_record_can_be_read() 
     script.beat(*others, local_steps=(H, H))
     step(script, H // 2)
     id_ = round_of(script).id
-    report(script, A)
-    for peer in others:
+    second, *declining = others
+    report(script, A, second)
+    for peer in declining:
         script.hear(peer, RoundDeclined(id_, "\N{FIRE}" * 200))
-    script.do(pulled(id_, A))
+    script.do(pulled(id_, A), pulled(id_, second))
     record = commit(script.do(merged(id_)))
     assert unpack_record(record.pack()) == record
     check_record(record, RUN, FakeSigner(A))
-    assert [r.peer for r in record.refused] == others
+    assert [r.peer for r in record.refused] == declining
 
 
 def test_an_answer_to_a_round_that_was_given_up_changes_nothing() -> None:
@@ -524,16 +546,17 @@ def test_a_round_invites_no_more_than_the_run_allows() -> None:
 
 
 def test_a_member_that_never_catches_up_does_not_stop_the_merges() -> None:
-    script = mine(B)
+    script = mine(B, C)
     script.now = 1.0
+    script.beat(C, local_steps=(H, H))
     boast = head_of(make_records(5)[-1])
     script.beat(B, local_steps=(0, 0), heads=(boast, head_of(None, 1)))
     step(script, H // 2)
     assert script.node.state.registers[0].asked == B, "its records are asked for"
     script.do(events.RecordsFailed(B, 0, "silent"))
-    report(script, A)
+    report(script, A, C)
     script.wait(2.5)
-    assert round_of(script).admitted == (A,)
+    assert round_of(script).admitted == (A, C)
 
 
 # -------------------------------------------------------------------- coming to an agreement
@@ -616,7 +639,8 @@ def test_a_peer_that_is_left_alone_is_not_waited_for_as_a_synchronizer() -> None
 def test_a_merge_ends_the_doubt_about_a_synchronizer() -> None:
     script = training(B)
     (record,) = make_records(1, synchronizer=B)
-    script.node.state.idle.begin(B, script.now)
+    script.node.state.idle.begin(script.node.state.member_of(B), script.now)
+    assert not script.node.state.is_eligible(B)
     script.hear(B, Committed(record))
     script.do(events.StateReached(0, 1, record.state_digest, record))
     assert script.node.state.is_eligible(B)

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from protocol_builders import GENESIS, A, B, C, D, attested_record, protocol_4, ready
+from protocol_builders import GENESIS, A, B, C, D, make_record, ready, training
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import actions, events
@@ -17,7 +17,7 @@ ROUND = RoundId(0, 1, 0, 0)
 
 def pulled_round(tokens: dict[PeerId, int]) -> Round:
     round_ = Round(ROUND, GENESIS[0], tuple(tokens), 1, 0, 0.0, 20.0)
-    for part in attested_record(tokens=tokens).contributors:
+    for part in make_record(tokens=tokens, synchronizer=A).contributors:
         report = ready(ROUND, part.steps, part.tokens)
         round_.reports[part.peer] = replace(report, attestation=part.attestation)
         round_.pulled[part.peer] = Pulled(part.tokens, part.steps)
@@ -25,7 +25,7 @@ def pulled_round(tokens: dict[PeerId, int]) -> Round:
 
 
 def test_a_report_must_be_signed_and_the_payload_be_the_signed_one() -> None:
-    synchronizer, round_ = protocol_4(B).node.strategy.synchronizer, pulled_round({B: 100})
+    synchronizer, round_ = training(B).node.strategy.synchronizer, pulled_round({B: 100})
     report = round_.reports[B]
     synchronizer._check_report(round_, B, report)
     with pytest.raises(PeerError, match="not signed"):
@@ -37,7 +37,10 @@ def test_a_report_must_be_signed_and_the_payload_be_the_signed_one() -> None:
 
 
 def test_impossible_tokens_are_screened_but_not_merged() -> None:
-    state, round_ = protocol_4(B, C).node.state, pulled_round({A: 100, B: 100, C: 10**6})
+    state, round_ = (
+        training(B, C, step_tokens_max=100).node.state,
+        pulled_round({A: 100, B: 100, C: 10**6}),
+    )
     everybody = round_.parts
     state.trust.screen(round_)
     assert state.out == [actions.ScreenContributions(ROUND, everybody)]
@@ -46,7 +49,7 @@ def test_impossible_tokens_are_screened_but_not_merged() -> None:
 
 @pytest.mark.parametrize(("suspects", "merged"), [((B,), [A, C, D]), ((B, C, D), [A, B, C, D])])
 def test_suspects_are_left_out_unless_they_are_most(suspects, merged) -> None:
-    state, round_ = protocol_4(B, C, D).node.state, pulled_round(dict.fromkeys((A, B, C, D), 100))
+    state, round_ = training(B, C, D).node.state, pulled_round(dict.fromkeys((A, B, C, D), 100))
     for peer in suspects:
         state.evidence.add(Finding(peer, "harmful", 1.0))
     state.trust.screen(round_)

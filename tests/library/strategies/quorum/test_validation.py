@@ -1,7 +1,7 @@
 """Records name the amendment under which they were made."""
 
 import pytest
-from protocol_builders import B, attested_record, issue, make_chain, protocol_4
+from protocol_builders import B, issue, make_chain, make_record, training
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
@@ -13,8 +13,8 @@ FIRST, SECOND, LATER, FINISH = issue(
 
 
 def test_a_record_brings_its_amendment_to_a_node_that_missed_the_order() -> None:
-    node = protocol_4(B).node
-    check_new(node.strategy.fetcher.auditor, make_chain(), [attested_record(amendment=SECOND)])
+    node = training(B).node
+    check_new(node.strategy.fetcher.auditor, make_chain(), [make_record(amendment=SECOND)])
     assert node.state.orders and node.state.orders.orders == [SECOND]
 
 
@@ -24,6 +24,6 @@ def test_a_record_brings_its_amendment_to_a_node_that_missed_the_order() -> None
     ids=["none", "an earlier one", "too soon", "no amendment"],
 )
 def test_a_record_under_the_wrong_order_is_refused(amendment, words: str) -> None:
-    auditor, parent = protocol_4(B).node.strategy.fetcher.auditor, attested_record(amendment=SECOND)
+    auditor, parent = training(B).node.strategy.fetcher.auditor, make_record(amendment=SECOND)
     with pytest.raises(PeerError, match=words):
-        check_new(auditor, make_chain([parent]), [attested_record(parent, amendment=amendment)])
+        check_new(auditor, make_chain([parent]), [make_record(parent, amendment=amendment)])
