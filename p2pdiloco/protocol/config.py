@@ -1,8 +1,7 @@
 """The settings of a node's core. Only the incarnation changes while it runs."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from p2pdiloco.features import Features, features_of
 from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import scaling
@@ -13,7 +12,6 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, TOKENS_MAX, Record
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,9 +47,6 @@ class NodeConfig:
 
     rolls_out: bool = False
     """Whether learners train on a share of rollouts and then wait for the merge, as in RL."""
-    protocol_version: int = PROTOCOL_VERSION
-    features: Features = field(default=features_of(PROTOCOL_VERSION, "0.7"))
-    """The spec's `features`."""
     adaptive: Payloads | None = None
     """The payloads' sizes, if rounds adapt to links and step times. `times` then holds minimums."""
     keep_in_flight: float = 0.0

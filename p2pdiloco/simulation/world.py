@@ -194,8 +194,6 @@ class World(DataPlane):
             # stands for a host that is not shared.
             machine=int(machine.is_observer or machine.is_owners),
             adaptive=self.swarm.adaptive,
-            # A simulation may plan its rounds where a spec could not, and the other way round.
-            features=spec.features,
             gossip=self.swarm.gossip,
             shares_data=self.swarm.shares_data,
         )

@@ -32,7 +32,6 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         mixes_below_quorum=mixes_below_quorum(spec),
         blocks=spec.sync.strategy == "diloco",
         rolls_out=spec.traits.rolls_out,
-        features=spec.features,
         adaptive=payloads_of(spec) if spec.rounds.are_planned else None,
         keep_in_flight=float(spec.sync.keep_in_flight) if spec.rounds.overlaps_merges else 0.0,
         follows_progress=spec.sync.adaptive,

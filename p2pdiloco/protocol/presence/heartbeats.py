@@ -8,7 +8,15 @@ from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.membership import UNHURRIED_MEMBERS
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import NAME_CHARS_MAX, NO_HEAD, Head, Heartbeat, head_of, tag_of_peer
+from p2pdiloco.protocol.wire import (
+    NAME_CHARS_MAX,
+    NO_HEAD,
+    PROTOCOL_VERSION,
+    Head,
+    Heartbeat,
+    head_of,
+    tag_of_peer,
+)
 
 
 class Heartbeats:
@@ -60,11 +68,10 @@ class Heartbeats:
         num = len(self.state.registers)
         if heartbeat.run_id != self.state.config.run_id:
             raise PeerError("it takes part in another run")
-        ours = self.state.config.protocol_version
-        if heartbeat.protocol_version != ours:
+        if heartbeat.protocol_version != PROTOCOL_VERSION:
             raise PeerError(
-                f"it speaks protocol {heartbeat.protocol_version}, this node {ours}; "
-                f"update the older one"
+                f"it speaks protocol {heartbeat.protocol_version}, this node {PROTOCOL_VERSION}; "
+                "update the older one"
             )
         if len(heartbeat.heads) != num or len(heartbeat.local_steps) != num:
             raise PeerError(f"a heartbeat of {len(heartbeat.heads)} fragments, the run has {num}")
@@ -125,7 +132,7 @@ class Heartbeats:
         is_sealed = state.end.sealed_by == state.me
         return Heartbeat(
             run_id=state.config.run_id,
-            protocol_version=self.state.config.protocol_version,
+            protocol_version=PROTOCOL_VERSION,
             incarnation=state.config.incarnation,
             sequence=self._sequence,
             name=sentence(state.config.name)[:NAME_CHARS_MAX],
