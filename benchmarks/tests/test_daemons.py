@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness.daemons import free_port
+from benchmarks.harness.daemons import LOG_LINES_SHOWN, Daemon, free_port, wait_until
+from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import REPOSITORY
 from benchmarks.harness.swarm import Swarm
 
@@ -21,6 +22,18 @@ def test_an_option_holds_only_for_the_run_that_it_was_given_to(tmp_path: Path) -
         with Swarm(root, options=options) as swarm:
             awaited.append(swarm.first.spec.sync.wait_for)
     assert awaited == [3, 0, 2]
+
+
+def test_a_failed_wait_shows_the_end_of_each_daemons_log(tmp_path: Path) -> None:
+    log = tmp_path / "anna.log"
+    log.write_text("the first line\n" + LOG_LINES_SHOWN * "a later line\n")
+    daemon = Daemon(tmp_path / "anna", ["--version"], launcher=EXECUTED)
+    daemon.process.wait()
+    with pytest.raises(AssertionError, match="not within 0 s: nothing") as failure:
+        wait_until("nothing", lambda: None, timeout_s=0)
+    daemon.end()
+    (tail,) = [note for note in failure.value.__notes__ if str(log) in note]
+    assert "a later line" in tail and "the first line" not in tail
 
 
 def test_a_free_port_goes_to_nobody_else() -> None:

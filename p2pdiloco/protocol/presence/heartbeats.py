@@ -59,6 +59,11 @@ class Heartbeats:
             if peer not in audience:
                 state.send(peer, report)
 
+    def broadcast_news(self) -> None:
+        """Works like `broadcast`, but skips nobody, for news that all members are waiting for."""
+        self._skipped_until.clear()
+        self.broadcast()
+
     def report_to(self, peer: PeerId) -> None:
         """Sends one peer an extra heartbeat now."""
         self._send(peer, self._without_sightings(self._build()))

@@ -207,7 +207,8 @@ class GossipStrategy(Strategy):
             self.gossiper.poll(beats)
 
     def announce_due(self, register: FragmentProgress) -> None:
-        self.heartbeats.broadcast()
+        # A round ends once most members have said this, and not only the partners.
+        self.heartbeats.broadcast_news()
 
     def subscribers(self) -> Sequence[PeerId]:
         return self.gossiper.partners

@@ -21,7 +21,7 @@ from benchmarks.harness.virtual_network import VirtualExchange
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import norm
-from p2pdiloco.protocol import events
+from p2pdiloco.protocol import events, membership
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import EndSpec, InnerSpec, RunSpec, SyncSpec
@@ -102,6 +102,25 @@ def test_factored_blocks_in_each_round_where_that_is_cheap(
         assert all(mix2 in round_.reason for round_ in rounds)
 
     swarm.play(scenario)
+
+
+def num_rounds_on_a_slow_link(directory: Path) -> int:
+    swarm = new_swarm(directory)
+
+    async def scenario() -> int:
+        start(swarm, 0.1, (0.25, 0.27, 0.29, 0.31))
+        await swarm.train(30)
+        return swarm.versions()[0]
+
+    return swarm.play(scenario)
+
+
+def test_the_rarer_heartbeats_of_a_slow_link_cost_no_rounds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    num_rounds = num_rounds_on_a_slow_link(tmp_path / "rare")
+    monkeypatch.setattr(membership, "STRETCH_MAX", 1)
+    assert num_rounds >= num_rounds_on_a_slow_link(tmp_path / "frequent") > 10
 
 
 def steps_and_disagreement(directory: Path, wait_share: float, **keys: Any) -> tuple[int, float]:
