@@ -34,7 +34,7 @@ def seeded_anchor(spec: RunSpec, fragment: Fragment) -> Vector | None:
 
     An earlier adapter, a whole model and a classifier's head do not follow from the seed.
     """
-    if spec.adapter is None or spec.adapter.start:
+    if spec.adapter is None or spec.adapter.start or spec.predecessor:
         return None
     anchor = np.empty(fragment.size, np.float32)
     for slot in fragment.slots:

@@ -68,6 +68,8 @@ class NodeConfig:
     """The most tokens that the spec allows an inner step to have."""
     wait_for: int = 0
     """The nodes that must be ready before any takes its first step."""
+    initial_tokens: int = 0
+    """The progress that version 0 has from an earlier run. The lineages count their own tokens."""
     end_tokens: int | None = None
     """The merged tokens at which the spec ends the run, or None if it has no end."""
     decays: bool = False

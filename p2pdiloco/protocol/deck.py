@@ -27,6 +27,8 @@ class Deck:
     epoch_tokens: int
     first_shard: int = 0
     """The shard that this node fetches first."""
+    read_before: tuple[int, ...] = ()
+    """The flattened spans of the blocks that the run's predecessor has read."""
 
     @property
     def epoch_blocks(self) -> int:

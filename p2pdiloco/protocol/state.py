@@ -406,6 +406,10 @@ class CoreState:
         heads = member.heartbeat.heads if member and member.heartbeat else ()
         return not (heads and self.would_reopen(min(head.tokens_total for head in heads)))
 
+    def tokens_in(self, register: FragmentProgress) -> int:
+        """Returns the tokens that a fragment has learnt, which count towards the run's end."""
+        return self.config.initial_tokens + (register.chain.tokens_total if register.chain else 0)
+
     def would_reopen(self, tokens_total: int) -> bool:
         """Returns whether adopting a lineage of this many tokens would reopen a finished run.
 
@@ -414,7 +418,7 @@ class CoreState:
         """
         if self.config.gossip or self.orders.has_finish:
             return False  # The end does not depend on the lineage.
-        is_short = tokens_total < (self.end_tokens or 0)
+        is_short = self.config.initial_tokens + tokens_total < (self.end_tokens or 0)
         return is_short and self.is_confirmed and not any(r.distrusted for r in self.registers)
 
     def may_ask(self, peer: PeerId) -> bool:

@@ -66,7 +66,8 @@ class Endings:
             for register, head in zip(state.registers, state.heads, strict=True)
         )
         has_just_begun = state.change is not None  # The same event may begin the next change.
-        if not has_just_begun and min(tokens_to_come) >= state.end_tokens:
+        reaches_end = state.config.initial_tokens + min(tokens_to_come) >= state.end_tokens
+        if reaches_end and not has_just_begun:
             self._hold(state.me, "it takes its own replay for an extension of the run")
 
     def check_claims(self) -> None:

@@ -35,7 +35,7 @@ from p2pdiloco.simulation.machine import (
 from p2pdiloco.simulation.machine import RUN_ID as RUN_ID
 from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.genesis import GenesisSpec, TensorLayout
+from p2pdiloco.spec.genesis import GenesisSpec, Predecessor, TensorLayout
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.strategies.settings import sync_times_of
 
@@ -91,6 +91,8 @@ class Swarm:
     """Whether learners wait for the merge after H steps, as in an RL run."""
     is_robust: bool = True
     """The value of `security.robust`, unless the swarm gossips; see `has_robust_merges`."""
+    initial_tokens: int = 0
+    """The progress of an earlier run, from whose model this one goes on."""
     end_tokens: int | None = None
     autoscales: bool = False
     """With `adaptive`: whether the run scales its settings, and its rates decay."""
@@ -165,7 +167,11 @@ class Swarm:
         keys = {name: getattr(new, name).model_copy(update=tables[name]) for name in tables}
         fragments = range(self.num_fragments)
         has_epochs = self.shares_data and not self.rolls_out
+        earlier = Predecessor(
+            tokens=self.initial_tokens, num_merges=0, epoch=0, blocks_read=(), base_digests=()
+        )
         keys["genesis"] = GenesisSpec(
+            continues=earlier if self.initial_tokens else None,
             num_parameters=self.num_fragments,
             tensors=tuple(TensorLayout(name=str(p), shape=()) for p in fragments),
             state_digests=tuple(map(genesis_digest, fragments)),

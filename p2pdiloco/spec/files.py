@@ -146,7 +146,8 @@ def deck_of(spec: RunSpec, node_key: str) -> Deck | None:
     if not epoch_tokens or spec.keeps_roster:
         return None
     num_shards = len(training_shards(spec)) or 1
-    return Deck(num_shards, epoch_tokens, first_shard(spec.seed, node_key, num_shards))
+    read_before = spec.predecessor.blocks_read if spec.predecessor else ()
+    return Deck(num_shards, epoch_tokens, first_shard(spec.seed, node_key, num_shards), read_before)
 
 
 def first_shard(seed: int, node_key: str, num_shards: int) -> int:

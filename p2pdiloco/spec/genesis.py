@@ -151,6 +151,23 @@ class Manifest(Section):
     """Whether the model of an RL run can generate only with transformers' own cache."""
 
 
+class Predecessor(Section):
+    """Describes the model of an earlier run, from which a run goes on.
+
+    The run counts its versions from 0 again, but its tokens from those of that model.
+    """
+
+    tokens: int = Field(ge=0, lt=1 << 62)
+    """The tokens that were merged into every fragment of the model."""
+    num_merges: int = Field(ge=0)
+    epoch: int = Field(ge=0)
+    """The number of the owner's last rollback in the earlier run."""
+    blocks_read: tuple[Annotated[int, Field(ge=0, lt=1 << 53)], ...] = Field(max_length=2048)
+    """The blocks of the data that were read, in the form of `protocol.spans.flattened`."""
+    base_digests: tuple[Digest, ...]
+    """The digest of each fragment's state before any training, with which results are compared."""
+
+
 class GenesisSpec(Section):
     """Describes the initial weights, from which every member starts.
 
@@ -169,6 +186,8 @@ class GenesisSpec(Section):
     the text and the tokenizer by themselves."""
     epoch_tokens: int | None = Field(default=None, ge=1)
     """The tokens that learners count in one pass over the training data, where that is known."""
+    continues: Predecessor | None = None
+    """The earlier run's model that these weights are, or None if the training begins with them."""
     membership_id: str | None = Field(default=None, pattern=r"^[0-9a-f]{32}$")
     """The membership whose invites, certificates and revocations hold in this run. Without one, the
     run founds a membership, whose id is the run's."""

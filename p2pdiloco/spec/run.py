@@ -17,7 +17,7 @@ from p2pdiloco.features import Features, features_of
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
-from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, RunFile
+from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, Predecessor, RunFile
 from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
@@ -341,6 +341,16 @@ class RunSpec(Section):
             num_examples = self.inner.step_examples
         sequence_tokens = self.data.sequence_length if self.traits.has_sequences else 1
         return num_examples * self.traits.num_sequences * sequence_tokens
+
+    @property
+    def predecessor(self) -> Predecessor | None:
+        """The earlier run's model from which this run goes on, if there is one."""
+        return self.genesis.continues if self.genesis else None
+
+    @property
+    def initial_tokens(self) -> int:
+        """The run's progress before its first merge. Its merge records do not count these."""
+        return self.predecessor.tokens if self.predecessor else 0
 
     @property
     def end_tokens(self) -> int | None:

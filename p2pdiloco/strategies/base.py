@@ -86,9 +86,10 @@ class Strategy(ABC):
 
         During a change of lineage, this is the progress of the old model.
         """
-        if self.state.change:
-            return self.state.change.tokens_before
-        return min(r.chain.tokens_total if r.chain else 0 for r in self.state.registers)
+        state = self.state
+        if state.change:
+            return state.config.initial_tokens + state.change.tokens_before
+        return min(map(state.tokens_in, state.registers))
 
     def share_left(self, tokens: float) -> float:
         """Returns how many more tokens this learner must train for the swarm to reach `tokens`."""

@@ -41,6 +41,7 @@ def config_from_spec(spec: RunSpec, run_id: str, me: PeerId) -> NodeConfig:
         step_tokens_max=spec.step_tokens_max,
         deck=deck_of(spec, me),
         wait_for=spec.sync.wait_for,
+        initial_tokens=spec.initial_tokens,
         end_tokens=spec.end_tokens,
         batch_steps=spec.inner.batch_steps,
         critical_steps=spec.inner.critical_steps,

@@ -60,7 +60,7 @@ class Dealer:
         self._node = node
         self._deck = deck
         self._progress = progress
-        self._read = Spans()
+        self._read = Spans(unflattened(deck.read_before))
         """The blocks that any member is known to have read."""
         self._begun: list[Span] = []
         """The blocks that the learner has read last, in order."""

@@ -60,7 +60,8 @@ class CommonStart:
         if node.is_loaded + sum(h.is_loaded for h in heard) >= num:
             return f"{num} of {num} members are ready"
         has_merged = any(register.version > 0 for register in node.registers)
-        has_begun = has_merged or not all(h.awaits_start for h in heard)
+        has_learnt = has_merged or node.config.initial_tokens > 0
+        has_begun = has_learnt or not all(h.awaits_start for h in heard)
         return "the run has started" if has_begun else None
 
     def _sentence(self) -> str:

@@ -124,7 +124,8 @@ class GossipStrategy(Strategy):
     def tokens_merged(self) -> int:
         """The tokens of all members' finished rounds, as far as we have heard of them."""
         # The tally counts each token once for every fragment.
-        return self.state.tally.total // len(self.state.registers)
+        tallied = self.state.tally.total // len(self.state.registers)
+        return self.state.config.initial_tokens + tallied
 
     def share_left(self, tokens: float) -> float:
         """Returns how many more tokens our learner should train, if the run ends at `tokens`.

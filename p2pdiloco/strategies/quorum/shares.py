@@ -38,7 +38,7 @@ def share_left(node: QuorumState, tokens: float) -> float:
         others = [h for _, h in node.membership.ready(node.now) if h.step_s]
         if is_late and others and all(heartbeat.is_resting for heartbeat in others):
             most = 1.0  # They have trained all that is left, but one step makes us a witness.
-    lacking = ((r, tokens - (r.chain.tokens_total if r.chain else 0)) for r in node.registers)
+    lacking = ((r, tokens - node.tokens_in(r)) for r in node.registers)
     shares = (
         fraction * min(most, left) - _unmerged(node, register)
         for register, left in lacking

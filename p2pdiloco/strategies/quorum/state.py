@@ -580,7 +580,7 @@ class QuorumState(CoreState):
 
     def has_reached_end(self, register: QuorumRegister) -> bool:
         """Returns whether the fragment has the run's tokens. That is always so without an end."""
-        return (register.chain.tokens_total if register.chain else 0) >= (self.end_tokens or 0)
+        return self.tokens_in(register) >= (self.end_tokens or 0)
 
     def _is_due_for_end(self, register: QuorumRegister, ready: Heard) -> bool:
         """Returns whether the round is due early, because the run is almost at its end.

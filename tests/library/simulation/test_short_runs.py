@@ -71,6 +71,20 @@ def test_so_do_random_ones_of_which_each_has_35_steps_or_more(seed: int) -> None
     assert steps <= finish(world, machines, within_s=1200) <= 1.2 * steps
 
 
+@pytest.mark.parametrize("kind", SWARMS)
+def test_a_run_that_goes_on_from_an_earlier_one_trains_only_what_is_left(kind: str) -> None:
+    world, machines = short_run([0.2] * 2, 1000, kind, initial_tokens=900 * STEP_TOKENS, wait_for=3)
+    world.start_all()
+    assert 100 <= finish(world, machines, within_s=120) <= 150
+
+
+@pytest.mark.parametrize("kind", SWARMS)
+def test_a_run_that_goes_on_from_a_finished_one_ends_without_a_step(kind: str) -> None:
+    world, machines = short_run([0.2] * 2, 1000, kind, initial_tokens=1000 * STEP_TOKENS)
+    world.start_all()
+    assert finish(world, machines) == 0
+
+
 def test_a_lone_member_takes_one_step_past_the_end() -> None:
     world, machines = short_run([0.01], 128)
     world.start_all()

@@ -129,7 +129,8 @@ class Provisioner:
 
         Call it after `prepare`.
         """
-        if self._spec.adapter is None and listed(self._spec, HUB_WEIGHTS_FILE):
+        begins_with_checkpoint = self._spec.adapter is None and not self._spec.predecessor
+        if begins_with_checkpoint and listed(self._spec, HUB_WEIGHTS_FILE):
             first_states = FirstStates(
                 self._spec, storage, self.store, self._exchange, self._peers.donors, self._report
             )

@@ -119,7 +119,7 @@ class CheckpointRetention:
         kept = KeptState(
             targets=tuple(Target(head.version, head.digest) for head in heads),
             digests=tuple(head.state_digest for head in heads),
-            tokens=min(head.tokens_total for head in heads),
+            tokens=self._node.config.initial_tokens + min(head.tokens_total for head in heads),
             taken_at=time.time(),
         )
         return Candidate(kept, checkpoint)

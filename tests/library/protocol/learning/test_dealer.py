@@ -32,8 +32,8 @@ DECK = Deck(num_shards=2, epoch_tokens=10 * EPOCH, first_shard=1)
 class Table(Script):
     """The node is B, between A and C. Its learner takes 100 tokens a second."""
 
-    def __init__(self, saved: dict[str, Any] | None = None) -> None:
-        config = replace(make_node(B).state.config, deck=DECK)
+    def __init__(self, saved: dict[str, Any] | None = None, deck: Deck = DECK) -> None:
+        config = replace(make_node(B).state.config, deck=deck)
         chains = [make_chain((), p) for p in (0, 1)]
         super().__init__(
             Node(config, FakeSigner(B), random.Random(1), 0.0, chains, saved, orders=make_log())
@@ -176,3 +176,11 @@ def test_a_heartbeat_grows_by_a_few_bytes_and_only_in_a_run_that_deals() -> None
     plain = wire.pack(make_heartbeat())
     grown = wire.pack(make_heartbeat(reading=table.node.state.reading))
     assert b"reading" not in plain and len(grown) - len(plain) <= 36
+
+
+def test_a_run_that_goes_on_from_an_earlier_one_first_reads_what_that_has_left() -> None:
+    left = (SHARD_BLOCKS // 2, SHARD_BLOCKS)
+    read_before = flattened([(0, left[0]), (left[1], EPOCH)])
+    table = Table(deck=replace(DECK, read_before=read_before))
+    read = [span for _ in range(20) for span in table.step()]
+    assert size_of(read) == 200 and not Spans([left]).outside(read)

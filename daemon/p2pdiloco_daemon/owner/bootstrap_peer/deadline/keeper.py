@@ -158,7 +158,8 @@ def _newest_tokens(node: Node) -> int:
 
     A peer that has been away takes a while to catch up, so the typical member's count stands in.
     """
-    own = max(node.read.progress().tokens_merged, *(h.tokens_total for h in node.read.heads()))
+    own = max(head.tokens_total for head in node.read.heads())
     heartbeats = node.read.ready_heartbeats().values()
     heard = [max(head.tokens_total for head in each.heads) for each in heartbeats]
-    return max(own, statistics.median_low(heard or [0]))
+    newest = node.config.initial_tokens + max(own, statistics.median_low(heard or [0]))
+    return max(node.read.progress().tokens_merged, newest)

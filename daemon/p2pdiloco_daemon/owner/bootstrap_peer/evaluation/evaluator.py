@@ -395,7 +395,8 @@ class Evaluator:
         if len(states) != len(replica.fragments):
             return []
         versions = [state.version for state in states]
-        is_merged = any(versions) if self._is_finished else all(versions)
+        has_learnt = any(versions) or self._node.config.initial_tokens > 0
+        is_merged = has_learnt if self._is_finished else all(versions)
         return states if is_merged else []
 
     def _unevaluated_states(self) -> list[FragmentState]:

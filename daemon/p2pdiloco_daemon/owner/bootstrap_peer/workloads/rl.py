@@ -215,11 +215,11 @@ class RlBootstrapWorkload(BootstrapWorkload):
             by_step[share.step].append(share)
         chain = read.fragment(0).chain
         tokens = read.progress().tokens_merged
+        initial_tokens = self._shell.node.config.initial_tokens
         for step, shares in sorted(by_step.items()):
             record = chain.record(step + 1) if chain else None
             scalars = self._shares.take(*shares)
-            disk.save(
-                "curves", self._curves.add, record.tokens_total if record else tokens, scalars
-            )
+            at_step = initial_tokens + record.tokens_total if record else tokens
+            disk.save("curves", self._curves.add, at_step, scalars)
         if answers and answers[0].episodes:
             self._episodes = answers[0].episodes
