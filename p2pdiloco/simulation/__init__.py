@@ -1,7 +1,7 @@
 """Runs the production protocol code in virtual time.
 
 One seed makes one simulation run, which has the same history on any machine.
-`python -m p2pdiloco.simulation SEED` prints that history. The released names in `trial.py`, such as
+`python -m p2pdiloco.simulation SEED` prints that history. The names in `trial.py`, such as
 `run_trial`, mean a simulation run, and not the protocol's trial of unwitnessed work.
 
 Each layer imports only those below it. At the bottom, `runtime.py` has the event queue and the

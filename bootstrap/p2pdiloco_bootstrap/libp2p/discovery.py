@@ -91,7 +91,7 @@ class Announcement:
     credential: object = None
     """The member's proof of admission, in a members-only run; see `Gate.record_proof`."""
     via: tuple[str, ...] = ()
-    """The relays that carry some of the member's connections. Earlier releases name none."""
+    """The relays that carry some of the member's connections."""
     uplink: float = 0.0
     """The member's measured uplink in bytes per second, or 0. Those it relays for share it."""
     has_tunnel: bool = False

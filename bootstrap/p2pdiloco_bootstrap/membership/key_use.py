@@ -30,7 +30,7 @@ class Session(NamedTuple):
 
 
 def session_in(field: object) -> Session | None:
-    """Parses a record's session field. Returns None if it is missing, as in earlier releases."""
+    """Parses a record's session field. Returns None if it is malformed."""
     match field:
         case [float(started_at), bytes(token), bytes(replaces)]:
             return Session(started_at, token, replaces)

@@ -7,8 +7,8 @@ can dial that peer.
 Two tunnels first meet at a relay, which is either a URL that the run names or one of the run's own
 machines (`libp2p/nat/meeting_points.py`). They then try to find a direct path.
 
-A host also works without a tunnel, as hosts of earlier releases do. Nothing here therefore ends the
-host. Instead, `Tunnel.problem` says why the tunnel cannot be used at the moment.
+A host also works without a tunnel, so nothing here ends the host. Instead, `Tunnel.problem` says
+why the tunnel cannot be used at the moment.
 """
 
 import asyncio

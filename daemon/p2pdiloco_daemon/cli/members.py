@@ -59,8 +59,8 @@ def listing_of(owned: OwnedRun) -> JsonObject:
     return {
         "run": {"name": owned.spec.name, "id": owned.files.signed.run_id},
         "members_only": owned.spec.security.members_only,
-        "is_first_peer_running": is_current(known),
-        "has_first_peer_left": not known.is_running,
+        "is_bootstrap_peer_running": is_current(known),
+        "has_bootstrap_peer_left": not known.is_running,
         "follows_merges": bool(known.versions),
         "written_at": known.written_at or None,
         "tokens_merged": known.tokens_merged,
@@ -225,10 +225,14 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
         notes.append(f"the bootstrap peer has refused {plural(refused, 'request')} of strangers")
     if not listing["members_only"]:
         notes.append("this run is open to anybody who knows an address")
-    if not listing["is_first_peer_running"]:
+    if not listing["is_bootstrap_peer_running"]:
         at = listing["written_at"]
         since = f"; this is what it knew {UNITS['ago'](max(1, now - at))}" if at else ""
-        why = "is not running" if listing["has_first_peer_left"] else "was killed, or cannot write"
+        why = (
+            "is not running"
+            if listing["has_bootstrap_peer_left"]
+            else "was killed, or cannot write"
+        )
         notes.append(f"the bootstrap peer {why}{since}")
     elif not listing["follows_merges"]:
         notes.append("the bootstrap peer does not follow the merges; see a member's page instead")

@@ -103,5 +103,5 @@ class SpeedMeter:
 
 
 def speed_in(heartbeat: Heartbeat) -> Speed:
-    """Returns the sender's speed. Earlier releases announce only that of their last steps."""
+    """Returns the sender's speed, or that of its last steps while its learner is not stepping."""
     return heartbeat.speed or Speed(heartbeat.tokens_per_s, is_rough=False)

@@ -32,7 +32,7 @@ def describe_paths(
 def avoids_free_relays(peer: str, connections: Mapping[str, Sequence[str]]) -> bool:
     """Whether a peer is connected directly, or by relays of the run that are connected directly.
 
-    A circuit to a node of an earlier release may begin with a tunnel through a free relay.
+    A circuit that the other peer has chosen may begin with a tunnel through a free relay.
     """
 
     def is_direct(other: str) -> bool:

@@ -39,8 +39,8 @@ def add_meeting_option(parser: argparse._ActionsContainer) -> None:
         help="where members behind home routers find each other, before they connect directly: "
         f"public (iroh's free relays, or those in {RELAYS_VARIABLE}), own (the run's `p2pdiloco "
         "relay`, or else this machine's open port), the URL of an iroh relay, or none; may be "
-        "repeated, and is remembered (default: public, or own with --relay; none on loopback, with "
-        "--no-upnp, and for a run of an earlier release)",
+        "repeated, and is remembered (default: public, or own with --relay; none on loopback, and "
+        "with --no-upnp)",
     )
 
 

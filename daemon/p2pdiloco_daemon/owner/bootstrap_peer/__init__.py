@@ -1,7 +1,7 @@
 """The bootstrap peer: the owner's peer, which admits members and keeps the best model.
 
-It serves the initial weights and the data, and follows the merges without training. Stored files
-and JSON keys call it the "first peer".
+It serves the initial weights and the data, and follows the merges without training. Its folder,
+a flag of `service` and a key of `status --json` call it the "first peer".
 
 Start with `app.py`, which builds and runs the parts. `observer.py` runs the core without a learner,
 and drives the `evaluation/` and the states kept for a rollback (`retention.py`). `members/` keeps

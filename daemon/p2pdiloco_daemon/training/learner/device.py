@@ -28,7 +28,7 @@ with its own copy of torch's state."""
 OTHER_BUILD = "install a torch that is built for this GPU (see docs/how-to/install.md#which-torch)"
 
 MPS_TORCH_MIN = "2.14"
-"""Earlier releases lose products that are written to a view (pytorch 193385), and on an M1 or M2
+"""Older torch loses products that are written to a view (pytorch 193385), and on an M1 or M2
 add stray memory to long ones, such as that of the head's backward pass (pytorch 193487). The latter
 depends on what lies in memory, so no probe finds it."""
 
