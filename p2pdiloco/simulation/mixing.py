@@ -4,6 +4,7 @@ A vector is represented by one number, and an outer gradient by a draw of unit n
 to see whether mixing preserves the members' sum, and how far they drift apart.
 """
 
+import statistics
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
@@ -43,6 +44,8 @@ class Mixings:
         self.values: dict[str, float] = {}
         self.counted: dict[tuple[MixId, frozenset[PeerId]], dict[PeerId, float]] = {}
         self.last_mixed: dict[tuple[PeerId, int], float] = {}
+        self.averaged: dict[tuple[PeerId, int], frozenset[PeerId]] = {}
+        """For each member and fragment, the members whose mean it has taken in the last mix."""
         self.losses: list[VectorLoss] = []
         self.false_merges: list[tuple[PeerId, MixId]] = []
         """The rounds in which a ledger counted tokens as merged, although no vector had left."""
@@ -55,9 +58,11 @@ class Mixings:
         return self.values.get(state.digest, 0.0)
 
     def open(self, machine: Machine, action: actions.OpenMix) -> None:
-        """Offers the state at the start of a round to the partners."""
+        """Offers the state to the partners, at the start of a round or in the last mix."""
         state = machine.replica[action.mix.fragment]
-        assert state and state.version == action.mix.round, (machine.name, action, state)
+        is_last = action.mix.part == "local"
+        assert state, (machine.name, action)
+        assert is_last or state.version == action.mix.round, (machine.name, action, state)
         self._offer(machine, Offer(action.mix, action.partners, self.value(state)))
         p = action.mix.fragment
         machine.received = {key: v for key, v in machine.received.items() if key[0].fragment != p}
@@ -109,10 +114,13 @@ class Mixings:
     # ---------------------------------------------------------------- ending a round
 
     def end(self, machine: Machine, action: actions.CutRound | actions.FinishRound) -> None:
-        """Ends a round at the learner's next step boundary, or at once if it is blocked."""
+        """Ends a round at the learner's next step boundary, or at once if it is blocked. The last
+        mix does not need the learner."""
         learner = machine.learner
         p = action.fragment
-        if isinstance(action, actions.FinishRound) and p in learner.cut:
+        if isinstance(action, actions.FinishRound) and action.is_last:
+            self._average(machine, action)
+        elif isinstance(action, actions.FinishRound) and p in learner.cut:
             self._finish_cut(machine, action)
         elif learner.alive:
             learner.ending[p] = action
@@ -157,6 +165,17 @@ class Mixings:
             self.world.resume_learner(machine)
 
         self.world.compute(machine, MIX_S, resume)
+
+    def _average(self, machine: Machine, action: actions.FinishRound) -> None:
+        """Ends the last mix. Members that have the same vectors get the same state."""
+        p = action.fragment
+        mix = MixId(p, 0, "local")
+        values = {peer: machine.received[mix, peer] for peer in action.starts.partners}
+        values[machine.name] = machine.offers[p, "local"].value
+        state = State(action.version, digest("mean", p, action.version, *sorted(values.items())))
+        self.values[state.digest] = statistics.fmean(values.values())
+        self.averaged[machine.name, p] = frozenset(values)
+        self.world.compute(machine, MIX_S, lambda: self._store(machine, action, state))
 
     def _outer_step(self, machine: Machine, action: actions.FinishRound, outer: float) -> State:
         """Returns the state after a plain outer step with learning rate 1."""

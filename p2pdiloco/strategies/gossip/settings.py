@@ -45,7 +45,7 @@ def follows_links(spec: RunSpec) -> bool:
 
 def gossip_autoscales(spec: RunSpec) -> bool:
     """Whether the run gossips, and scales its batch and inner rates. The outer step stays."""
-    return follows_links(spec) and spec.inner.autoscale
+    return follows_links(spec) and spec.inner.autoscale and spec.traits.is_steered
 
 
 def has_partner_mix2(spec: RunSpec) -> bool:

@@ -8,9 +8,6 @@ from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.world import World
 
-ENDING = [kind for kind in SWARMS if kind != "adaptive gossip"]
-"""The simulator has no last mix."""
-
 
 def with_idle_learner(kind: str) -> tuple[World, Machine, Machine]:
     """The learner that stops is the faster one, so it has most of the throughput."""
@@ -53,7 +50,7 @@ def test_the_other_goes_on_as_if_alone_until_the_next_step(kind: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ENDING)
+@pytest.mark.parametrize("kind", SWARMS)
 def test_the_run_ends_without_it(kind: str) -> None:
     world, _, busy = with_idle_learner(kind)
     world.run(120)
