@@ -1,7 +1,7 @@
 """Trains one model together over ordinary links: the part that decides and computes.
 
 The names exported here are the public API (docs/reference/api.md). Each is imported on first use.
-Those that attach a script do I/O, so they live in the daemon's package.
+Those that attach a script or read a run file do I/O, so they live in the daemon's package.
 
 Begin with `spec/`, which says what a run trains and how. `node.py` is a member's state machine: it
 is built from `protocol/`, and leaves the merges to one of the `strategies/`. Their arithmetic is in
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from p2pdiloco.optim.merge import token_weight as token_weight
     from p2pdiloco.optim.outer import nesterov_step as nesterov_step
     from p2pdiloco.spec import RunSpec as RunSpec
-    from p2pdiloco.spec.toml import parse_spec as parse_spec
-    from p2pdiloco.spec.toml import read_spec_file as read_spec_file
     from p2pdiloco_daemon.workflows.attach.callback import SwarmCallback as SwarmCallback
     from p2pdiloco_daemon.workflows.attach.owner import new_run as new_run
+    from p2pdiloco_daemon.workflows.attach.spec_files import parse_spec as parse_spec
+    from p2pdiloco_daemon.workflows.attach.spec_files import read_spec_file as read_spec_file
     from p2pdiloco_daemon.workflows.attach.swarm import Swarm as Swarm
     from p2pdiloco_daemon.workflows.attach.swarm import attach as attach
 else:
@@ -48,9 +48,9 @@ else:
         ".optim.merge": ["merge", "token_weight"],
         ".optim.outer": ["nesterov_step"],
         ".spec": ["RunSpec"],
-        ".spec.toml": ["parse_spec", "read_spec_file"],
         "p2pdiloco_daemon.workflows.attach.callback": ["SwarmCallback"],
         "p2pdiloco_daemon.workflows.attach.owner": ["new_run"],
+        "p2pdiloco_daemon.workflows.attach.spec_files": ["parse_spec", "read_spec_file"],
         "p2pdiloco_daemon.workflows.attach.swarm": ["Swarm", "attach"],
     }
     __all__ = [name for names in _EXPORTS.values() for name in names]

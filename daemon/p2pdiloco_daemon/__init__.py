@@ -5,5 +5,3 @@ those roles, and `service/` starts one at login. Members and the owner's peer ru
 with `training/`, within their `limits/`. Below stand `network/`, `status/`, `storage/` and
 `system/`. ARCHITECTURE.md has a map of all packages.
 """
-
-import p2pdiloco  # noqa: F401 (its import hook finds the modules that have moved)

@@ -11,10 +11,10 @@ import difflib
 import json
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from copy import deepcopy
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, TypeAlias, get_args
 
 from pydantic import BaseModel, ValidationError
 
@@ -26,6 +26,9 @@ from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
 from p2pdiloco.spec.traits import task_traits
+
+Adapt: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
+"""Takes the tables of a TOML text, which may be invalid, and returns those to validate."""
 
 SPEC_BYTES_MAX = 1 << 20
 """The largest spec file. The signed spec must fit one message of this size."""
@@ -64,11 +67,26 @@ _DEEP_KEY = re.compile(
 quadratic time and memory."""
 
 
-def read_spec_file(path: Path) -> RunSpec:
+def read_spec_file(path: Path, adapt: Adapt = dict) -> RunSpec:
     """Reads a draft from a TOML file.
 
     Raises a UserError that names the file, the key, what was expected and what was found.
     """
+    return parse_spec(_text_of(path), str(path), adapt)
+
+
+def parse_spec(text: str, source: str, adapt: Adapt = dict) -> RunSpec:
+    """Parses a draft from TOML text. `source` is the name of that text in error messages."""
+    return _draft_of(adapt(_parse_toml(text, source)), source, text)
+
+
+def read_tables(path: Path) -> dict[str, Any]:
+    """Returns the tables of a spec file without validating them. Raises UserError."""
+    return _parse_toml(_text_of(path), str(path))
+
+
+def _text_of(path: Path) -> str:
+    """Returns the text of a spec file with plain line breaks. Raises UserError."""
     try:
         with path.open("rb") as file:
             content = file.read(SPEC_BYTES_MAX + 1)
@@ -91,13 +109,7 @@ def read_spec_file(path: Path) -> RunSpec:
             f"{path}: line {line} cannot be read as UTF-8 text; save the file as UTF-8"
         ) from error
     text = text.lstrip("\ufeff")  # the byte order mark
-    text = re.sub("\r\n?", "\n", text)
-    return parse_spec(text, str(path))
-
-
-def parse_spec(text: str, source: str) -> RunSpec:
-    """Parses a draft from TOML text. `source` is the name of that text in error messages."""
-    return _draft_of(_parse_toml(text, source), source, text)
+    return re.sub("\r\n?", "\n", text)
 
 
 def with_keys(draft: RunSpec, keys: Mapping[str, Any], source: str) -> RunSpec:

@@ -22,6 +22,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.options import PAGE_PORT, PORT, Boots
 from p2pdiloco_daemon.owner.start import run_bootstrap
 from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.signals import add_supervisor_option
+from p2pdiloco_daemon.upgrade.run_file import read_run_file
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -123,5 +124,6 @@ def _add_network_options(parser: argparse._ActionsContainer) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    run_bootstrap(arguments.file, BootstrapOptions.parsed(vars(arguments)))
+    options = BootstrapOptions.parsed(vars(arguments))
+    run_bootstrap(arguments.file, read_run_file(arguments.file), options)
     return 0

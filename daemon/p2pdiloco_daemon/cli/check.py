@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.signing import build_draft
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.number_arguments import count_of
+from p2pdiloco_daemon.upgrade.run_file import read_run_file
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -48,7 +48,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     try:
-        draft = resolve_draft(read_spec_file(arguments.file))
+        draft = resolve_draft(read_run_file(arguments.file))
         base = arguments.file.absolute().parent
         if arguments.examples:
             _print_examples(draft, base, arguments.examples)

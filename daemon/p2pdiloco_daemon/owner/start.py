@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
@@ -87,9 +86,9 @@ class SpecFile:
     owner: Identity
 
 
-def run_bootstrap(path: Path, options: BootstrapOptions) -> None:
-    """Serves the run in the spec file until the peer is stopped."""
-    file = SpecFile(path, read_spec_file(path), read_owner(path))
+def run_bootstrap(path: Path, draft: RunSpec, options: BootstrapOptions) -> None:
+    """Serves the run of the spec file, which holds `draft`, until the peer is stopped."""
+    file = SpecFile(path, draft, read_owner(path))
     options = settled(replace(options, dir=_directory_of(file, options.dir)))
     with opened_run(file, options) as peer:
         prepare_limits(peer.directory, peer.signed.membership_id, options.limits)

@@ -163,6 +163,17 @@ def test_an_option_sets_its_key_of_a_new_job_or_of_a_copy_of_a_file(
     assert Path("chats.toml").read_text() == before
 
 
+@pytest.mark.parametrize("job", [JOB, "chats.toml", f"chats.toml {JOB}"])
+def test_a_file_with_a_retired_key_is_found_again_and_left_as_it_is(
+    job: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = Path(spec_file(JOB))
+    text = f'defaults = "0.8"\n{file.read_text()}'
+    file.write_text(text)
+    assert spec_file(job) == str(file) and file.read_text() == text
+    assert capsys.readouterr().err.count("this release ignores defaults") == 1
+
+
 @pytest.mark.parametrize("name", ["chats.toml", "chats.key"])
 def test_a_persons_own_file_of_that_name_is_left_alone(name: str) -> None:
     Path(name).write_text("mine")

@@ -9,8 +9,10 @@ from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS
 from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco.spec import Preset
 from p2pdiloco.spec.task import checked_data_task, data_task_names
+from p2pdiloco.spec.toml import flatten
 from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, SETTING_FLAGS
 from p2pdiloco_daemon.system.number_arguments import positive_number_of, token_count
+from p2pdiloco_daemon.upgrade.run_file import RETIRED_KEYS
 
 
 def add_draft_options(
@@ -214,7 +216,13 @@ def _assignment(word: str) -> tuple[str, object]:
     if not (key and sign and text):
         raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
     value = text if key == "name" else _toml_value(text)
-    return key.replace("-", "_"), value
+    key = key.replace("-", "_")
+    for each in flatten({key: value}):
+        if each in RETIRED_KEYS:
+            raise argparse.ArgumentTypeError(
+                f"{each} is no longer a key, because {RETIRED_KEYS[each]}; leave it out"
+            )
+    return key, value
 
 
 def _toml_value(text: str) -> object:

@@ -18,7 +18,8 @@ from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
-from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco.spec.toml import read_tables
+from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.drafting.drafts import config_of, data_of, suggests_vision
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.system.processes.call import (
@@ -114,7 +115,8 @@ def picture_columns(
 def _is_picture_run(file: Path) -> bool:
     """Returns whether the file describes such a run, which resumes without its picture files."""
     with suppress(UserError):
-        return os.path.isfile(file) and read_spec_file(file).traits.takes_pictures
+        task = read_tables(file).get("task") if os.path.isfile(file) else None
+        return task_traits(str(task)).takes_pictures
     return False
 
 

@@ -17,7 +17,6 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.attached.module_file import ModuleLayout, describe, write_module_file
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.recipes.drafts import is_sent_whole, script_draft
-from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import INVITE_DAYS, OwnerFiles
@@ -28,6 +27,7 @@ from p2pdiloco_daemon.owner.run_file import (
     read_owner,
 )
 from p2pdiloco_daemon.storage.directories import remember_bootstrap_peer
+from p2pdiloco_daemon.upgrade.run_file import read_run_file
 from p2pdiloco_daemon.workflows.attach.daemons import OwnDaemon, user_of
 
 
@@ -84,7 +84,7 @@ class BootstrapPeer:
         parser = argparse.ArgumentParser(add_help=False)
         parser.add_argument("--dir", type=Path)
         chosen: Path | None = parser.parse_known_args(options)[0].dir
-        draft = read_spec_file(path)
+        draft = read_run_file(path)
         owner = read_owner(path)
         self._directory = chosen or bootstrap_peer_directory(draft.name, owner.public_key)
         self._key = owner_key_path(path)

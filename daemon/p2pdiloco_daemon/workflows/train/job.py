@@ -48,6 +48,7 @@ from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
 from p2pdiloco_daemon.training.compute_options import require_servable
+from p2pdiloco_daemon.upgrade.run_file import current_keys
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.train.export import FinalExport
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
@@ -87,7 +88,7 @@ def run_train(options: TrainOptions) -> int:
 def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
     """Finds or writes the spec file, trains and exports the model, and returns the exit code."""
     path = spec_file_for(options, get_forkserver)
-    draft = read_spec_file(path)
+    draft = read_spec_file(path, current_keys)
     if draft.model.module:
         raise UserError(f"{path} is a script's run; `p2pdiloco.attach` trains it")
     if options.node.rollouts:

@@ -40,6 +40,7 @@ from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail, say
 from p2pdiloco_daemon.upgrade.input_record import record_inputs
+from p2pdiloco_daemon.upgrade.run_file import current_keys, read_run_file
 from p2pdiloco_daemon.workflows.train.earlier_run import is_delivered, may_have_trained
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
@@ -92,7 +93,8 @@ def _described_file(command: TrainOptions, get_forkserver: GetForkserver) -> Pat
     """Finds or writes the spec file for options that say what to train, such as `--model`."""
     named = command.file
     options = command.draft
-    if named and named.exists() and read_spec_file(named).model.checkpoint and not options.model:
+    in_file = read_spec_file(named, current_keys) if named and named.exists() else None
+    if in_file and in_file.model.checkpoint and not options.model:
         raise UserError(
             f"{named} fine-tunes a model; give --model and --data for a new run, or resume "
             f"that one: p2pdiloco train {shlex.quote(str(named))}"
@@ -128,12 +130,12 @@ def _tuned_file(file: Path, options: DraftOptions) -> Path:
     That is `file` itself if the options change nothing. Otherwise it is a numbered copy with the
     options' values, which is written unless it exists.
     """
+    given = read_run_file(file)
     settings = options.tuning
     if not settings:
         return file
     replaced_ends = END_KEYS if options.names_an_end else ()
     replaced = [*replaced_ends, *excluded_columns(options.columns)]
-    given = read_spec_file(file)
     # A value of None clears the keys that conflict with the new end or columns.
     wanted = with_settings(given, dict.fromkeys(replaced) | settings)
     if wanted.data.completion_column not in (None, given.data.completion_column):
@@ -206,9 +208,9 @@ def _why_other(path: Path, options: DraftOptions) -> str | None:
 
 def _outdated(path: Path, named_directory: Path | None) -> _OutdatedRun | None:
     """Returns the file's run if it was signed with other data or another base than it names."""
+    draft = read_run_file(path)
     if not owner_key_path(path).exists():
         return None
-    draft = read_spec_file(path)
     directory, _ = directory_for(draft, read_owner(path), named_directory)
     if not (directory / SIGNED_SPEC_FILE).exists():
         return None
@@ -277,7 +279,7 @@ def _spec_in(path: Path) -> RunSpec | None:
     Raises UserError if an invalid file has an owner's key beside it.
     """
     try:
-        return read_spec_file(path)
+        return read_spec_file(path, current_keys)
     except UserError:
         if owner_key_path(path).exists() and path.exists():
             raise  # A mistake in an edited spec must not start a second run.
