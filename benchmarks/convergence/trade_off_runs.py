@@ -28,7 +28,8 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.network.client import Chunk, Unreachable
+from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
+from p2pdiloco_daemon.network.client import STREAM_IDLE_TIMEOUT_S, Chunk, Unreachable
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 WORKLOAD = TextWorkload(DENSE)
@@ -65,6 +66,15 @@ class FailingExchange(VirtualExchange):
             await self._network.respond(self.me, donor, self._network.weight_of(chunk.place))
             raise Unreachable(f"{donor}: connection reset")
         await super().fetch_chunk(donor, chunk)
+
+    async def stream(
+        self, peer: str, path: str, body: GrowingBody, idle_timeout_s: float = STREAM_IDLE_TIMEOUT_S
+    ) -> None:
+        """Leaves `body` empty if the stream is lost, so that the members below us lose it too."""
+        if self._fails():
+            await super().stream(peer, path, GrowingBody(body.num_bytes), idle_timeout_s)
+            raise Unreachable(f"{peer}: connection reset")
+        await super().stream(peer, path, body, idle_timeout_s)
 
     async def _pulled(self, peer: str, found: Payload | None, max_bytes: int) -> Payload:
         payload = await super()._pulled(peer, found, max_bytes)
