@@ -58,7 +58,9 @@ class Member:
         owner, spec_bytes = Identity.generate(), canonical_bytes(self.spec)
         signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
         address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
-        invite = make_invite(owner, signed.run_id, [address], time.time() + 600)
+        invite = make_invite(
+            owner, signed.run_id, [address], time.time() + 600, Identity.generate()
+        )
         open_directory(self.directory, invite).keep_spec(signed)
         for file in listed(self.spec):
             target = RunFiles.in_directory(self.directory).root / file.name

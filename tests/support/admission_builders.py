@@ -12,7 +12,7 @@ from p2pdiloco_bootstrap.membership.certificate import (
     make_certificate,
     make_grant,
 )
-from p2pdiloco_bootstrap.membership.gate import HELLO, VERDICT, Gate, pack, unpack
+from p2pdiloco_bootstrap.membership.gate import HELLO, VERDICT, Gate, pack, unpack, unpack_hello
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.storage.order_file import empty_log
 
@@ -58,7 +58,7 @@ def peer_of(gate: Gate) -> str:
 def meet(judge: Gate, caller: Gate) -> Refusal | None:
     """Makes a whole handshake, and returns what `judge` makes of `caller`."""
     sides = ((judge, caller), (caller, judge))
-    judged = [a.judge(peer_of(b), unpack(HELLO, pack(HELLO, b.hello()))) for a, b in sides]
+    judged = [a.judge(peer_of(b), unpack_hello(pack(HELLO, b.hello()))) for a, b in sides]
     for (a, b), (refusal, _), (_, verdict) in zip(sides, judged, judged[::-1], strict=True):
         if refusal is None:
             a.take_verdict(peer_of(b), unpack(VERDICT, pack(VERDICT, verdict)))

@@ -59,7 +59,7 @@ class SavedRun:
     def named(cls, name: str, strategy: str = "quorum", **tables: Any) -> "SavedRun":
         owner, tensors = Identity.generate(), (TensorLayout(name="w", shape=(8,)),)
         genesis = GenesisSpec(num_parameters=8, tensors=tensors, state_digests=("0" * 64,))
-        tables = {"end": {"tokens": END_TOKENS}, "security": {"members_only": True}} | tables
+        tables = {"end": {"tokens": END_TOKENS}} | tables
         draft = RunSpec(name=name, sync=SyncSpec(num_fragments=1, strategy=strategy), **tables)
         spec = canonical_bytes(draft.with_genesis(genesis))
         return cls(owner, SignedSpec(spec, owner.public_key, owner.sign(bytes_to_sign(spec))))

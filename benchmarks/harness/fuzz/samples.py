@@ -56,7 +56,16 @@ _NEWCOMER = certificate.make_certificate(RUN, _GRANT, INVITE_KEY, PEER)
 _COUNTERSIGNATURE = _NEWCOMER.countersign(BOOTSTRAP_PEER, NOW)
 _SPONSOR = certificate.bootstrap_peer_certificate(OWNER, RUN, BOOTSTRAP_PEER.peer_id)
 CERTIFICATES = (_NEWCOMER, _NEWCOMER.extended(_COUNTERSIGNATURE, _SPONSOR))
-HELLOS = tuple(gate.Hello(each.pack(), (1, 2)) for each in CERTIFICATES)
+HELLOS = tuple(
+    gate.Hello(
+        certificate=each.pack(),
+        protocol=wire.PROTOCOL_VERSION,
+        run=gate.HeldRun(RUN, 1),
+        orders=(1, 2),
+        revocations=3,
+    )
+    for each in CERTIFICATES
+)
 VERDICTS = (gate.Verdict(None, _COUNTERSIGNATURE, ORDERS), gate.Verdict("a revoked member"))
 
 _ATTESTATION = Attestation(DIGEST, 1000, bytes(64))
@@ -97,7 +106,7 @@ MESSAGES: tuple[wire.Message, ...] = (
 )
 
 DRAFTS = (
-    'name = "a"\n[sync]\nnum_fragments = 1\n[security]\nmembers_only = true\nrobust = true\n',
+    'name = "a"\n[sync]\nnum_fragments = 1\n[security]\nrobust = true\n',
     'name = "b"\n[sync]\nnum_fragments = 1\nstrategy = "gossip"\n[end]\ntokens = 1000000\n',
     'name = "c"\n[sync]\nnum_fragments = 1\n[rl]\n[inner]\nlearning_rate = 1e-3\n',
 )

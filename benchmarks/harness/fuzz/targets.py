@@ -122,8 +122,8 @@ def _gate() -> gate.Gate:
 
 
 def _hello(data: bytes) -> gate.Hello:
-    _gate().judge(samples.PEER, hello := gate.unpack(gate.HELLO, data))
-    return hello
+    _gate().judge(samples.PEER, gate.unpack_hello(data))
+    return gate.unpack(gate.HELLO, data)
 
 
 def _verdict(data: bytes) -> gate.Verdict:

@@ -135,7 +135,7 @@ class Host:
         self._distances = PeerDistances(control, options.round_trips)
         self._p2p = p2p
         self._handshakes = handshakes
-        self._session = new_session(self.open_stream, self.seek, options.throttle)
+        self._session = new_session(self.open_stream, self.seek, options.throttle, self.require_run)
         bootstraps = by_peer(options.bootstraps)
         relays = by_peer((*options.relays, *relay_addresses(options.bootstraps)))
         contacts = {contact.peer: contact.addresses for contact in options.contacts}
@@ -376,6 +376,11 @@ class Host:
         except (ConnectionError, asyncio.CancelledError):  # the caller may have timed out
             self.seek(peer)
             raise
+
+    async def require_run(self, peer: str) -> None:
+        """Raises ConnectionError unless a connected peer holds the spec of our run."""
+        if self._handshakes:
+            await self._handshakes.require(peer, in_run=True)
 
     def seek(self, peer: str) -> None:
         """Schedules a redial of a peer that did not answer, with backoff."""

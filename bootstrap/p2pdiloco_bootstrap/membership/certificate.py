@@ -47,12 +47,15 @@ class Refusal(enum.Enum):
 
     MISSING = "no certificate"
     MALFORMED = "a malformed certificate"
-    OTHER_RUN = "a certificate for another run"
+    OTHER_MEMBERSHIP = "a certificate for another run"
     COPIED = "the certificate of another peer"
     FORGED = "a certificate with a false signature"
     EXPIRED = "an expired invite"
     REVOKED_INVITE = "a revoked invite"
     REVOKED = "a revoked member"
+    OLDER = "an older version of p2pdiloco"
+    NEWER = "a newer version of p2pdiloco"
+    OTHER_RUN = "a member that does not hold this run's spec"
 
 
 class CertificateError(PeerError):
@@ -155,7 +158,7 @@ def check_certificate(certificate: Certificate, membership_id: str, owner: str, 
     `owner` is the owner's public key in hex.
     """
     if certificate.membership_id != membership_id:
-        raise CertificateError(Refusal.OTHER_RUN)
+        raise CertificateError(Refusal.OTHER_MEMBERSHIP)
     if certificate.credential.peer != peer:
         raise CertificateError(Refusal.COPIED)
     links = certificate.links

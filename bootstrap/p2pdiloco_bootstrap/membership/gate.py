@@ -1,4 +1,4 @@
-"""Decides which peers are admitted to a members-only run.
+"""Decides which peers are admitted, and which of them are in our run.
 
 Two peers each send a `Hello` with their certificate, and a `Verdict` on the other's.
 `libp2p/transport/handshake.py` carries these messages. A certificate's signatures are verified
@@ -11,6 +11,13 @@ makes its chain shorter.
 
 Revocations are among the owner's orders. Every peer keeps a log of those, and a handshake passes on
 those that the other peer lacks.
+
+A membership can have one run after another, so a hello also names the run whose spec its sender
+holds. Members that hold different specs, or none yet, are admitted, but share only the DHT, the
+spec, probes and revocations.
+
+Peers of different protocols refuse each other. So that they can tell why, every protocol keeps the
+keys of `Greeting`, the `refusal` of `Verdict`, and the limits of their sizes.
 """
 
 import time
@@ -20,7 +27,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgpack
 from pydantic import Field, TypeAdapter
@@ -31,6 +38,7 @@ from p2pdiloco.protocol.ids import Count, Sentence
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.orders import ORDERS_MAX, Order, OrderLog
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.membership.certificate import (
     CERTIFICATE_BYTES_MAX,
     LINKS_MAX,
@@ -45,7 +53,7 @@ from p2pdiloco_bootstrap.membership.certificate import (
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.visits import Visits
 
-HELLO_BYTES_MAX = CERTIFICATE_BYTES_MAX + 128
+HELLO_BYTES_MAX = CERTIFICATE_BYTES_MAX + 1024
 ORDERS_BYTES_MAX = 128 * 1024
 """The most bytes of missing orders in a verdict, which is a few hundred usual orders.
 
@@ -64,16 +72,40 @@ _UNSPONSORED = LINKS_MAX + 1
 It is longer than any real chain, so that comparing lengths prefers a sponsor to having none.
 """
 
+TOO_OLD = (
+    "its p2pdiloco is too old. Update it from where you got it, and start it again: "
+    "uv tool install --reinstall-package p2pdiloco SOURCE (with pipx: --force; with pip: --upgrade)"
+)
+"""The verdict on a peer of an older protocol. It names no source, since a user must not install
+what a peer suggests."""
+
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class Hello:
-    """The first message of a handshake, with the sender's packed certificate."""
+class HeldRun(NamedTuple):
+    """The run whose spec a peer holds."""
+
+    id: Annotated[str, Field(max_length=64)]
+    generation: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Greeting:
+    """The part of a `Hello` that is the same in every protocol."""
 
     certificate: bytes
+    protocol: Count = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hello(Greeting):
+    """The first message of a handshake."""
+
+    run: HeldRun | None
     orders: tuple[Count, Count]
     """The length and checksum of the sender's log of orders."""
+    revocations: Count
+    """The checksum of the revocations in that log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +113,7 @@ class Verdict:
     """The answer to a `Hello`.
 
     A member gets the orders that it lacks, so that even a node that is still fetching files knows
-    who is revoked. A revoked peer gets only the order that revokes it.
+    who is revoked. A member of another run gets only revocations, and a revoked peer only its own.
     """
 
     refusal: Sentence | None = None
@@ -89,6 +121,7 @@ class Verdict:
     orders: Annotated[tuple[Order, ...], Field(max_length=ORDERS_MAX)] = ()
 
 
+GREETING = TypeAdapter(Greeting)
 HELLO = TypeAdapter(Hello)
 VERDICT = TypeAdapter(Verdict)
 
@@ -102,6 +135,12 @@ def unpack(kind: TypeAdapter[T], data: bytes) -> T:
         return kind.validate_python(msgpack.unpackb(data))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise PeerError(f"not a message of admission: {type(error).__name__}") from error
+
+
+def unpack_hello(data: bytes) -> Greeting:
+    """Returns the `Hello` of a peer of our protocol, and only the `Greeting` of any other."""
+    greeting = unpack(GREETING, data)
+    return unpack(HELLO, data) if greeting.protocol == PROTOCOL_VERSION else greeting
 
 
 class Gate:
@@ -119,6 +158,13 @@ class Gate:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.certificate = certificate
+        self.run: HeldRun | None = None
+        """The run whose spec we hold; see `hold`."""
+        self.runs: dict[str, HeldRun | None] = {}
+        """The run that each peer of our protocol has named in its last hello."""
+        self.owners_protocol = PROTOCOL_VERSION
+        """The protocol of the owner's peer that we have met last."""
+        self.has_met_newer_protocol = False
         self.certificates: OrderedDict[str, Certificate] = OrderedDict()
         """The verified certificates of the peers that were admitted at some time.
 
@@ -128,7 +174,7 @@ class Gate:
         """The number of refused requests, by reason."""
         self.refusals_by_peer: Counter[str] = Counter()
         self.refused_invites: dict[str, tuple[str, Refusal]] = {}
-        """The last peer that was refused with each invite, and why.
+        """The last peer that was refused with each invite, and why, until that peer is admitted.
 
         Only invites that the owner has signed get here, so strangers cannot fill it.
         """
@@ -148,10 +194,18 @@ class Gate:
         self._clock = clock
         self._verified = lru_cache(CERTIFICATES_KEPT)(self._verify)
 
+    def hold(self, run: HeldRun) -> None:
+        """Names this run in all further handshakes, and lets the log take its orders."""
+        self.run = run
+        self._orders.run_id = run.id
+
     def admits(self, peer: str) -> bool:
-        """Whether the peer has shown a certificate that is valid now."""
-        certificate = self.certificates.get(peer)
-        return certificate is not None and self.refusal_of(certificate) is None
+        """Whether the peer speaks our protocol, and has shown a certificate that is valid now."""
+        return peer in self.runs and self.refusal_of(self.certificates[peer]) is None
+
+    def shares_run(self, peer: str) -> bool:
+        """Whether the peer is admitted, and holds the same spec as we do."""
+        return self.admits(peer) and self.runs[peer] == self.run
 
     def credential_of(self, peer: str) -> Credential | None:
         certificate = self.certificates.get(peer)
@@ -205,9 +259,16 @@ class Gate:
     # ---------------------------------------------------------------- the handshake
 
     def hello(self) -> Hello:
-        return Hello(self.certificate.pack(), (len(self._orders.orders), self._orders.checksum))
+        log = self._orders
+        return Hello(
+            certificate=self.certificate.pack(),
+            protocol=PROTOCOL_VERSION,
+            run=self.run,
+            orders=(len(log.orders), log.checksum),
+            revocations=log.revocations_checksum,
+        )
 
-    def judge(self, peer: str, hello: Hello) -> tuple[Refusal | None, Verdict]:
+    def judge(self, peer: str, hello: Greeting) -> tuple[Refusal | None, Verdict]:
         """Admits or refuses the authenticated `peer`. Returns any refusal, and the verdict to
         send."""
         try:
@@ -219,11 +280,19 @@ class Gate:
             self.refused_invites[certificate.invite] = peer, refusal
             order = self._orders.revocation_of(peer, certificate.invite)
             return refusal, Verdict(refusal.value, orders=(order,) if order else ())
+        if certificate.credential.is_owners:
+            self.owners_protocol = hello.protocol
+        if not isinstance(hello, Hello):
+            return self._refuse_protocol(peer, certificate.invite, hello.protocol)
+        if self.refused_invites.get(certificate.invite, ("",))[0] == peer:
+            del self.refused_invites[certificate.invite]
+        self.runs[peer] = hello.run
         self.certificates[peer] = certificate
         self.certificates.move_to_end(peer)
         if len(self.certificates) > CERTIFICATES_KEPT:
-            self.certificates.popitem(last=False)
-        return None, Verdict(None, self._countersign(certificate), self._missing(*hello.orders))
+            dropped, _ = self.certificates.popitem(last=False)
+            self.runs.pop(dropped, None)
+        return None, Verdict(None, self._countersign(certificate), _fitting(self._missing(hello)))
 
     def take_verdict(self, peer: str, verdict: Verdict) -> None:
         """Handles the verdict on our own certificate, from a member that we have just admitted."""
@@ -237,6 +306,15 @@ class Gate:
             offered = self.certificate.extended(verdict.countersignature, self.certificates[peer])
             with suppress(CertificateError):
                 self.certificate = self._verified(self._identity.peer_id, offered.pack())
+
+    def _refuse_protocol(self, peer: str, invite: str, protocol: int) -> tuple[Refusal, Verdict]:
+        """Refuses a member that speaks another protocol."""
+        is_newer = protocol > PROTOCOL_VERSION
+        refusal = Refusal.NEWER if is_newer else Refusal.OLDER
+        self.has_met_newer_protocol |= is_newer
+        self.runs.pop(peer, None)
+        self.refused_invites[invite] = peer, refusal
+        return refusal, Verdict(refusal.value if is_newer else TOO_OLD)
 
     def _judge_visitor(self, peer: str, packed: bytes) -> Refusal | None:
         try:
@@ -276,18 +354,28 @@ class Gate:
             self._identity, certificate.admitted_at or int(self._clock())
         )
 
-    def _missing(self, length: int, checksum: int) -> tuple[Order, ...]:
-        """Returns the orders that a peer with this log lacks, as many as fit into a verdict."""
+    def _missing(self, hello: Hello) -> Sequence[Order]:
+        """Returns the orders that the sender lacks, and that hold in its run."""
+        if hello.run != self.run:
+            has_all = hello.revocations == self._orders.revocations_checksum
+            # The newest come first, since no heartbeats bring those that do not fit.
+            return () if has_all else [o for o in reversed(self._orders.orders) if o.is_revocation]
+        length, checksum = hello.orders
         missing = self._orders.after(length, checksum)
         if missing is None:
             # The peer's log is not the start of ours. If it is longer, the peer is probably ahead
             # of us and needs nothing. Otherwise we cannot tell what it lacks, and send all we have.
             is_longer = length > len(self._orders.orders)
             missing = () if is_longer else self._orders.orders
-        sizes = accumulate(len(order.pack()) for order in missing)
-        return tuple(o for o, size in zip(missing, sizes, strict=True) if size <= ORDERS_BYTES_MAX)
+        return missing
 
     def _add_orders(self, orders: Sequence[Order]) -> None:
         for order in orders:
             with suppress(PeerError):  # An order that is not signed for us is ignored.
                 self._orders.add(order)
+
+
+def _fitting(orders: Sequence[Order]) -> tuple[Order, ...]:
+    """Returns as many of the orders as fit into a verdict."""
+    sizes = accumulate(len(order.pack()) for order in orders)
+    return tuple(o for o, size in zip(orders, sizes, strict=True) if size <= ORDERS_BYTES_MAX)

@@ -1,21 +1,20 @@
 """Invites: one line of text that lets a stranger find and check a run.
 
-`p2pdiloco:` + base64url(msgpack [body, signature] + checksum). The body names the run, addresses of
-peers to start from, the owner's public key and an expiry; the owner signs it. The checksum adds
-nothing to security: it tells "damaged on the way" (copy it again) from "not made by this owner".
+`p2pdiloco:` + base64url(msgpack [body, signature] + checksum). The body names the membership,
+addresses of peers to start from, the owner's public key and an expiry; the owner signs it. The
+checksum adds nothing to security: it tells "damaged on the way" (copy it again) from "not made by
+this owner".
 
-An invite to an open run has version 1, and one to a members-only run has version 2. The latter also
-holds a private key and the owner's signed grant for that key. From these a joiner makes the
-certificate that it shows to peers (see `certificate`), so peers never see the invite.
+The body also holds a private key and the owner's signed grant for that key. From these a joiner
+makes the certificate that it shows to peers (see `certificate`), so peers never see the invite.
 
-The body may name the relays at which the run's tunnels meet. Releases up to 0.5.0 ignore them. It
-may also name the person that the invite is for, and a few members as `contacts`, which releases up
-to 0.6.0 ignore.
+The body may name the relays at which the run's tunnels meet, the person that the invite is for, and
+a few members as `contacts`. Unknown keys are ignored.
 """
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgpack
@@ -45,8 +44,8 @@ BOOTSTRAPS_MAX = 16
 _MENTION = re.compile(r"p2pdiloco\s*(?::|%3A)", re.IGNORECASE)
 """Matches `PREFIX`, also in another case, with white space before the colon, or URL-encoded."""
 
-_OPEN_VERSION = 1
-_KEYED_VERSION = 2
+_VERSION = 2
+_OTHER_VERSION = "this invite was made by another version of p2pdiloco"
 _SIGNED_PREFIX = b"p2pdiloco invite\0"
 """The prefix of the signed bytes, so that the signature is valid for nothing but an invite."""
 
@@ -62,9 +61,9 @@ class Invite:
     """The multiaddrs of the peers to start from, each ending in `/p2p/PEER`."""
     expires_at: int
     """The time of expiry, in seconds since 1970."""
-    grant: Grant | None = None
-    """The owner's signature for the invite's key, or None for a run that is open to anybody."""
-    secret: bytes = field(default=b"", repr=False)
+    grant: Grant
+    """The owner's signature for the invite's key."""
+    secret: bytes = field(repr=False)
     """The invite's private key, with which a joiner signs its own credential."""
     relays: tuple[str, ...] = ()
     """The relays at which the run's tunnels meet; see `relay_urls`."""
@@ -72,10 +71,8 @@ class Invite:
     """The name that a joining node takes, unless its user chooses another."""
     contacts: tuple[Contact, ...] = ()
 
-    def certificate_for(self, peer: str) -> Certificate | None:
-        """Returns a newcomer's certificate for `peer`, or None if the run is open to anybody."""
-        if self.grant is None:
-            return None
+    def certificate_for(self, peer: str) -> Certificate:
+        """Returns a newcomer's certificate for `peer`."""
         return make_certificate(
             self.membership_id, self.grant, Identity.from_secret(self.secret), peer
         )
@@ -93,23 +90,26 @@ def make_invite(
     membership_id: str,
     bootstraps: Sequence[str],
     expires_at: float,
-    key: Identity | None = None,
+    key: Identity,
     relays: Sequence[str] = (),
     invitee: str | None = None,
     contacts: Sequence[Contact] = (),
 ) -> str:
-    """Returns an invite to a membership, signed by its owner. A members-only run needs a `key`.
+    """Returns an invite to a membership, signed by its owner.
 
     `key` is the invite's own key pair. Its private half is written into the invite.
     """
     if not 1 <= len(bootstraps) <= BOOTSTRAPS_MAX:
         raise ValueError(f"an invite names 1 to {BOOTSTRAPS_MAX} addresses, got {len(bootstraps)}")
+    grant = make_grant(owner, membership_id, key.public_key, int(expires_at))
     fields = {
-        "version": _KEYED_VERSION if key else _OPEN_VERSION,
+        "version": _VERSION,
         "run": membership_id,
         "owner": bytes.fromhex(owner.public_key),
         "bootstraps": list(bootstraps),
         "expires": int(expires_at),
+        "secret": key.secret,
+        "grant": grant.signature,
     }
     if relays:
         fields["relays"] = list(relays)
@@ -117,9 +117,6 @@ def make_invite(
         fields["invitee"] = invitee
     if contacts:
         fields["contacts"] = list(contacts)
-    if key:
-        grant = make_grant(owner, membership_id, key.public_key, int(expires_at))
-        fields |= {"secret": key.secret, "grant": grant.signature}
     body = msgpack.packb(fields)
     packed = msgpack.packb([body, owner.sign(_SIGNED_PREFIX + body)])
     return PREFIX + tokens.encode(packed)
@@ -189,40 +186,39 @@ def find_invite(text: str) -> str:
 
 def _invite_of(body: bytes) -> Invite:
     match unpack_or_none(body):
-        case {"version": int(version)} if version not in (_OPEN_VERSION, _KEYED_VERSION):
-            raise _from_another_version(
-                f"has version {version}, this program reads up to {_KEYED_VERSION}"
+        case {"version": int(version)} if version < _VERSION:
+            raise UserError(
+                f"{_OTHER_VERSION}: it has version {version}, this program reads {_VERSION}; ask "
+                "the run's owner to update, and for a new invite"
             )
+        case {"version": int(version)} if version > _VERSION:
+            raise _from_another_version(f"has version {version}, this program reads {_VERSION}")
         case {
             "run": str(membership_id),
             "owner": bytes(owner),
             "bootstraps": [*bootstraps],
             "expires": int(expires_at),
+            "secret": bytes(secret),
+            "grant": bytes(signature),
             **rest,
-        } if 1 <= len(bootstraps) <= BOOTSTRAPS_MAX and len(owner) == 32:
-            invite = Invite(
+        } if (
+            1 <= len(bootstraps) <= BOOTSTRAPS_MAX
+            and 0 <= expires_at <= NEVER
+            # The lengths are those of Ed25519 keys and signatures.
+            and (len(owner), len(secret), len(signature)) == (32, 32, 64)
+        ):
+            return Invite(
                 membership_id=membership_id,
                 owner=owner.hex(),
                 bootstraps=tuple(str(address) for address in bootstraps),
                 expires_at=expires_at,
+                grant=Grant(Identity.from_secret(secret).public_key, expires_at, signature),
+                secret=secret,
                 relays=known_relay_names(rest.get("relays")),
                 invitee=valid_name(rest.get("invitee")),
                 contacts=valid_contacts(rest.get("contacts")),
             )
-            return _with_key(invite, rest) if rest.get("version") == _KEYED_VERSION else invite
     raise _from_another_version("lacks fields that this program needs")
-
-
-def _with_key(invite: Invite, fields: object) -> Invite:
-    """Adds the private key and the grant from the fields of a members-only invite."""
-    match fields:
-        case {"secret": bytes(secret), "grant": bytes(signature)} if (
-            # The lengths are those of an Ed25519 key and signature.
-            len(secret) == 32 and len(signature) == 64 and 0 <= invite.expires_at <= NEVER
-        ):
-            grant = Grant(Identity.from_secret(secret).public_key, invite.expires_at, signature)
-            return replace(invite, grant=grant, secret=secret)
-    raise _from_another_version("lacks the key that this program needs")
 
 
 def unpack_or_none(buffer: object) -> Any:
@@ -242,7 +238,7 @@ def _damaged() -> UserError:
 
 def _from_another_version(problem: str) -> OutdatedError:
     return OutdatedError(
-        f"this invite was made by another version of p2pdiloco: it {problem}; "
+        f"{_OTHER_VERSION}: it {problem}; "
         "update p2pdiloco here, or ask the run's owner to update and invite again"
     )
 

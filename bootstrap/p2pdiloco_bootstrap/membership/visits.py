@@ -17,7 +17,8 @@ VISIT_HEADER = "X-Visitor"
 
 An empty one is refused, but the refusal still shows the visitor this peer's time.
 """
-PATHS = frozenset({"/v1/spec", "/v1/probe"})
+PATHS_WITHOUT_RUN = frozenset({"/v1/spec", "/v1/probe"})
+"""The only paths for a visitor, and for a member that does not hold the run's spec."""
 REFUSED = "members only; refused: "
 
 VISIT_S = 45.0
@@ -52,7 +53,7 @@ class Visits:
         refusal = self._refusal(peer, request.headers[VISIT_HEADER])
         if refusal:
             return _refusing(f"{REFUSED}{refusal.value}")
-        if request.path not in PATHS:
+        if request.path not in PATHS_WITHOUT_RUN:
             return _refusing("a visitor gets the spec and the probe only")
         self._ends_at[peer] = self._clock() + VISIT_S
         self._ends_at.move_to_end(peer)

@@ -4,13 +4,10 @@ import argparse
 import re
 import sys
 import time
-from collections.abc import Sequence
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.membership.contacts import ADDRESSES_PER_CONTACT, Contact
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
-from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, SHARED_INVITE
 from p2pdiloco_daemon.owner.install_line import find_own_source
 
@@ -51,18 +48,14 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
-    if arguments.name and not owned.spec.security.members_only:
-        raise UserError(
-            f"the run {owned.spec.name} is open to anybody who knows an address, so its invites "
-            "are all alike; leave out --name"
-        )
-    is_old = not owned.spec.features.reads_contacts
-    addresses = addresses_to_invite_to(owned.members(), owned.files.contacts() if is_old else ())
+    addresses = owned.members().addresses[:BOOTSTRAPS_MAX]
+    if not addresses:
+        raise UserError("the bootstrap peer's address is unknown; run `p2pdiloco bootstrap` first")
     expires_at = int(time.time() + arguments.expires)
     text, entry = owned.files.invite(owned.owner, addresses, expires_at, arguments.name)
     until = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(expires_at))
-    what = f"invite {entry.label}" if entry else "invite"
-    print(f"{what} to the run {owned.spec.name}, good until {until}:", file=sys.stderr, flush=True)
+    heading = f"invite {entry.label} to the run {owned.spec.name}, good until {until}:"
+    print(heading, file=sys.stderr, flush=True)
     print(text, flush=True)
     source = find_own_source()
     notes = source.notes(is_script=bool(owned.spec.model.module))
@@ -76,21 +69,6 @@ def run(arguments: argparse.Namespace) -> int:
     if owned.members().is_finished or owned.files.orders().has_finish:
         print("the run has ended, so a newcomer only fetches the final model", file=sys.stderr)
     return 0
-
-
-def addresses_to_invite_to(known: MembersFile, members: Sequence[Contact]) -> list[str]:
-    """Returns the bootstrap peer's addresses, and those of `members`.
-
-    Releases up to 0.6.0 ignore an invite's contacts, so their runs list them here too.
-    """
-    if not known.addresses:
-        raise UserError("the bootstrap peer's address is unknown; run `p2pdiloco bootstrap` first")
-    others = [
-        f"{at}/p2p/{each.peer}"
-        for each in members
-        for at in known.direct_addresses_of(each.peer)[:ADDRESSES_PER_CONTACT]
-    ]
-    return [*known.addresses, *others][:BOOTSTRAPS_MAX]
 
 
 def lifetime_s(text: str) -> float:

@@ -58,7 +58,6 @@ def listing_of(owned: OwnedRun) -> JsonObject:
     members = [each for each in known.members if each.is_member]
     return {
         "run": {"name": owned.spec.name, "id": owned.files.signed.run_id},
-        "members_only": owned.spec.security.members_only,
         "is_bootstrap_peer_running": is_current(known),
         "has_bootstrap_peer_left": not known.is_running,
         "follows_merges": bool(known.versions),
@@ -223,8 +222,6 @@ def _notes(listing: JsonObject, now: float) -> list[str]:
     refused = listing["strangers_requests_refused"]
     if refused:
         notes.append(f"the bootstrap peer has refused {plural(refused, 'request')} of strangers")
-    if not listing["members_only"]:
-        notes.append("this run is open to anybody who knows an address")
     if not listing["is_bootstrap_peer_running"]:
         at = listing["written_at"]
         since = f"; this is what it knew {UNITS['ago'](max(1, now - at))}" if at else ""

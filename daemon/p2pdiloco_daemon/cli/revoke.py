@@ -43,11 +43,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key)
-    if not owned.spec.security.members_only:
-        raise UserError(
-            f"the run {owned.spec.name} is open to anybody who knows an address, so nobody can be "
-            "shut out; export its model and start a new run from that"
-        )
     with owned.files.locked():
         known = owned.members()
         log = owned.files.orders()
@@ -83,7 +78,7 @@ def _find(
     """
     if text.startswith(PREFIX):
         invite = read_invite(text)
-        if invite.membership_id != owned.files.signed.membership_id or invite.grant is None:
+        if invite.membership_id != owned.files.signed.membership_id:
             raise UserError(f"this is not an invite to the run {owned.spec.name}")
         return {invite.grant.invite}
     is_id = len(text) >= ID_CHARS

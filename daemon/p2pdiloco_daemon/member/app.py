@@ -20,14 +20,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol.events import SealFound
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.peer_api import add_files
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.member.context import NodeContext, bootstrap_peers, find_spec, node_context
+from p2pdiloco_daemon.member.context import NodeContext, find_spec, node_context
+from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.member.handover import InheritedFds
@@ -46,7 +47,6 @@ from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
 from p2pdiloco_daemon.status.progress_line import losses_of, send_losses, show_progress
 from p2pdiloco_daemon.status.results import result_lines
 from p2pdiloco_daemon.status.samples import general_lines, sample_lines
-from p2pdiloco_daemon.storage.admission import NEEDS_INVITE
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.awake import keeping_awake
@@ -117,9 +117,6 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
         ):
             signed = await _until_stopped(find_spec(context), context.stop)
             if signed:
-                # The gate checks peers' certificates. A node without a certificate has no gate.
-                if signed.spec.security.members_only and context.gate is None:
-                    raise UserError(f"{options.directory} has lost its certificate; {NEEDS_INVITE}")
                 require_suitable(options, signed.spec)
                 require_attachable(signed.spec, options.compute, has_data=bool(options.flags.data))
                 trained = what_is_trained(signed.spec)

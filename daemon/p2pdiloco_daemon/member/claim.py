@@ -250,7 +250,7 @@ def _check_before_takeover(options: JoinOptions, machine: Machine) -> None:
     _require_ports(options, _ports_of_running_node(node_dir))
     if options.new_key:
         orders = load_revocations(directory, node_dir.membership_id, node_dir.owner)
-        require_new_key_admitted(directory, options.invite, orders)
+        require_new_key_admitted(options.invite, orders)
     _record_at_join(load_kept(directory).record, options, machine)  # It refuses invalid limits.
 
 

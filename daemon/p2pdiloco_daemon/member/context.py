@@ -4,35 +4,32 @@ These parts are the node's key, its status page and its network.
 """
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 
-from p2pdiloco.errors import PeerError
+from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
-from p2pdiloco_bootstrap.membership.addresses import split_peer
-from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.member.current_spec import RETRY_S, SpecSource
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
 from p2pdiloco_daemon.member.options import NodeOptions
-from p2pdiloco_daemon.network.client import Exchange, ExchangeError
+from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import running_network
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.findings import Cause
-from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
-from p2pdiloco_daemon.storage.order_file import add_saved_orders, empty_log
+from p2pdiloco_daemon.storage.order_file import add_saved_orders, load_revocations
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import PeerContext
 from p2pdiloco_daemon.training.learner.supervision.lending import Lender, lending
@@ -42,19 +39,9 @@ from p2pdiloco_daemon.training.learner.supervision.listener import (
 )
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
-from p2pdiloco_daemon.training.shell.interface import Expected
 from p2pdiloco_daemon.training.shell.periodic import SettleRequest
 from p2pdiloco_daemon.training.shell.pressure import ServedLog
 from p2pdiloco_daemon.training.sibling import SiblingLink
-
-SPEC_RETRY_S = 2.0
-
-logger = logging.getLogger(__name__)
-
-_NO_SPEC = (
-    "the run's settings cannot be fetched from any peer (%s); trying again. %s If the run is up, "
-    "`p2pdiloco doctor` looks for the cause"
-)
 
 _DROPS_MERGES = (
     "The disk is full, so the node drops any merges that it could not save, and an export from "
@@ -69,6 +56,7 @@ class NodeContext(PeerContext):
 
     options: NodeOptions
     control: Controller
+    specs: SpecSource
     settle: SettleRequest
     served: ServedLog
     completions: Completions
@@ -99,12 +87,12 @@ async def node_context(
         lender = await stack.enter_async_context(opening)
         node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.flags.via))
         identity = Identity.load_or_create(node_dir.identity_path)
-        saved = await asyncio.to_thread(node_dir.spec)
-        orders = empty_log(node_dir.membership_id, node_dir.owner, saved.run_id if saved else None)
-        await asyncio.to_thread(add_saved_orders, orders, node_dir.directory)
+        orders = load_revocations(node_dir.directory, node_dir.membership_id, node_dir.owner)
         gate = open_gate(node_dir, identity, None, orders)
-        if gate:
-            await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
+        saved = await asyncio.to_thread(node_dir.spec)
+        if saved:
+            _enter_run(saved, gate, orders, node_dir)
+        await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
         name = control.state.record.name
         status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
         traffic = status.traffic
@@ -141,6 +129,9 @@ async def node_context(
         status.network = network
         control.follow(network)
         network.new_key_advice = await asyncio.to_thread(new_key_advice, node_dir.directory)
+        exchange = Exchange(network.session, traffic)
+        specs = SpecSource(node_dir, gate, network, exchange)
+        await stack.enter_async_context(specs.watching(stop.set))
         yield NodeContext(
             options=options,
             control=control,
@@ -149,7 +140,8 @@ async def node_context(
             orders=orders,
             gate=gate,
             network=network,
-            exchange=Exchange(network.session, traffic),
+            exchange=exchange,
+            specs=specs,
             traffic=traffic,
             status=status,
             settle=settle,
@@ -164,43 +156,25 @@ async def node_context(
 async def find_spec(context: NodeContext) -> SignedSpec:
     """Reads the spec from the directory, or else asks peers until one has it."""
     node_dir = context.node_dir
-    exchange = context.exchange
     status = context.status
     saved = node_dir.spec()
     if saved:
         return saved
-    has_warned = False
-    while True:
-        peers = dict.fromkeys(bootstrap_peers(node_dir))
-        host = context.network.host
-        if host:
-            with suppress(*Expected):
-                members = await Discovery(host, node_dir.membership_id).members()
-                peers |= dict.fromkeys(member.peer for member in members)
-        connected = await context.network.routes()
-        for peer in sorted(peers, key=lambda peer: peer not in connected):
-            try:
-                signed = node_dir.checked(await exchange.spec(peer))
-            except (ExchangeError, PeerError) as error:
-                status.no_spec = str(error)
-            else:
-                node_dir.keep_spec(signed)
-                status.no_spec = None
-                status.spec = signed.spec
-                status.run_id = signed.run_id
-                assert context.orders
-                context.orders.run_id = signed.run_id
-                add_saved_orders(context.orders, node_dir.directory)
-                return signed
-        if not has_warned:
-            logger.warning(_NO_SPEC, status.no_spec, HOW_TO_GET_IN)
-            has_warned = True
-        await asyncio.sleep(SPEC_RETRY_S)
+    while (signed := await context.specs.ask_everybody()) is None:
+        status.no_spec = context.specs.problem
+        await asyncio.sleep(RETRY_S)
+    node_dir.keep_spec(signed)
+    _enter_run(signed, context.gate, context.orders, node_dir)
+    status.no_spec = None
+    status.spec = signed.spec
+    status.run_id = signed.run_id
+    return signed
 
 
-def bootstrap_peers(node_dir: NodeDirectory) -> list[str]:
-    """Returns the ids of the run's bootstrap peers, without duplicates."""
-    return list(dict.fromkeys(split_peer(address)[1] for address in node_dir.bootstraps))
+def _enter_run(signed: SignedSpec, gate: Gate, orders: OrderLog, node_dir: NodeDirectory) -> None:
+    """Names the run to other peers, and adds its saved orders to the revocations."""
+    gate.hold(HeldRun(signed.run_id, signed.generation))
+    add_saved_orders(orders, node_dir.directory)
 
 
 async def act_and_warn(
@@ -248,7 +222,7 @@ async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncItera
 
 
 def _host_options(
-    options: NodeOptions, node_dir: NodeDirectory, gate: Gate | None, traffic: Traffic
+    options: NodeOptions, node_dir: NodeDirectory, gate: Gate, traffic: Traffic
 ) -> HostOptions:
     """Returns the options of the libp2p host.
 

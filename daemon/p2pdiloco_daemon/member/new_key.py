@@ -13,7 +13,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.storage.directories import is_owners
 from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, NODE_FILE
+from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 
 _FILES_OF_A_KEY = (NODE_FILE, "inner.safetensors", IDENTITY_FILE)
@@ -26,8 +26,6 @@ def new_key_advice(directory: Path) -> str:
     if is_owners(directory):
         return "Run `train` on one machine only, and `p2pdiloco join INVITE` on the other"
     options = f"--new-key --dir {shlex.quote(str(directory.absolute()))}"
-    if not (directory / CERTIFICATE_FILE).exists():
-        return f"To train on both, run: p2pdiloco join {options}"
     return f"To train on both, run this with your invite: p2pdiloco join INVITE {options}"
 
 
@@ -36,22 +34,20 @@ def discard_key(directory: Path, invite_text: str | None, orders: OrderLog) -> N
 
     Raises UserError, and removes nothing, if the run would not admit a new key.
     """
-    require_new_key_admitted(directory, invite_text, orders)
+    require_new_key_admitted(invite_text, orders)
     for name in _FILES_OF_A_KEY:
         with disk_access(directory / name):
             (directory / name).unlink(missing_ok=True)
 
 
-def require_new_key_admitted(directory: Path, invite_text: str | None, orders: OrderLog) -> None:
-    """Raises UserError if the directory's run would not admit a new key. This blocks."""
-    if not (directory / CERTIFICATE_FILE).exists():
-        return
-    invite = read_invite(invite_text) if invite_text else None
-    if invite is None or invite.grant is None:
+def require_new_key_admitted(invite_text: str | None, orders: OrderLog) -> None:
+    """Raises UserError if the run would not admit a new key."""
+    if not invite_text:
         raise UserError(
-            "--new-key needs an invite, because this run admits members only; add the one with "
+            "--new-key needs an invite, because a new key is a new member; add the one with "
             "which you joined, or ask the run's owner for a new one"
         )
+    invite = read_invite(invite_text)
     invite.require_unexpired(time.time())
     if orders.revocation_of(Identity.generate().peer_id, invite.grant.invite):
         raise UserError("the owner has revoked this invite; ask for a new one")

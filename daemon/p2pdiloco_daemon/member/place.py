@@ -26,12 +26,9 @@ def place_for_member(invite: Invite) -> Path:
     earlier one, so the next choice is a stopped or finished node, and the last is a new directory.
 
     If `train` has a node of this run here, a new invite belongs to another person, and so takes
-    over no node. The invites of a run that is open to anybody are all alike, and share one
-    directory.
+    over no node.
     """
     candidates = (path for path in node_directories(invite.membership_id) if not is_owners(path))
-    if invite.grant is None:
-        return next(candidates)
     for path in used_node_directories(invite.membership_id):
         if _invite_in(path) == invite.grant.invite and not is_owners(path):
             return path

@@ -21,6 +21,7 @@ from typing import Any
 
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, body_rate
 from p2pdiloco.errors import NetworkError, UserError
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.nat.reach import PeerPath
@@ -31,6 +32,7 @@ from p2pdiloco_bootstrap.membership.addresses import only_relayed, relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.key_use import KeyUse, advice_on_twin
 from p2pdiloco_daemon.network.audience import newcomers_audience
+from p2pdiloco_daemon.network.other_protocols import OWNER_MUST_UPDATE, warn_of_other_protocols
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 HEALTHY_S = 60.0
@@ -135,7 +137,9 @@ class Network:
         self._online = asyncio.Event()
         """Cleared while no host may run."""
         self._online.set()
-        self.session = new_session(self._open_stream, self._on_silence, self._throttle)
+        self.session = new_session(
+            self._open_stream, self._on_silence, self._throttle, self._require_run
+        )
         self.restarts = 0
         self.key_use = KeyUse()
         self.key_use.on_twin = self._on_twin
@@ -151,7 +155,7 @@ class Network:
         self._options = options
         self._current: _HostSession | None = None
         self._gate: Gate | None = None
-        """Checks the peers' certificates, and knows who has refused ours. An open run has none."""
+        """Checks the peers' certificates, and knows who has refused ours."""
         self._work: Work | None = None
         self._opened = asyncio.Event()
         """Set once the first host is up. From then on, a failed start is tried again."""
@@ -222,6 +226,8 @@ class Network:
 
     def isolation_reason(self) -> str | None:
         """Returns why members refuse this node, or why no bootstrap peer is connected, or None."""
+        if self._gate and self._gate.owners_protocol < PROTOCOL_VERSION:
+            return OWNER_MUST_UPDATE
         if self._gate and self._gate.complaint:
             return self._gate.complaint
         bootstraps = self._current.host.bootstraps() if self._current else ()
@@ -384,6 +390,7 @@ class Network:
         async with asyncio.TaskGroup() as tasks:
             self._current = current = _HostSession(host, tasks, may_relay)
             watching = current.run(host.watch(), "p2pd")
+            warning = self._gate and current.run(warn_of_other_protocols(self._gate), "protocols")
             if self._work:
                 self._start_work(current)
             if self._outage:
@@ -395,7 +402,7 @@ class Network:
                 return await current.ended
             finally:
                 self._current = None
-                for task in (watching, current.working):
+                for task in (watching, warning, current.working):
                     if task:
                         task.cancel()
 
@@ -404,9 +411,15 @@ class Network:
         current.working = current.run(self._work(current.host), "on the network")
 
     async def _open_stream(self, peer: str) -> Stream:
+        return await self._running_host().open_stream(peer)
+
+    async def _require_run(self, peer: str) -> None:
+        await self._running_host().require_run(peer)
+
+    def _running_host(self) -> Host:
         if self._current is None:
             raise ConnectionError("the network process p2pd is being started again")
-        return await self._current.host.open_stream(peer)
+        return self._current.host
 
     def _on_silence(self, peer: str) -> None:
         """Has a peer dialled again after a stream to it has ended without a byte."""

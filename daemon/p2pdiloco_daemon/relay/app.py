@@ -8,7 +8,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,9 +23,9 @@ from p2pdiloco_daemon.network.capacity import measure_capacity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import Work, running_network
 from p2pdiloco_daemon.network.relay_claims import answer_claims
-from p2pdiloco_daemon.relay.directory import RelaySettings, join_run, relay_gate
+from p2pdiloco_daemon.relay.directory import RelaySettings, join_run, relay_gate, served_run
 from p2pdiloco_daemon.storage.admission import keeping_membership
-from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, NodeDirectory, joined_run
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, NodeDirectory
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 
@@ -64,7 +64,7 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
         upnp=settings.upnp,
         tunnel=settings.tunnel,
     )
-    while (run := await asyncio.to_thread(joined_run, directory)) is None:
+    while (run := await asyncio.to_thread(served_run, directory)) is None:
         claimed = asyncio.Event()
         await _run_host(options, partial(_wait_for_claim, directory, say, claimed), claimed)
     ended = asyncio.Event()
@@ -77,9 +77,7 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
         reachability="public",
         gate=gate,
     )
-    async with AsyncExitStack() as stack:
-        if gate:
-            await stack.enter_async_context(keeping_membership(gate, directory, ended.set))
+    async with keeping_membership(gate, directory, ended.set):
         await _run_host(options, partial(_relay, run, say), ended)
 
 

@@ -19,6 +19,7 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse
 from p2pdiloco_daemon.storage.admission import open_gate
 from p2pdiloco_daemon.storage.files import lock_directory, read_small, write_whole
+from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
     JOIN_FILE,
@@ -97,21 +98,26 @@ def _join_run(directory: Path, text: str) -> None:
             f"this relay serves another run, {served.membership_id[:16]}; start one for this run "
             "with `p2pdiloco relay --dir FOLDER`, and another --port if both are to run"
         )
-    # The certificate comes first: a run without one would be taken to be open to anybody.
+    # The certificate comes first, so that a refused invite leaves the relay unclaimed.
     relay_gate(
         NodeDirectory(directory, invite.membership_id, invite.owner, invite.bootstraps), text
     )
     open_directory(directory, text)
 
 
+def served_run(directory: Path) -> NodeDirectory | None:
+    """Returns the run that the relay is a member of, or None if it waits for a claim."""
+    return joined_run(directory) if (directory / CERTIFICATE_FILE).exists() else None
+
+
 def relay_identity(directory: Path) -> Identity:
     return Identity.load_or_create(directory / IDENTITY_FILE)
 
 
-def relay_gate(run: NodeDirectory, invite: str | None = None) -> Gate | None:
-    """Returns the relay's admission gate, or None for a run that is open to anybody.
+def relay_gate(run: NodeDirectory, invite: str | None = None) -> Gate:
+    """Returns the relay's admission gate.
 
-    The gate begins with an empty log of orders, and learns them from the members.
+    The gate begins with an empty log, and learns the revocations from the members.
     """
     return open_gate(
         run, relay_identity(run.directory), invite, empty_log(run.membership_id, run.owner)

@@ -49,8 +49,8 @@ class Deadline:
 class Access:
     """Who may use the run, and which requests this node has refused."""
 
-    members_only: Annotated[bool, Metric("members_only", "Whether only members are served.")]
-    words: str
+    members_only: Annotated[bool, Metric("members_only", "Whether only members are served.")] = True
+    words: str = "Members only: peers serve nobody without an invite."
     addresses: Sequence[str] = ()
     """This node's addresses, for a newcomer's `join --via`."""
     join_command: str | None = None

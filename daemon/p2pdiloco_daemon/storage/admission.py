@@ -7,9 +7,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.errors import OutdatedError, StoreError, UserError
 from p2pdiloco.protocol.signed.credentials import supersedes
 from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.membership.certificate import (
     Certificate,
     CertificateError,
@@ -26,7 +27,10 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 POLL_S = 0.5
 
-NEEDS_INVITE = "give `p2pdiloco join` an invite; the node keeps its key and its model"
+_NEEDS_INVITE = (
+    "ask the run's owner for a new invite, and give it to `p2pdiloco join`; the node keeps its key "
+    "and its model"
+)
 
 _ADVICE = {
     Refusal.REVOKED: "the owner has revoked this node, so it is out of the run",
@@ -43,20 +47,19 @@ logger = logging.getLogger(__name__)
 
 def open_gate(
     node_dir: NodeDirectory, identity: Identity, invite_text: str | None, orders: OrderLog
-) -> Gate | None:
-    """Returns the gate that checks peers' certificates, or None if the run is open to anybody.
+) -> Gate:
+    """Returns the gate that checks peers' certificates.
 
     A certificate is made from `invite_text` if the node needs a new one. Only the certificate is
     kept on disk, never the invite's key. Raises UserError if the node is not a member. This blocks.
     """
     path = node_dir.directory / CERTIFICATE_FILE
-    invite = invite_text and read_invite(invite_text)
-    new = invite.certificate_for(identity.peer_id) if invite else None
+    new = read_invite(invite_text).certificate_for(identity.peer_id) if invite_text else None
     try:
         certificate = _read_certificate(path, node_dir, identity.peer_id)
     except CertificateError as error:
         if new is None:
-            raise UserError(f"{path} is {error}; {NEEDS_INVITE}") from error
+            raise UserError(f"{path} is {error}; {_NEEDS_INVITE}") from error
         certificate = None
     if new and (certificate is None or _replaces(new, certificate, orders)):
         if certificate and _peers_keep_old_invite(node_dir, new, certificate, orders):
@@ -64,9 +67,12 @@ def open_gate(
         certificate = new
         write_whole(path, certificate.pack(), ())
     if certificate is None:
-        return None
+        raise UserError(
+            f"{node_dir.directory} has no certificate: it is lost, or the node's invite was made "
+            f"by another version of p2pdiloco; {_NEEDS_INVITE}"
+        )
     gate = Gate(identity, node_dir.owner, certificate, orders)
-    _require_member(gate)
+    require_member(gate)
     return gate
 
 
@@ -98,7 +104,7 @@ async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
     complaint = None
     has_failed = False
     while True:
-        _require_member(gate)
+        require_member(gate)
         if gate.complaint and gate.complaint != complaint:
             complaint = gate.complaint
             logger.warning("%s", complaint)
@@ -113,10 +119,13 @@ async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:
         await asyncio.sleep(POLL_S)
 
 
-def _require_member(gate: Gate) -> None:
+def require_member(gate: Gate) -> None:
+    """Raises UserError if our own certificate is no longer valid, or our protocol is outdated."""
     refusal = gate.refusal_of(gate.certificate)
     if refusal:
         raise UserError(_ADVICE[refusal])
+    if gate.owners_protocol > PROTOCOL_VERSION:
+        raise OutdatedError("the run's owner has a newer version of p2pdiloco than this machine")
 
 
 def _read_certificate(path: Path, node_dir: NodeDirectory, peer: str) -> Certificate | None:

@@ -65,8 +65,7 @@ class PeerContext:
     node_dir: NodeDirectory
     identity: Identity
     orders: OrderLog
-    gate: Gate | None
-    """None in a run that is open to anybody."""
+    gate: Gate
     network: Network
     exchange: Exchange
     traffic: Traffic
@@ -186,7 +185,7 @@ async def open_node(
         is_observer=status.is_observer,
         name=status.node_name,
         wants_credit=wants_credit,
-        credential=peer.gate.certificate.credential if peer.gate else None,
+        credential=peer.gate.certificate.credential,
         machine=await storage.disk.run(machine_tag, signed.run_id),
     )
     files = RunFiles.in_directory(peer.node_dir.directory)
@@ -197,9 +196,8 @@ async def open_node(
     core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)
     async with asyncio.TaskGroup() as tasks:
         shell = NodeShell(core, storage, peer.exchange, tasks, partial(handlers_of, spec))
-        if peer.gate:
-            peer.gate.on_orders = shell.take_orders
-            shell.credential_of = peer.gate.credential_of
+        peer.gate.on_orders = shell.take_orders
+        shell.credential_of = peer.gate.credential_of
         if data_size:
             shell.post(DataCounted(data_size))
         node = OpenNode(peer, spec, shell, tasks)

@@ -99,7 +99,7 @@ class Finish:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Ends the current wait for members. Runs before protocol 8 do not have this order."""
+    """Ends the current wait for members."""
 
     kind: Literal["start"] = "start"
 
@@ -146,7 +146,7 @@ class RosterEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Roster:
-    """The members whose own data a run is to learn, from protocol 11 on (`presence/roster.py`)."""
+    """The members whose own data a run is to learn; see `presence/roster.py`."""
 
     entries: Annotated[tuple[RosterEntry, ...], Field(max_length=ROSTER_MAX)] = ()
     epoch_tokens: Count = 0
@@ -237,6 +237,8 @@ class OrderLog:
         self.orders: list[Order] = []
         self.checksum = 0
         """A hash of the whole log, by which two nodes see whether their logs differ."""
+        self.revocations_checksum = 0
+        """The same for the revocations alone, which the runs of a membership have in common."""
         self.has_start = self.has_finish = False
         self.last_start = 0
         """The number of the newest `Start`; 0 before any."""
@@ -347,6 +349,7 @@ class OrderLog:
     def _apply(self, order: Order) -> None:
         match order.body:
             case Revocation(members, invites, kept):
+                self.revocations_checksum ^= _checksum([order])
                 self._members |= dict.fromkeys(members, order)
                 for invite in invites:
                     self._invites.setdefault(invite, []).append((order, frozenset(kept)))

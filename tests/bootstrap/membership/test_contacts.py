@@ -16,7 +16,9 @@ AT = "/ip4/127.0.0.1/tcp/1"
 
 def test_contacts_outlast_a_restart_without_the_invite(tmp_path: Path) -> None:
     contacts = (Contact(PEER), Contact(OWNER.peer_id, (AT,)))
-    invite = make_invite(OWNER, "ab" * 16, [f"{AT}/p2p/{PEER}"], 2**33, contacts=contacts)
+    invite = make_invite(
+        OWNER, "ab" * 16, [f"{AT}/p2p/{PEER}"], 2**33, Identity.generate(), contacts=contacts
+    )
     assert open_directory(tmp_path, invite).contacts == contacts
     assert open_directory(tmp_path, None).contacts == contacts
 

@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.membership.certificate import (
     Refusal,
     make_certificate,
 )
-from p2pdiloco_bootstrap.membership.gate import Gate, Hello, Verdict
+from p2pdiloco_bootstrap.membership.gate import Gate, Verdict
 from p2pdiloco_bootstrap.membership.identity import Identity
 
 
@@ -38,7 +38,7 @@ class Run(Owner):
         return gate
 
     def judge(self, certificate: Certificate, peer: str | None = None) -> Refusal | None:
-        hello = Hello(certificate.pack(), (0, 0))
+        hello = replace(self.first.hello(), certificate=certificate.pack())
         return self.first.judge(peer or certificate.credential.peer, hello)[0]
 
 
@@ -63,7 +63,7 @@ def test_a_copied_certificate_is_of_no_use(run: Run) -> None:
 
 def test_a_certificate_of_another_run_is_refused_even_from_the_same_owner(run: Run) -> None:
     other = Owner("cd" * 16, run.key, run.clock).certificate(Identity.generate().peer_id)
-    assert run.judge(other) is Refusal.OTHER_RUN
+    assert run.judge(other) is Refusal.OTHER_MEMBERSHIP
     assert run.judge(replace(other, membership_id=run.membership_id)) is Refusal.FORGED
 
 
@@ -76,7 +76,10 @@ def test_only_the_owner_can_grant_an_invite_or_prolong_it(run: Run) -> None:
 
 @pytest.mark.parametrize("certificate", [b"", b"\xc1", b"\x90", bytes(CERTIFICATE_BYTES_MAX + 1)])
 def test_garbage_is_refused(run: Run, certificate: bytes) -> None:
-    assert run.first.judge("peer", Hello(certificate, (0, 0)))[0] is Refusal.MALFORMED
+    assert (
+        run.first.judge("peer", replace(run.first.hello(), certificate=certificate))[0]
+        is Refusal.MALFORMED
+    )
 
 
 def test_membership_outlives_the_invite_but_a_late_newcomer_is_refused(run: Run) -> None:

@@ -6,7 +6,7 @@ from hashlib import blake2b
 import msgpack
 import pytest
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import OutdatedError, UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX, find_invite, make_invite, parse_invite
 
@@ -15,7 +15,7 @@ ADDRESSES = (f"/ip4/192.0.2.7/tcp/7441/p2p/{OWNER.peer_id}", "/ip4/10.0.0.2/tcp/
 RUN = "0123456789abcdef0123456789abcdef"
 EXPIRES = 2_000_000_000
 NOW = EXPIRES - 3600.0
-TEXT = make_invite(OWNER, RUN, ADDRESSES, EXPIRES)
+TEXT = make_invite(OWNER, RUN, ADDRESSES, EXPIRES, Identity.from_secret(bytes(range(32))))
 
 
 def packed_text(value: object) -> str:
@@ -75,7 +75,9 @@ def test_typographic_dashes_are_hyphens_again() -> None:
 
 def test_of_two_invites_none_is_guessed() -> None:
     with pytest.raises(UserError, match="2 different invites"):
-        parse_invite(f"{TEXT} or {make_invite(OWNER, RUN, ADDRESSES, EXPIRES + 1)}", NOW)
+        parse_invite(
+            f"{TEXT} or {make_invite(OWNER, RUN, ADDRESSES, EXPIRES + 1, Identity.generate())}", NOW
+        )
 
 
 def test_one_changed_character_anywhere_is_noticed() -> None:
@@ -119,8 +121,14 @@ def test_well_formed_nonsense_is_from_another_version(value: object) -> None:
 
 
 def test_a_newer_invite_asks_for_an_update() -> None:
-    with pytest.raises(UserError, match="has version 3, this program reads up to 2; update"):
+    with pytest.raises(UserError, match="has version 3, this program reads 2; update"):
         parse_invite(packed_text([msgpack.packb({"version": 3}), b""]), NOW)
+
+
+def test_an_invite_without_a_key_asks_for_a_new_one_and_for_no_update() -> None:
+    with pytest.raises(UserError, match=r"another version.*owner.*new invite") as raised:
+        parse_invite(packed_text([msgpack.packb({"version": 1}), b""]), NOW)
+    assert not isinstance(raised.value, OutdatedError)
 
 
 def test_a_giant_is_refused_unread() -> None:
@@ -130,4 +138,4 @@ def test_a_giant_is_refused_unread() -> None:
 
 def test_an_invite_without_addresses_cannot_be_made() -> None:
     with pytest.raises(ValueError, match="1 to 16 addresses"):
-        make_invite(OWNER, RUN, (), EXPIRES)
+        make_invite(OWNER, RUN, (), EXPIRES, Identity.generate())

@@ -34,7 +34,7 @@ def test_tickets_and_invites_are_told_apart() -> None:
     with pytest.raises(UserError, match="bootstrap FILE --relay TICKET"):
         read_invite(TEXT)
     with pytest.raises(UserError, match="got an invite"):
-        read_ticket(make_invite(RELAY, "run", TICKET.addresses, 2e9))
+        read_ticket(make_invite(RELAY, "run", TICKET.addresses, 2e9, Identity.generate()))
     with pytest.raises(UserError, match="that `p2pdiloco relay` prints"):
         read_ticket("203.0.113.7:8601")
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2pdiloco.spec import RunSpec, SecuritySpec
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_daemon.cli import join
@@ -26,7 +26,7 @@ EXPIRY = int(time.time()) + 86400
 
 @pytest.fixture
 def files(tmp_path: Path) -> OwnerFiles:
-    spec = RunSpec(name="run", security=SecuritySpec(members_only=True))
+    spec = RunSpec(name="run")
     signed = SimpleNamespace(spec=spec, run_id=RUN_ID, membership_id=RUN_ID, owner=OWNER.public_key)
     return OwnerFiles(tmp_path, signed)
 
@@ -52,7 +52,12 @@ def test_a_run_that_shares_no_names_keeps_them_out_of_its_invites(files: OwnerFi
 
 @pytest.mark.parametrize("name", ["\x1b[2J", "<b>anna</b>", "a" * 33, 7, ["anna"]])
 def test_an_invite_with_an_invalid_name_has_none(name: str) -> None:
-    assert read_invite(make_invite(OWNER, RUN_ID, ADDRESSES, EXPIRY, invitee=name)).invitee is None
+    assert (
+        read_invite(
+            make_invite(OWNER, RUN_ID, ADDRESSES, EXPIRY, Identity.generate(), invitee=name)
+        ).invitee
+        is None
+    )
 
 
 @pytest.mark.usefixtures("data")

@@ -14,7 +14,6 @@ from p2pdiloco.spec import (
     GenesisSpec,
     InnerSpec,
     RunSpec,
-    SecuritySpec,
     SyncSpec,
     TensorLayout,
 )
@@ -69,9 +68,7 @@ class Run:
         return [each["state"] for each in json.loads(self.say("members", "--json"))[kind]]
 
 
-def started(
-    root: Path, capsys: pytest.CaptureFixture[str], is_open: bool = False, **tables: object
-) -> Run:
+def started(root: Path, capsys: pytest.CaptureFixture[str], **tables: object) -> Run:
     owner, tensors = (
         Identity.load_or_create(root / "run.key"),
         (TensorLayout(name="w", shape=(8,)),),
@@ -79,8 +76,7 @@ def started(
     genesis = GenesisSpec(
         num_parameters=8, tensors=tensors, state_digests=("0" * 64,), epoch_tokens=1000
     )
-    security = SecuritySpec(members_only=not is_open)
-    draft = RunSpec(name="a", security=security, **{"sync": SyncSpec(num_fragments=1), **tables})
+    draft = RunSpec(name="a", **{"sync": SyncSpec(num_fragments=1), **tables})
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, owner.public_key, owner.sign(bytes_to_sign(spec)))
     (directory := root / "first").mkdir()
@@ -401,7 +397,7 @@ def test_start_signs_nothing_in_a_run_that_does_not_wait(run: Run) -> None:
 
 
 def test_start_is_signed_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    run = started(tmp_path, capsys, is_open=True, sync=SyncSpec(num_fragments=1, wait_for=2))
+    run = started(tmp_path, capsys, sync=SyncSpec(num_fragments=1, wait_for=2))
     write_members(run.files.directory, MembersFile())
     assert "starts with the members that are ready" in run.say("start")
     assert "was told to start before" in run.say("start")
@@ -452,13 +448,3 @@ def test_damaged_orders_are_never_overwritten(run: Run) -> None:
     path.write_bytes(damaged := path.read_bytes()[:-1])
     assert "is damaged" in run.say("finish", code=2)
     assert path.read_bytes() == damaged
-
-
-def test_a_run_of_an_earlier_release_gets_its_kind_of_invite_and_no_orders(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    run = started(tmp_path, capsys, is_open=True)
-    assert read_invite(run.say("invite")).grant is None
-    assert "open to anybody" in run.say("members")
-    assert "nobody can be shut out" in run.say("revoke", "x", code=2)
-    assert "takes no orders" in run.say("finish", code=2)

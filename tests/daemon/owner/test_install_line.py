@@ -27,7 +27,9 @@ SOURCE = OwnSource(f"git+{URL}@1f")
 SPEC = RunSpec(name="a")
 OWNER = Identity.generate()
 INVITES = {
-    name: make_invite(OWNER, "0" * 32, ["/ip4/127.0.0.1/tcp/1"], 1, invitee=name)
+    name: make_invite(
+        OWNER, "0" * 32, ["/ip4/127.0.0.1/tcp/1"], 1, Identity.generate(), invitee=name
+    )
     for name in ("anna", "ben")
 }
 PACKAGES = ("p2pdiloco", "bootstrap/p2pdiloco_bootstrap", "daemon/p2pdiloco_daemon")

@@ -68,11 +68,18 @@ def test_a_member_is_told_that_its_new_invite_has_expired(
     assert "this invite has expired, so the node keeps its earlier one" in caplog.text
 
 
+def test_a_node_without_a_certificate_needs_a_new_invite_and_joins_with_it(tmp_path: Path) -> None:
+    open_directory(tmp_path, invite())
+    with pytest.raises(UserError, match=r"another version.*ask the run's owner for a new invite"):
+        start(tmp_path, None)
+    assert start(tmp_path, invite()).certificate == start(tmp_path, None).certificate
+
+
 def test_a_new_invite_replaces_the_certificate_even_a_damaged_one(tmp_path: Path) -> None:
     first = start(tmp_path, invite()).certificate
     assert start(tmp_path, invite()).certificate.invite != first.invite
     (tmp_path / CERTIFICATE_FILE).write_bytes(b"\0")
-    with pytest.raises(UserError, match="is a malformed certificate; give"):
+    with pytest.raises(UserError, match="is a malformed certificate; ask"):
         start(tmp_path, None)
     start(tmp_path, invite())
 

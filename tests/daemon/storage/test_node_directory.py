@@ -35,7 +35,7 @@ RUN = make_run()
 
 
 def invite(run: SignedSpec = RUN, address: str = ADDRESS) -> str:
-    return make_invite(OWNER, run.run_id, (address,), int(NOW) + 3600)
+    return make_invite(OWNER, run.run_id, (address,), int(NOW) + 3600, Identity.generate())
 
 
 def join(directory: Path, text: str | None) -> NodeDirectory:

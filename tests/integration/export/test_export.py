@@ -75,7 +75,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Node:
     spec_bytes = canonical_bytes(spec)
     signed = SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
-    invite = make_invite(owner, signed.run_id, [address], time.time() + 60)
+    invite = make_invite(owner, signed.run_id, [address], time.time() + 60, Identity.generate())
     open_directory(directory, invite).keep_spec(signed)
     states = genesis_states(spec, tmp_path_factory.getbasetemp())
     payload, merged = merge_once(spec, states[MERGED])

@@ -18,7 +18,7 @@ from benchmarks.harness.small_run import FIXED_ROUNDS
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
-from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import parse_invite
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
@@ -122,11 +122,13 @@ def test_another_peer_is_answered_over_the_network(
             Identity.load_or_create(directory / "key"),
         )
         orders = empty_log(invite.membership_id, invite.owner)
+        gate = Gate(me, invite.owner, invite.certificate_for(me.peer_id), orders)
+        gate.hold(HeldRun(invite.membership_id, 0))
         options = HostOptions(
             identity_path=directory / "key",
             listen=("127.0.0.1", 0),
             bootstraps=invite.bootstraps,
-            gate=Gate(me, invite.owner, invite.certificate_for(me.peer_id), orders),
+            gate=gate,
         )
         async with (
             asyncio.timeout(PATIENCE_S),

@@ -108,7 +108,9 @@ def start_refused(swarm: Swarm) -> dict[str, NodeProcess]:
     (once / "join.json").write_bytes((first.directory / "join.json").read_bytes())
     stranger = Identity.generate()
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{stranger.peer_id}"
-    invite = make_invite(stranger, "0" * 32, (address,), int(time.time()) + 3600)
+    invite = make_invite(
+        stranger, "0" * 32, (address,), int(time.time()) + 3600, Identity.generate()
+    )
     return {
         "directory": NodeProcess(first.directory),
         "port": NodeProcess(swarm.root / "nobody", swarm.first.invite, first.port),

@@ -92,7 +92,7 @@ def certificate_for(refusal: Refusal, hosts: Hosts, member: Host) -> Certificate
     match refusal:
         case Refusal.MISSING:
             return None
-        case Refusal.OTHER_RUN:
+        case Refusal.OTHER_MEMBERSHIP:
             return Owner("cd" * 16, owner.key).certificate(peer)
         case Refusal.COPIED:
             return member.gate and member.gate.certificate
@@ -114,7 +114,7 @@ def certificate_for(refusal: Refusal, hosts: Hosts, member: Host) -> Certificate
         Refusal.REVOKED_INVITE,
         *(
             pytest.param(each, marks=pytest.mark.exhaustive)
-            for each in (Refusal.OTHER_RUN, Refusal.FORGED, Refusal.EXPIRED, Refusal.REVOKED)
+            for each in (Refusal.OTHER_MEMBERSHIP, Refusal.FORGED, Refusal.EXPIRED, Refusal.REVOKED)
         ),
     ],
 )

@@ -153,7 +153,9 @@ def test_no_command_takes_a_relay_for_a_node(
     with lock_relay_directory(directory := tmp_path / "relay"):
         remember_settings(directory, RelaySettings())
         address = f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"
-        join_run(directory, make_invite(OWNER, RUN, [address], time.time() + 3600))
+        join_run(
+            directory, make_invite(OWNER, RUN, [address], time.time() + 3600, Identity.generate())
+        )
     assert main([*words.split(), str(directory)]) == 2
     assert "belongs to a relay" in capsys.readouterr().err
 

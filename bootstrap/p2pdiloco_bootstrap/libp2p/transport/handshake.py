@@ -28,6 +28,8 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 log = logging.getLogger(__name__)
 
 ADMISSION_PROTOCOL = "/p2pdiloco/admission/1"
+"""This name and the framing of its messages never change, so that peers of any two protocols can
+tell which of them is the older."""
 
 HANDSHAKE_TIMEOUT_S = 8.0
 """The time limit of a handshake: three round trips, and a dial that may go through a relay."""
@@ -54,10 +56,10 @@ _LENGTH = struct.Struct(">I")
 
 
 class NotAdmitted(ConnectionError):
-    """The peer that we wanted to call is not a member."""
+    """The peer that we wanted to call is not a member, or not of our run or protocol."""
 
     def __init__(self, peer: str, refusal: Refusal) -> None:
-        super().__init__(f"{short_id(peer)} is not a member: {refusal.value}")
+        super().__init__(f"{short_id(peer)} is not admitted: {refusal.value}")
 
 
 class Handshakes:
@@ -73,18 +75,29 @@ class Handshakes:
         self._refused: OrderedDict[str, tuple[float, Refusal]] = OrderedDict()
         self._answering: Counter[str] = Counter()
         self._asked_to_sponsor = Backoff(*SPONSOR_RETRY_S)
+        self._in_other_run = Backoff(REFUSED_S, REFUSED_S)
+        """Keeps our own requests to a member of another run from costing a handshake each."""
 
-    async def require(self, peer: str) -> None:
-        """Raises ConnectionError unless `peer`, which we want to call, is a member."""
-        outcome = await self._outcome(peer)
+    async def require(self, peer: str, *, in_run: bool = False) -> None:
+        """Raises ConnectionError unless `peer`, which we want to call, is a member.
+
+        With `in_run`, it must also hold the spec of our run.
+        """
+        now = asyncio.get_running_loop().time
+        was_just_asked = not self._in_other_run.over(PeerId(peer), now())
+        if in_run and was_just_asked and not self.gate.shares_run(peer):
+            raise NotAdmitted(peer, Refusal.OTHER_RUN)
+        outcome = await self._outcome(peer, in_run)
+        if outcome is Refusal.OTHER_RUN:
+            self._in_other_run.begin(PeerId(peer), now())
         if isinstance(outcome, OSError):
             raise ConnectionError(str(outcome) or "no answer in time") from outcome
         if outcome:
             raise NotAdmitted(peer, outcome)
 
-    async def check(self, peer: str) -> Refusal | None:
+    async def check(self, peer: str, *, in_run: bool = False) -> Refusal | None:
         """Returns why a request from `peer` is refused, and counts the refusal. None admits it."""
-        outcome = await self._outcome(peer)
+        outcome = await self._outcome(peer, in_run)
         refusal = Refusal.MISSING if isinstance(outcome, OSError) else outcome
         if refusal:
             self.gate.count(peer, refusal)
@@ -113,18 +126,24 @@ class Handshakes:
                 peer = await self._wanted.get()
                 tasks.create_task(self._call(peer), name=f"handshake with {peer}")
 
-    async def _outcome(self, peer: str) -> Refusal | OSError | None:
-        """Returns None if the peer is admitted, after a handshake if needed, and otherwise why
-        not."""
-        if self.gate.admits(peer):
+    async def _outcome(self, peer: str, in_run: bool) -> Refusal | OSError | None:
+        """Returns None if the peer is admitted, after a handshake if needed, and otherwise why not.
+
+        With `in_run`, a member that has named another run is asked again, as it may have ours now.
+        """
+        is_accepted = self.gate.shares_run if in_run else self.gate.admits
+        if is_accepted(peer):
             return None
         refused_at, refusal = self._refused.get(peer, (float("-inf"), Refusal.MISSING))
-        if asyncio.get_running_loop().time() < refused_at + REFUSED_S:
+        is_remembered = asyncio.get_running_loop().time() < refused_at + REFUSED_S
+        if is_remembered and not self.gate.admits(peer):
             return refusal
         pending = self._start(peer)
         outcome = await asyncio.shield(pending) if pending else OSError("too many handshakes")
-        if self.gate.admits(peer):
+        if is_accepted(peer):
             return None
+        if self.gate.admits(peer):
+            return outcome or Refusal.OTHER_RUN
         return outcome or self._known_refusal(peer)
 
     def _known_refusal(self, peer: str) -> Refusal:
@@ -159,7 +178,7 @@ class Handshakes:
         gate = self.gate
         try:
             _write(writer, gates.pack(gates.HELLO, gate.hello()))
-            hello = gates.unpack(gates.HELLO, await _read(reader, gates.HELLO_BYTES_MAX))
+            hello = gates.unpack_hello(await _read(reader, gates.HELLO_BYTES_MAX))
             refusal, verdict = gate.judge(peer, hello)
             _write(writer, gates.pack(gates.VERDICT, verdict))
             if refusal:

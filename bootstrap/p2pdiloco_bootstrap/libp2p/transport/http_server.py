@@ -17,7 +17,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
     current_sender,
 )
 from p2pdiloco_bootstrap.libp2p.transport.streams import StreamHandler, attach, marked
-from p2pdiloco_bootstrap.membership.visits import VISIT_HEADER
+from p2pdiloco_bootstrap.membership.visits import PATHS_WITHOUT_RUN, REFUSED, VISIT_HEADER
 
 SHUTDOWN_TIMEOUT_S = 2.0
 """The time that running requests get when the server stops."""
@@ -80,9 +80,10 @@ def _members_only(handshakes: Handshakes) -> Middleware:
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         if VISIT_HEADER in request.headers:
             return await handshakes.gate.visits.serve(current_sender.get(), request, handler)
-        refusal = await handshakes.check(current_sender.get())
+        in_run = request.path not in PATHS_WITHOUT_RUN
+        refusal = await handshakes.check(current_sender.get(), in_run=in_run)
         if refusal:
-            response = web.Response(status=403, text=f"members only; refused: {refusal.value}")
+            response = web.Response(status=403, text=f"{REFUSED}{refusal.value}")
             response.force_close()
             return response
         return await handler(request)

@@ -8,10 +8,12 @@ works.
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.connector import Connection
 from yarl import URL
 
 from p2pdiloco_bootstrap.libp2p.p2pd.control import Stream
@@ -19,13 +21,15 @@ from p2pdiloco_bootstrap.libp2p.traffic.packing import Packing
 from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
 from p2pdiloco_bootstrap.libp2p.traffic.throttled_stream import ThrottledStream
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
+from p2pdiloco_bootstrap.membership.visits import PATHS_WITHOUT_RUN
 
 HTTP_PROTOCOL = "/p2pdiloco/http/1"
 PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
 HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
-"""The protocols for HTTP, with the preferred one first. Earlier releases speak only the last.
+"""The protocols for HTTP, with the preferred one first.
 
-The packed one compresses headers and control messages; see `packing`.
+The packed one compresses headers and control messages; see `packing`. The doctor uses the plain
+one, since it measures the link.
 """
 
 OPEN_TIMEOUT_S = 10.0
@@ -35,7 +39,7 @@ A direct dial takes two round trips and a relayed one a few seconds, but a hung 
 """
 
 MAX_CONNECTIONS_PER_PEER = 16
-"""The client's connections to one peer. Earlier releases accept no more.
+"""The client's connections to one peer.
 
 Eight are for chunks, six for concurrent rounds, and two so that messages need not wait for those.
 """
@@ -46,6 +50,8 @@ first."""
 
 StreamHandler = Callable[..., Awaitable[None]]
 """Serves an incoming stream, given its description, its reader and its writer."""
+RequireRun = Callable[[str], Awaitable[None]]
+"""Raises OSError unless a connected peer holds the spec of our run."""
 
 
 class PackedStream(NamedTuple):
@@ -149,6 +155,7 @@ class StreamConnector(aiohttp.BaseConnector):
         open_stream: Callable[[str], Awaitable[Stream]],
         on_silence: Callable[[str], object],
         throttle: Throttle | None = None,
+        require_run: RequireRun | None = None,
     ) -> None:
         super().__init__(
             keepalive_timeout=_KEEP_ALIVE_S, limit=0, limit_per_host=MAX_CONNECTIONS_PER_PEER
@@ -156,6 +163,26 @@ class StreamConnector(aiohttp.BaseConnector):
         self._open_stream = open_stream
         self._on_silence = on_silence
         self._throttle = throttle
+        self._require_run = require_run
+
+    async def connect(
+        self,
+        req: aiohttp.ClientRequest,
+        traces: list[Any],
+        timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109  # aiohttp's name
+    ) -> Connection:
+        """Returns a new or pooled connection, unless the request is not for that peer's run."""
+        connection = await super().connect(req, traces, timeout)
+        if self._require_run is None or req.url.path in PATHS_WITHOUT_RUN:
+            return connection
+        with ExitStack() as stack:
+            stack.callback(connection.release)
+            try:
+                await self._require_run(peer_of(req.url))
+            except OSError as error:
+                raise aiohttp.ClientConnectionError(str(error)) from error
+            stack.pop_all()
+        return connection
 
     async def _create_connection(
         self,
@@ -199,10 +226,11 @@ def new_session(
     open_stream: Callable[[str], Awaitable[Stream]],
     on_silence: Callable[[str], object] = lambda peer: None,
     throttle: Throttle | None = None,
+    require_run: RequireRun | None = None,
 ) -> aiohttp.ClientSession:
     """Returns a client session for requests to `peer_url(peer, path)`. The caller closes it."""
     return aiohttp.ClientSession(
-        connector=StreamConnector(open_stream, on_silence, throttle),
+        connector=StreamConnector(open_stream, on_silence, throttle, require_run),
         cookie_jar=aiohttp.DummyCookieJar(),  # Peers must not store anything with us.
         auto_decompress=False,  # A compressed answer could expand to any size.
         skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),

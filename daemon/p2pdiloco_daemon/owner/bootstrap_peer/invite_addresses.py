@@ -132,7 +132,7 @@ class InviteAddresses:
         unused = {}
         for name, text in invites.items():
             grant = read_invite(text).grant
-            if grant is None or name == DEFAULT_INVITE or grant.invite in used:
+            if name == DEFAULT_INVITE or grant.invite in used:
                 continue
             if not is_closed(orders, grant.invite):
                 unused[name] = text

@@ -56,14 +56,12 @@ class MembersWriter:
     async def write(self, is_running: bool = True) -> None:
         """Writes the file. The core gets the invites whenever it may wait for members."""
         peer = self._peer
-        invited: list[str] = []
-        if peer.gate:
-            owner_file = await asyncio.to_thread(peer.options.owner_files.read)
-            peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
-            shell = self._observer.shell if self._observer else None
-            if shell and (self._roster or shell.node.read.progress().pauses_learner):
-                shell.post(self._listed(owner_file.invites))
-            invited = self._expected(owner_file.invites)
+        owner_file = await asyncio.to_thread(peer.options.owner_files.read)
+        peer.registry.take_gate(peer.gate, {each.key: each.name for each in owner_file.invites})
+        shell = self._observer.shell if self._observer else None
+        if shell and (self._roster or shell.node.read.progress().pauses_learner):
+            shell.post(self._listed(owner_file.invites))
+        invited = self._expected(owner_file.invites)
         if self._roster and is_running:
             await self._roster.update(invited, self._downloading())
         if self._observer:

@@ -42,7 +42,7 @@ function withCode(text) {
 function remedy(status, member) {
   if (member.is_self) return "Check this machine’s data, hardware and installation, and tell the run’s owner.";
   const isSafeToPaste = /^\w+$/.test(member.peer);
-  return status.overview && status.access.members_only && isSafeToPaste ? `To remove it: p2pdiloco revoke ${member.peer}` : "";
+  return status.overview && isSafeToPaste ? `To remove it: p2pdiloco revoke ${member.peer}` : "";
 }
 
 function faults({ tokens, control }) {

@@ -161,12 +161,8 @@ function drawAccounts(status) {
 function drawAccess(status) {
   const { access, defences } = status;
   byId("access-card").hidden = !access;
-  byId("open").hidden = !access || access.members_only;
   if (!access) return;
-  setText("open", access.words);
   setText("access-why", access.words);
-  setText("access-sum", access.members_only ? "members only" : "open");
-  byId("access-sum").className = `sum ${access.members_only ? "good" : "warn"}`;
   fill(byId("via"), access.join_command
     ? [el("p", "soft", "For newcomers whose invite reaches nobody, with that invite in place of INVITE:"),
        el("code", "command", access.join_command),

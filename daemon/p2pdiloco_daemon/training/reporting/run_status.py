@@ -1,7 +1,7 @@
 """Builds the status sections about the whole run: its progress, access, orders and defences."""
 
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from math import floor
 from typing import assert_never
 
@@ -80,21 +80,6 @@ def completion(
         words=words,
         export_command=export_command if is_finished else None,
         is_final=is_finished and progress.is_final and is_saved,
-    )
-
-
-def access(
-    spec: RunSpec, addresses: Sequence[str], refusals: Mapping[str, int]
-) -> whole_run.Access:
-    """Returns who may use the run, how to reach this node, and which requests were refused."""
-    words = "This run is open to anybody who knows an address: its model and data need no invite."
-    if spec.security.members_only:
-        words = "Members only: peers serve nobody without an invite."
-    return whole_run.Access(
-        members_only=spec.security.members_only,
-        words=words,
-        addresses=addresses,
-        refusals=dict(refusals),
     )
 
 

@@ -37,7 +37,6 @@ from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.progress import Meter
 from p2pdiloco_daemon.training.isolation import Isolation
-from p2pdiloco_daemon.training.reporting import run_status
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport, progress_of
 
 _UNREADABLE = (
@@ -209,9 +208,13 @@ class StatusBuilder:
                 accuracy_meaning=spec.traits.accuracy_meaning,
             )
         if spec and network and self._core:
-            access = run_status.access(spec, network.addresses(), network.refusals())
             command, audience = network.join_command() or (None, None)
-            access = replace(access, join_command=command, join_audience=audience)
+            access = whole_run.Access(
+                addresses=network.addresses(),
+                join_command=command,
+                join_audience=audience,
+                refusals=dict(network.refusals()),
+            )
         return view.Status(
             protocol_version=PROTOCOL_VERSION,
             app_version=_APP_VERSION,

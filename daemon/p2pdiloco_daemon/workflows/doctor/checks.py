@@ -139,8 +139,7 @@ def _visitor(target: Target, listen: tuple[str, int], scratch: Path) -> Visitor:
     peer = Identity.load_or_create(key).peer_id
     certificate = target.certificate if uses_node_key else b""
     if invite and (invite.expires_at > time.time() or not target.has_joined):
-        made = invite.certificate_for(peer)
-        certificate = made.pack() if made else b""
+        certificate = invite.certificate_for(peer).pack()
     host, port = listen
     if target.is_running:
         host = "127.0.0.1"

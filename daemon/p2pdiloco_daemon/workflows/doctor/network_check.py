@@ -120,8 +120,7 @@ def _answer(target: Target, report: VisitReport) -> tuple[Level, str, str | None
         return Level.PROBLEM, f"answers, but refuses this machine: {report.refusal}", advice
     else:
         assert report.spec
-        admission = "admits this machine" if report.spec.security.members_only else "admits anybody"
-        text = f"answers and {admission} to the run {report.spec.name}"
+        text = f"answers and admits this machine to the run {report.spec.name}"
     if report.peer != report.attempts[0].peer:
         return Level.WARNING, f"does not answer, but a member {text}", "tell the owner"
     return Level.OK, text, None
@@ -160,7 +159,7 @@ def _upload(upload: Upload, cap: float | None) -> Finding:
         if upload.is_spared:
             return Finding("upload", Level.SKIPPED, "no probe is sent through a free relay")
         if not upload.is_served:
-            why = "this peer takes no probe; only one that follows a members-only adaptive run does"
+            why = "this peer takes no probe; only one that follows an adaptive run does"
             return Finding("upload", Level.SKIPPED, why)
         if upload.is_cut_short:
             return Finding("upload", Level.SKIPPED, f"a probe would be too large{limit}")

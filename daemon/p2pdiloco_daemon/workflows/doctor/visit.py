@@ -1,6 +1,6 @@
 """Visits a peer of the run to test the connection, without entering the DHT or sending heartbeats.
 
-In a members-only run the doctor comes as a visitor (see `membership.visits`), so it joins nothing.
+The doctor comes as a visitor (see `membership.visits`), so it joins nothing.
 
 A visit has two stages. First, a libp2p handshake is tried at each address that accepts TCP, and
 peers that cannot be dialed directly are tried through the tunnel. Then one peer that has answered

@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from admission_builders import Owner
 
 from p2pdiloco.errors import NetworkError
 from p2pdiloco.protocol import wire
@@ -23,7 +24,6 @@ from p2pdiloco.spec import (
     GenesisSpec,
     Manifest,
     RunSpec,
-    SecuritySpec,
     SyncSpec,
     TensorLayout,
 )
@@ -35,7 +35,7 @@ from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
-from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, secret_of
@@ -55,9 +55,8 @@ from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 pytestmark = pytest.mark.loopback
 
 OWNER = Identity.generate()
-RELEASED = RunSpec(name="a", sync=SyncSpec(num_fragments=1))
-FOLLOWED = RELEASED.model_copy(update={"end": EndSpec(tokens=100)})
-MEMBERS_ONLY = RELEASED.model_copy(update={"security": SecuritySpec(members_only=True)})
+DRAFT = RunSpec(name="a", sync=SyncSpec(num_fragments=1))
+FOLLOWED = DRAFT.model_copy(update={"end": EndSpec(tokens=100)})
 
 
 def options_of(
@@ -89,12 +88,15 @@ async def running(options: BootstrapPeerOptions) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def visiting(directory: Path) -> AsyncIterator[tuple[Host, Exchange, str]]:
-    """Yields a host without an invite, its client, and the id of the bootstrap peer."""
-    run = read_members(directory)
+async def visiting(peer: BootstrapPeerOptions) -> AsyncIterator[tuple[Host, Exchange, str]]:
+    """Yields a member's host, its client, and the id of the bootstrap peer."""
+    run = read_members(peer.directory)
     assert run
+    key = peer.directory / "guest.key"
+    gate = Owner(peer.signed.membership_id, OWNER).gate(Identity.load_or_create(key))
+    gate.hold(HeldRun(peer.signed.run_id, 0))
     options = HostOptions(
-        identity_path=directory / "guest.key", listen=("127.0.0.1", 0), bootstraps=run.addresses
+        identity_path=key, listen=("127.0.0.1", 0), bootstraps=run.addresses, gate=gate
     )
     async with open_host(options) as host:
         yield host, Exchange(host.session(), Traffic()), run.peer
@@ -108,11 +110,11 @@ def welcome_of(options: BootstrapPeerOptions) -> str:
     return asyncio.run(main())
 
 
-def test_a_released_run_is_served_as_before(tmp_path: Path) -> None:
-    options = options_of(RELEASED, tmp_path)
+def test_a_peer_that_does_not_follow_serves_the_spec_and_version_0(tmp_path: Path) -> None:
+    options = with_flags(options_of(DRAFT, tmp_path), no_follow=True)
 
     async def main() -> None:
-        async with running(options) as welcome, visiting(tmp_path) as (host, exchange, first):
+        async with running(options) as welcome, visiting(options) as (host, exchange, first):
             assert "does not follow the merges" in welcome and "\n\np2pdiloco:" in welcome
             assert await exchange.spec(first) == options.signed.pack()
             [(version, digest)] = (await exchange.records(first, 0, 0)).snapshots
@@ -130,7 +132,7 @@ def test_the_first_list_of_unused_invites_has_those_that_are_printed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sync = SyncSpec(num_fragments=1, wait_for=2)
-    options = options_of(MEMBERS_ONLY.model_copy(update={"sync": sync}), tmp_path)
+    options = options_of(DRAFT.model_copy(update={"sync": sync}), tmp_path)
     posted: list[Event] = []
     post = NodeShell.post
 
@@ -152,7 +154,7 @@ def test_a_finished_run_waits_for_no_relay_and_asks_for_no_invite_to_be_sent(
     relay = Identity.generate()
     address = f"/ip4/127.0.0.1/tcp/{probe_port('127.0.0.1', 0)}"
     options = replace(
-        options_of(MEMBERS_ONLY, tmp_path),
+        options_of(DRAFT, tmp_path),
         relays=(RelayTicket(relay.peer_id, (address,), secret_of(relay)),),
         exports=True,
         only_shows_result=True,
@@ -269,7 +271,7 @@ def test_a_bootstrap_peer_that_does_not_follow_is_reached_by_name_and_passes_ord
 ) -> None:
     port = probe_port("127.0.0.1", 0)
     options = replace(
-        with_flags(options_of(MEMBERS_ONLY, tmp_path), port=port, no_follow=True),
+        with_flags(options_of(DRAFT, tmp_path), port=port, no_follow=True),
         announced=(announced_address(f"localhost:{port}"),),
     )
     files, messages = options.owner_files, asyncio.Queue[bytes]()
@@ -281,6 +283,7 @@ def test_a_bootstrap_peer_that_does_not_follow_is_reached_by_name_and_passes_ord
             assert address.startswith(f"/dns/localhost/tcp/{port}/p2p/")
             me = Identity.load_or_create(key := tmp_path / "member.key")
             gate = Gate(me, invite.owner, invite.certificate_for(me.peer_id), files.orders())
+            gate.hold(HeldRun(options.signed.run_id, 0))
             member = HostOptions(
                 identity_path=key, listen=("127.0.0.1", 0), bootstraps=(address,), gate=gate
             )

@@ -57,7 +57,7 @@ class Reported(Script):
         replica = Stub(state=lambda _: None, fragments=[Stub(size=1)] * 2)
         self.network = FakeNetwork(lambda: None)
         self.reporter = Shown(
-            spec=RunSpec.model_validate({"name": "first", "security": {"members_only": True}}),
+            spec=RunSpec(name="first"),
             shell=Stub(
                 node=self.node,
                 storage=Stub(
@@ -238,14 +238,6 @@ def test_the_plan_shows_only_the_factors_that_the_run_has() -> None:
     assert "plan_member_factor" not in scaled.metrics()
     own = Reported(adaptive=payloads, autoscales=True, has_member_rates=True)
     assert "own rate" in watched(own, 2, B) and own.metrics()["plan_member_factor"] == 1
-
-
-def test_an_open_run_says_so() -> None:
-    run = Reported()
-    assert "Members only" in run.text()
-    run.reporter.builder.spec = RunSpec(name="older")
-    assert "open to anybody who knows an address" in run.text()
-    assert run.metrics()["members_only"] == 0
 
 
 def test_a_learning_rate_is_in_force_only_from_its_version() -> None:

@@ -36,7 +36,7 @@ def test_the_written_run_can_be_signed(name: str, tmp_path: Path) -> None:
     spec = signed(model, tmp_path)
     floats = {name for name, each in model.state_dict().items() if each.is_floating_point()}
     assert spec.genesis and {tensor.name for tensor in spec.genesis.tensors} == floats
-    assert spec.security.members_only and spec.sync.adaptive and spec.sync.wire == "int8"
+    assert spec.sync.adaptive and spec.sync.wire == "int8"
 
 
 def test_a_large_model_is_sent_sparsely(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from p2pdiloco.models.memory.capacity import MemoryEstimate
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p import discovery
 from p2pdiloco_bootstrap.libp2p.nat.reachability import Reachability
+from p2pdiloco_bootstrap.membership.certificate import Grant
 from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
@@ -31,7 +32,12 @@ SPEC = RunSpec(name="books")
 ADDRESS = "/ip4/192.0.2.7/tcp/7441/p2p/First"
 RUN = NodeDirectory(Path("node"), "ab" * 32, "owner", (ADDRESS,))
 INVITE = Invite(
-    membership_id=RUN.membership_id, owner=RUN.owner, bootstraps=RUN.bootstraps, expires_at=1000
+    membership_id=RUN.membership_id,
+    owner=RUN.owner,
+    bootstraps=RUN.bootstraps,
+    expires_at=1000,
+    grant=Grant("ab" * 32, 1000, bytes(64)),
+    secret=bytes(32),
 )
 NEWCOMER = Target(directory=RUN.directory, invite=INVITE, run=RUN)
 MEMBER = replace(NEWCOMER, has_joined=True, spec=SPEC)

@@ -3,9 +3,8 @@
 The owner's commands use these files while the bootstrap peer runs, and the peer picks up new orders
 from them. Writers take turns through a lock file. All calls block.
 
-In a run that is not open to anybody, each invite has a key, and all who join with it count as one
-member. The key of a person's default invite is kept in a file, so that the invite can be printed
-again.
+Each invite has a key, and all who join with it count as one member. The key of a person's default
+invite is kept in a file, so that the invite can be printed again.
 """
 
 import fcntl
@@ -159,14 +158,14 @@ class OwnerFiles:
 
     def invite(
         self, owner: Identity, addresses: Sequence[str], expires_at: int, name: str
-    ) -> tuple[str, InviteEntry | None]:
-        """Returns a new invite, and its entry unless the run is open to anybody.
+    ) -> tuple[str, InviteEntry]:
+        """Returns a new invite, and its entry.
 
         The invite's key is not saved, so this invite cannot be printed again.
         """
-        key = Identity.generate() if self.signed.spec.security.members_only else None
+        key = Identity.generate()
         with self.locked():
-            entry = self._record(key, name, expires_at) if key else None
+            entry = self._record(key, name, expires_at)
         return self._signed_invite(owner, addresses, expires_at, key, name), entry
 
     def default_invite(
@@ -177,8 +176,6 @@ class OwnerFiles:
         It has the same key each time, so that one revocation closes all copies. After a revocation
         it gets a new key.
         """
-        if not self.signed.spec.security.members_only:
-            return self._signed_invite(owner, addresses, expires_at, None, name)
         path = self._key_path(name)
         with self.locked():
             key = Identity.load_or_create(path)
@@ -232,7 +229,7 @@ class OwnerFiles:
         owner: Identity,
         addresses: Sequence[str],
         expires_at: int,
-        key: Identity | None,
+        key: Identity,
         name: str,
     ) -> str:
         stored = self.read()

@@ -22,6 +22,13 @@ MEMBERS_KEPT = 16
 ADDRESSES_KEPT = 6
 """The members file lists this many addresses of each such member."""
 
+_NEW_INVITE = "`p2pdiloco invite` makes a new one."
+_ADVICE = {
+    Refusal.OLDER: "They must update it, and are told so.",
+    Refusal.NEWER: "Update yours, and start the run again.",
+}
+"""What the owner is told about a refusal that a new invite would not mend."""
+
 
 class MemberRegistry:
     """The known members by peer id in `entries`, and the facts about the whole run in `run`.
@@ -62,10 +69,10 @@ class MemberRegistry:
             self.update(peer, requests_refused=self._refused_before.get(peer, 0) + count)
         refused = (
             f"{label_of(peer, invite_names.get(invite, ''), '')} has tried to join with "
-            f"{refusal.value}. `p2pdiloco invite` makes a new one."
+            f"{refusal.value}. {_ADVICE.get(refusal, _NEW_INVITE)}"
             for invite, (peer, refusal) in gate.refused_invites.items()
-            if not (peer in self.entries and self.entries[peer].is_member)
-            and refusal is not Refusal.REVOKED
+            if refusal in _ADVICE or not (peer in self.entries and self.entries[peer].is_member)
+            if refusal is not Refusal.REVOKED
         )
         self.update_run(refused_newcomers=tuple(refused))
 

@@ -19,7 +19,7 @@ from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.certificate import bootstrap_peer_certificate
-from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
@@ -37,13 +37,13 @@ DELIVERY_TIMEOUT_S = 20.0
 logger = logging.getLogger(__name__)
 
 
-def bootstrap_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gate | None:
-    """Returns the bootstrap peer's admission gate, or None in an open run. Blocks."""
-    if not files.signed.spec.security.members_only:
-        return None
+def bootstrap_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gate:
+    """Returns the bootstrap peer's admission gate. Blocks."""
     identity = Identity.load_or_create(files.directory / PEER_KEY)
     certificate = bootstrap_peer_certificate(owner, files.signed.membership_id, identity.peer_id)
-    return Gate(identity, files.signed.owner, certificate, orders)
+    gate = Gate(identity, files.signed.owner, certificate, orders)
+    gate.hold(HeldRun(files.signed.run_id, files.signed.generation))
+    return gate
 
 
 async def carry_orders(peer: BootstrapPeer, discovery: Discovery, log: OrderLog) -> None:

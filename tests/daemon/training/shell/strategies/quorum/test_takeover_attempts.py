@@ -42,7 +42,7 @@ class Run(Swarm):
     """Dora is a `Usurper`, and "first" is the bootstrap peer."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory, new_run(security={"members_only": True}))
+        super().__init__(directory, new_run())
         self._switch = directory / "attack"
         self._losses: list[float] = []
         """The losses that the bootstrap peer's model has had."""
