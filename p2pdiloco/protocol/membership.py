@@ -249,15 +249,12 @@ class Membership:
         self._unmet_peer = None
         return peer if len(self.members) < SAMPLE_MAX else None
 
-    def left(self, peer: PeerId, incarnation: int = 0) -> None:
-        """Records that the peer is leaving, unless it has restarted since it said so.
-
-        An `incarnation` of 0 is unknown.
-        """
+    def left(self, peer: PeerId, incarnation: int) -> None:
+        """Records that the peer is leaving, unless it has restarted since it said so."""
         member = self.members.get(peer)
         if member is None or member.left:
             return
-        has_restarted = member.heartbeat and 0 < incarnation < member.heartbeat.incarnation
+        has_restarted = member.heartbeat and incarnation < member.heartbeat.incarnation
         if not has_restarted:
             member.left = True
             self._mark_changed(peer)

@@ -368,9 +368,9 @@ class Ordered:
 class Left:
     """The sender is leaving the run, so nobody needs to wait for it."""
 
+    incarnation: Count
+    """The incarnation that leaves. The message may arrive after the sender has restarted."""
     kind: Literal["left"] = "left"
-    incarnation: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """The incarnation that leaves."""
 
 
 LinkStage = Literal["open", "half", "whole", "void", "missed"]

@@ -157,7 +157,7 @@ def _invalid_message(world: World, machine: Machine) -> wire.Message:
     )
     heartbeat = wire.Heartbeat(
         run_id=f"another {rng.random()}",
-        protocol_version=1,
+        protocol_version=wire.PROTOCOL_VERSION,
         incarnation=10**6,
         sequence=1,
         name=machine.name,

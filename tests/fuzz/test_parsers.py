@@ -61,7 +61,7 @@ def test_every_kind_of_message_has_a_sample() -> None:
     [
         replace(TARGETS["order"], parse=orders.unpack_order),
         replace(TARGETS["message"], parse=msgpack.unpackb, pack=None),
-        replace(TARGETS["message"], pack=lambda _: wire.pack(wire.Left())),
+        replace(TARGETS["message"], pack=lambda _: wire.pack(wire.Left(incarnation=1))),
     ],
     ids=["no signature check", "a library's error escapes", "packing loses content"],
 )

@@ -245,7 +245,7 @@ def test_leaving_gives_up_what_is_under_way() -> None:
     assert script.do(events.LeaveAsked()) == [DropRound(round_id), Send(B, Left(incarnation=1))]
 
 
-@pytest.mark.parametrize(("incarnation", "is_gone"), [(0, True), (1, False), (2, True), (3, True)])
+@pytest.mark.parametrize(("incarnation", "is_gone"), [(1, False), (2, True), (3, True)])
 def test_a_goodbye_from_before_a_restart_is_ignored(incarnation: int, is_gone: bool) -> None:
     script = training(B)
     script.hear(B, make_heartbeat(1, incarnation=2))
@@ -255,7 +255,7 @@ def test_a_goodbye_from_before_a_restart_is_ignored(incarnation: int, is_gone: b
 
 def test_who_left_and_comes_back_takes_part_again() -> None:
     script = training(B)
-    script.hear(B, Left())
+    script.hear(B, Left(incarnation=1))
     assert condition(script) is Condition.ISOLATED
     script.now = 5.0
     script.hear(B, make_heartbeat(1, incarnation=2))
@@ -386,7 +386,7 @@ messages: st.SearchStrategy[Message] = st.one_of(
     ),
     st.builds(RoundDeclined, round_ids, st.just("no"), counts),
     st.builds(Committed, records()),
-    st.just(Left()),
+    st.just(Left(incarnation=1)),
 )
 deeds = st.one_of(
     st.tuples(st.just("message"), peers, messages),

@@ -101,7 +101,7 @@ MESSAGES: tuple[wire.Message, ...] = (
     wire.Committed(RECORDS[0]),
     wire.Disputed(RECORDS[1]),
     wire.Ordered(ORDERS),
-    wire.Left(),
+    wire.Left(incarnation=1),
     wire.Mixing((wire.Link(0, 1, "outer", "half", 0.5),)),
 )
 

@@ -155,7 +155,7 @@ def test_few_members_are_all_named_and_of_more_about_a_quarter() -> None:
 
 def test_who_left_is_not_alive_whatever_is_still_on_its_way() -> None:
     members = view(B)
-    members.left(B)
+    members.left(B, incarnation=1)
     members.heard(B, make_heartbeat(2), 0.1)
     members.heard(C, make_heartbeat(1, sightings=(Sighting(B, 1, 3),)), 0.2)
     assert living(members, 0.2) == [C]
@@ -163,21 +163,21 @@ def test_who_left_is_not_alive_whatever_is_still_on_its_way() -> None:
 
 def test_who_left_comes_back_with_a_higher_incarnation() -> None:
     members = view(B)
-    members.left(B)
+    members.left(B, incarnation=1)
     members.heard(B, make_heartbeat(1, incarnation=2), 5)
     assert members.is_alive(B, 5)
 
 
 def test_its_return_is_also_believed_of_others() -> None:
     members = view(B)
-    members.left(B)
+    members.left(B, incarnation=1)
     members.heard(C, make_heartbeat(1, sightings=(Sighting(B, 2, 1),)), 5)
     assert members.is_alive(B, 5)
 
 
 def test_a_stranger_that_leaves_changes_nothing() -> None:
     members = view()
-    members.left(D)
+    members.left(D, incarnation=1)
     assert members.members == {}
 
 
@@ -196,7 +196,7 @@ def test_in_a_large_swarm_a_few_are_told() -> None:
 
 def test_the_silent_are_probed_and_those_that_left_are_not() -> None:
     members = view(B, C)
-    members.left(C)
+    members.left(C, incarnation=1)
     assert members.audience(100, random.Random(0)) == [B]
 
 
@@ -226,8 +226,8 @@ def test_the_revision_grows_only_when_other_candidates_may_follow() -> None:
     revisions.append(members.revision)
     members.heard(B, make_heartbeat(3, ready=False), 2)
     revisions.append(members.revision)
-    members.left(B)
-    members.left(B)
+    members.left(B, incarnation=1)
+    members.left(B, incarnation=1)
     revisions.append(members.revision)
     members.heard(B, make_heartbeat(1, incarnation=2), 3)
     revisions.append(members.revision)

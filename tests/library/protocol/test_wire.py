@@ -32,7 +32,7 @@ ONE_OF_EACH: list[wire.Message] = [
     ready(ROUND),
     RoundDeclined(ROUND, "still at v0"),
     Committed(make_record()),
-    Left(),
+    Left(incarnation=1),
 ]
 
 
@@ -99,7 +99,7 @@ def test_a_field_out_of_bounds_is_refused(change: dict[str, Any]) -> None:
 
 
 def test_a_missing_field_is_named() -> None:
-    bare = fields(Left()) | {"kind": "round_opened"}
+    bare = fields(Left(incarnation=1)) | {"kind": "round_opened"}
     with pytest.raises(PeerError, match=r"round_opened\.round: Field required"):
         unpack(msgpack.packb(bare))
 
@@ -183,9 +183,9 @@ def try_to_read(data: bytes) -> None:
     assert unpack(pack(message)) == message
 
 
-def test_unknown_fields_of_a_newer_version_are_ignored() -> None:
-    newer = fields(Left()) | {"farewell": "so long"}
-    assert unpack(msgpack.packb(newer)) == Left()
+def test_unknown_fields_are_ignored() -> None:
+    newer = fields(Left(incarnation=1)) | {"farewell": "so long"}
+    assert unpack(msgpack.packb(newer)) == Left(incarnation=1)
 
 
 def test_records_of_any_reason_stay_within_the_message() -> None:

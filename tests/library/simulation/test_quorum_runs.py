@@ -457,7 +457,7 @@ def test_the_inbox_of_a_machine_that_stands_still_fills_up_and_refuses() -> None
     sender, still = world.machines[name(0)], world.machines[name(1)]
     world.stall(still, with_learner=False)
     for _ in range(INBOX_MAX + 10):
-        world.send(sender, still.name, Left())
+        world.send(sender, still.name, Left(incarnation=1))
     world.run(until=6.0)
     assert still.messages_waiting == INBOX_MAX
     assert still.messages_refused >= 10

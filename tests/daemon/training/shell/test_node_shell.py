@@ -38,7 +38,7 @@ from p2pdiloco_daemon.training.shell.node_shell import INBOX_MAX, SENDS_PER_PEER
 E = TypeVar("E", bound=events.Event)
 
 ROUND = RoundId(P, 1, 0, 0)
-LEFT = wire.Left()
+LEFT = wire.Left(incarnation=1)
 DELTA = np.full(FRAGMENTS[P].size, 0.1, np.float32)
 SAME = encode(DELTA, "float32")
 

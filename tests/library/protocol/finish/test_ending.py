@@ -168,7 +168,7 @@ def test_an_owner_who_goes_on_without_a_friend_is_told_and_seals_nothing(is_orde
 def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(friend: str) -> None:
     script = bootstrap_peer(HERE if friend == "was on this machine" else THERE)
     if friend == "has left":
-        script.hear(C, Left())
+        script.hear(C, Left(incarnation=1))
     script.wait(60)
     if friend == "is revoked":
         script.do(events.OrdersFound(tuple(issue(END, Revocation((C,))))))
@@ -181,7 +181,7 @@ def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(frie
 def test_a_friend_who_leaves_with_another_final_model_is_missed() -> None:
     script = bootstrap_peer()
     script.beat(C, machine=THERE, **DONE)
-    script.hear(C, Left())
+    script.hear(C, Left(incarnation=1))
     assert not ends_within(script, 200) and script.node.ending.awaited == [C]
 
 

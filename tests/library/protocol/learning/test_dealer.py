@@ -100,7 +100,7 @@ def test_the_unmerged_blocks_of_a_leaver_are_shared_out_by_speed(how: str) -> No
     table.step()
     table.beat(C, reading=reading(unmerged=[(100, 500)]))
     if how == "left":
-        table.hear(C, Left())
+        table.hear(C, Left(incarnation=1))
     elif how == "restarted":
         table.beat(A, tokens_per_s=300.0, reading=reading([(0, 1)]))
         table.beat(C, incarnation=2)

@@ -286,7 +286,7 @@ def test_only_a_robust_round_needs_a_second_member_while_one_is_there(is_robust:
 def test_a_member_that_leaves_is_not_waited_for() -> None:
     script, _ = due(B, C)
     report(script, A, C)
-    script.hear(B, Left())
+    script.hear(B, Left(incarnation=1))
     assert round_of(script).admitted == (A, C)
 
 

@@ -21,7 +21,7 @@ def test_each_arrival_and_departure_is_told_once_under_the_invites_name() -> Non
     assert news() == []
     run.beat(B, C, name="ann")
     assert news() == [f"{bob} is here", f"{other} is here"] and news() == []
-    run.do(events.MessageArrived(B, wire.Left()))
+    run.do(events.MessageArrived(B, wire.Left(incarnation=1)))
     assert news() == [f"{bob} has left"]
     run.now += 600
     run.do(events.Woke())
