@@ -27,7 +27,7 @@ from p2pdiloco.learn.text import BLOCK_BYTES, ByteTokenizer, Text, TextStream, s
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.learning.steering import decay_at
-from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, TensorLayout
 from p2pdiloco_daemon.owner.preflight import forecast as check
 
 PRETRAINING_BATCH_SIZE = 16
@@ -132,7 +132,12 @@ def forecast(cell: AdapterCell) -> float | None:
         return None
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1,)) for i in range(12))
     digests = ("0" * 64,) * draft.sync.num_fragments
-    layout = GenesisSpec(num_parameters=len(tensors), tensors=tensors, state_digests=digests)
+    layout = GenesisSpec(
+        num_parameters=len(tensors),
+        tensors=tensors,
+        state_digests=digests,
+        manifest=Manifest(task="text"),
+    )
     weighed = layout.model_copy(update={"num_parameters": REAL_VALUES})
     spec = draft.with_genesis(layout).model_copy(update={"genesis": weighed})
     names = [f"m{i}" for i in range(len(cell.speeds))]

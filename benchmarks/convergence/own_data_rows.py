@@ -19,8 +19,9 @@ import transformers
 
 from benchmarks.convergence.own_data_cells import File
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.text import _read_king_james
+from p2pdiloco.learn.text import read_text
 from p2pdiloco.protocol.learning.steering import decay_at
+from p2pdiloco.spec import DataSpec
 
 NUM_INTENTS = 20
 INTENT_ROWS_MIN = 120
@@ -154,7 +155,7 @@ def _problems(path: Path) -> list[Row]:
 
 def _verses() -> list[Row]:
     """Returns distinct sentences of middling length, each cut after its eighth word."""
-    sentences = dict.fromkeys(_read_king_james().decode().split(". "))
+    sentences = dict.fromkeys(read_text(DataSpec()).decode().split(". "))
     return [
         Row(" ".join(words[:8]), " ".join(words[8:]))
         for words in map(str.split, sentences)

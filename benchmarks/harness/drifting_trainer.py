@@ -16,6 +16,7 @@ from p2pdiloco.recipes.current import SCALED_ROUNDS, SCRIPT_ROUNDS, Recipe
 from p2pdiloco.spec import (
     GenesisSpec,
     InnerSpec,
+    Manifest,
     ModelSpec,
     OuterSpec,
     RunSpec,
@@ -120,6 +121,7 @@ def drifting_swarm(
         tensors=tensors,
         state_digests=("0" * 64,) * num,
         epoch_tokens=epoch_tokens,
+        manifest=Manifest(task="text"),
     )
     tables = {"outer": OuterSpec(**SPARSE_OUTER), **tables}
     draft = RunSpec(name="drift", model=ModelSpec(preset="tiny"), sync=settings, **tables)

@@ -33,6 +33,7 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import (
     AdapterSpec,
     GenesisSpec,
+    Manifest,
     ModelSpec,
     RunSpec,
     SyncSpec,
@@ -97,7 +98,12 @@ def spec_for(work: MergeWork) -> RunSpec:
     size = round(work.num_values / NUM_TENSORS)
     tensors = tuple(TensorLayout(name=f"layer.{i}", shape=(size,)) for i in range(NUM_TENSORS))
     return with_defaults(draft).with_genesis(
-        GenesisSpec(num_parameters=NUM_TENSORS * size, tensors=tensors, state_digests=("0" * 64,))
+        GenesisSpec(
+            num_parameters=NUM_TENSORS * size,
+            tensors=tensors,
+            state_digests=("0" * 64,),
+            manifest=Manifest(task="text"),
+        )
     )
 
 

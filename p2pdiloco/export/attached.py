@@ -63,7 +63,7 @@ def write_adapter(
     if adapter is None:
         raise UserError(
             "the run has no adapter that peft could load: the owner's script attached no PeftModel "
-            "with one adapter, or did so before 0.3.0; leave out --adapter to get the state dict"
+            "with one adapter; leave out --adapter to get the state dict"
         )
     # `names` maps a tensor's name in the adapter's file to its `own` name in the run.
     lacking = [own for own in adapter.names.values() if own not in state]

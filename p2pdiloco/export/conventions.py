@@ -15,7 +15,7 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, Thinking, defaults_in
 from p2pdiloco.data.chat.row_defaults import usual_system_message
-from p2pdiloco.data.chat.thinking import thinking_off, thinking_shown_by
+from p2pdiloco.data.chat.thinking import thinking_off
 from p2pdiloco.data.classes import classes_among
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.sharding.shards import Shard
@@ -27,8 +27,7 @@ OWN_CONVENTIONS_FILE = "own-conventions.json"
 """The record of a peer's own data. No manifest lists it, so it is not sent to others. It outlives
 the shards of the owner's sample, because the bootstrap peer may write the export."""
 SYSTEM_FILE = "system_message.txt"
-"""The file in an export that holds the system message, for people and for `sample`. Exports before
-0.6.0 have the message nowhere else."""
+"""The file in an export that holds the system message, for people and for `sample`."""
 
 SAMPLE_SIZE = 200
 """The most examples that are decoded back into text. That takes well under a second."""
@@ -82,27 +81,13 @@ def conventions_of(
     `has_rows` says whether the task `text` has made the examples from conversations, since they
     look like any other document.
     """
-    # Without a record of its setting, a later reader would take the examples for older ones.
     can_think = defaults.thinking != Thinking() or thinking_off(tokenizer) != Thinking()
     return ChatConventions(
         system=None if defaults.system == defaults_in(tokenizer).system else defaults.system,
-        special_tokens=_special_tokens(examples, tokenizer),
+        special_tokens=learnt_special_tokens(examples, tokenizer),
         thinking=defaults.thinking if can_think else None,
         row_opening=row_opening_of(examples, tokenizer) if has_rows else None,
         has_labels=bool(classes_among(report.answers)),
-    )
-
-
-def unrecorded_conventions(
-    examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase, *, has_rows: bool
-) -> ChatConventions:
-    """Returns the conventions that examples show by themselves. Earlier releases recorded few."""
-    chats = list(_decoded([each.tokens for each in _sample(examples)], tokenizer))
-    thinking = thinking_shown_by(chats, tokenizer) if tokenizer.chat_template else None
-    return ChatConventions(
-        special_tokens=_special_tokens(examples, tokenizer),
-        thinking=None if thinking == defaults_in(tokenizer).thinking else thinking,
-        row_opening=row_opening_of(examples, tokenizer) if has_rows else None,
     )
 
 
@@ -115,24 +100,24 @@ def row_opening_of(examples: Sequence[Example], tokenizer: PreTrainedTokenizerBa
     """Returns the text between question and answer in plain rows, or None if there are no such."""
     if tokenizer.chat_template or not tokenizer.eos_token:
         return None
-    texts = _decoded([each.tokens for each in _sample(examples)], tokenizer)
+    texts = decoded([each.tokens for each in sample_of(examples)], tokenizer)
     return opening_of_rows(texts, tokenizer)
 
 
 def texts_of(examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase) -> list[str]:
     """Returns some examples as a program would send them: chats rendered, documents bare."""
-    sample = _sample(examples)
+    sample = sample_of(examples)
     if all(each.is_target.all() for each in sample):
         return [str(tokenizer.decode(each.tokens, skip_special_tokens=True)) for each in sample]
-    return list(_decoded([each.tokens for each in sample], tokenizer))
+    return list(decoded([each.tokens for each in sample], tokenizer))
 
 
-def _sample(examples: Sequence[Example]) -> Sequence[Example]:
+def sample_of(examples: Sequence[Example]) -> Sequence[Example]:
     """Returns an evenly spaced sample of at most `SAMPLE_SIZE` examples."""
     return examples[:: 1 + len(examples) // SAMPLE_SIZE]
 
 
-def _decoded(rows: list[NDArray[np.int64]], tokenizer: PreTrainedTokenizerBase) -> Iterator[str]:
+def decoded(rows: list[NDArray[np.int64]], tokenizer: PreTrainedTokenizerBase) -> Iterator[str]:
     """Decodes without the space that some tokenizers put after each added token."""
     known = tokenizer.added_tokens_decoder
     for tokens in (row.tolist() for row in rows):
@@ -144,10 +129,14 @@ def _decoded(rows: list[NDArray[np.int64]], tokenizer: PreTrainedTokenizerBase) 
         yield bare if is_bare else text
 
 
-def _special_tokens(
+def learnt_special_tokens(
     examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase
 ) -> tuple[str, ...]:
-    targets = {token for each in examples for token in each.tokens[each.is_target].tolist()}
-    targets -= {getattr(tokenizer, f"{name}_token_id") for name in ("bos", "eos", "pad", "unk")}
+    """Returns the special tokens among the targets, except those that begin, end or pad a text."""
     known = tokenizer.added_tokens_decoder
-    return tuple(known[i].content for i in sorted(targets & known.keys()) if known[i].special)
+    usual = {getattr(tokenizer, f"{name}_token_id") for name in ("bos", "eos", "pad", "unk")}
+    special = {index for index, token in known.items() if token.special} - usual
+    if not special:
+        return ()  # A pass over the examples takes a while.
+    targets = {token for each in examples for token in each.tokens[each.is_target].tolist()}
+    return tuple(known[index].content for index in sorted(targets & special))

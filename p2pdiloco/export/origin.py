@@ -11,7 +11,6 @@ an adapter.
 """
 
 import re
-import shutil
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile, ZipInfo
@@ -70,8 +69,7 @@ class _Contents(BaseModel, frozen=True):
 class Origin:
     """The original checkpoint, as far as a peer has it.
 
-    A model that is trained from scratch has none. A run from before 0.3.0 has only an adapter's
-    base.
+    A model that is trained from scratch has none.
     """
 
     def __init__(self, spec: RunSpec, files: RunFiles) -> None:
@@ -81,7 +79,8 @@ class Origin:
         self.has_base = bool(listed(spec, "base/"))
         """Whether the peer has the checkpoint's weights, as the frozen base of an adapter."""
         contents = self._contents()
-        hub = spec.manifest.hub if spec.manifest else None
+        assert spec.genesis
+        hub = spec.genesis.manifest.hub
         self.repository = hub.repository if hub else contents.repository
         """The checkpoint's name on the hub, if it came from there."""
         self.tensors = stored_tensors(files.base) if self.has_base else contents.tensors
@@ -98,8 +97,6 @@ class Origin:
                     if name not in but:
                         (folder / name).parent.mkdir(parents=True, exist_ok=True)
                         (folder / name).write_bytes(without_local_paths(name, archive.read(name)))
-        elif self.has_base and "config.json" not in but:
-            shutil.copyfile(self._files.base / "config.json", folder / "config.json")
 
     def text_of(self, name: str) -> str | None:
         """Returns the text of one of the checkpoint's small files, or None."""

@@ -65,7 +65,8 @@ def write_run_adapter(built: RunModel, spec: RunSpec, files: RunFiles, folder: P
     peft resolves a relative path from the working directory. The config therefore names a copy of
     the base outside the export, which remains valid when the export is moved.
     """
-    hub = spec.manifest.hub if spec.manifest else None
+    assert spec.genesis
+    hub = spec.genesis.manifest.hub
     if hub:
         built.save_adapter(folder, hub.repository, hub.revision)
         return

@@ -1,7 +1,7 @@
 """Decides from evaluations when a run should stop, and whether an earlier model was better.
 
-Both go by the paired differences of the examples' losses. Those are missing for RL, for a task that
-reports only a mean, and in what earlier releases have stored, where only the means are compared.
+Both go by the paired differences of the examples' losses. Those are missing for RL and for a task
+that reports only a mean. Only the means are then compared.
 """
 
 import math

@@ -178,7 +178,7 @@ def require_layout(shapes: Mapping[str, tuple[int, ...]], spec: RunSpec) -> None
     signed = {(tensor.name, tensor.shape) for tensor in spec.genesis.tensors}
     differing = signed ^ set(shapes.items())
     if differing:
-        owners = spec.manifest.versions if spec.manifest else {}
+        owners = spec.genesis.manifest.versions
         versions = "; ".join(
             f"{name} {version(name)} here, {owners.get(name, 'unknown')} at the owner's"
             for name in ("transformers", "peft")

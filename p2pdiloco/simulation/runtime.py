@@ -34,7 +34,7 @@ from p2pdiloco.simulation.machine import (
 )
 from p2pdiloco.simulation.machine import RUN_ID as RUN_ID
 from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import Manifest, RunSpec
 from p2pdiloco.spec.genesis import GenesisSpec, Predecessor, TensorLayout
 from p2pdiloco.spec.rl import RlSpec
 from p2pdiloco.strategies.settings import sync_times_of
@@ -176,6 +176,7 @@ class Swarm:
             tensors=tuple(TensorLayout(name=str(p), shape=()) for p in fragments),
             state_digests=tuple(map(genesis_digest, fragments)),
             epoch_tokens=BLOCK_TOKENS * SHARD_BLOCKS if has_epochs else None,
+            manifest=Manifest(task="text"),
         )
         return new.model_copy(update=keys | {"rl": RlSpec() if self.rolls_out else None})
 

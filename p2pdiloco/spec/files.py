@@ -86,8 +86,14 @@ class RunFiles:
         return self.root / "partial" / file.sha256
 
     def localized(self, spec: RunSpec) -> RunSpec:
-        """Returns the spec with `data.tokenizer` naming this peer's copy, if the run has one."""
-        if not listed(spec, "tokenizer/"):
+        """Returns the spec with `data.tokenizer` naming this peer's copy, if the run has one.
+
+        The plain bytes of a new model keep their name, so that a process which only encodes and
+        decodes them does not have to import transformers.
+        """
+        may_have_more = spec.model.checkpoint or spec.data.chat_template
+        has_plain_bytes = spec.data.tokenizer == "bytes" and not may_have_more
+        if has_plain_bytes or not listed(spec, "tokenizer/"):
             return spec
         data = spec.data.model_copy(update={"tokenizer": str(self.tokenizer)})
         return spec.model_copy(update={"data": data})
@@ -101,11 +107,15 @@ def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
 
 
 def row_files(spec: RunSpec) -> list[RunFile]:
-    """Returns the manifest's files that hold the owner's rows: shards, or the prompts of RL."""
+    """Returns the manifest's files that hold the owner's rows: shards, or the prompts of RL.
+
+    The shards of the built-in text are not among them, since that text is public.
+    """
     if spec.data.source == "own":
         return []
     prompts = [file for file in listed(spec, "task/") if file.name.endswith((".jsonl", ".index"))]
-    return [*listed(spec, "data/"), *prompts]
+    shards = [] if spec.data.source == "kjv" else listed(spec, "data/")
+    return [*shards, *prompts]
 
 
 def sha256_of(path: Path, on_read: Callable[[int], None] = lambda _: None) -> str:

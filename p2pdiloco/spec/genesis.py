@@ -128,7 +128,7 @@ class Footprint(Section):
     """The frozen parameters of experts that can be held in 4 bits."""
     passes: tuple[PassMemory, ...] = ()
     """The measured passes, which a plan uses instead of the two numbers of bytes per token. Image
-    classifiers and RL runs have none."""
+    classifiers and RL runs have none, and neither has a model whose measurement failed."""
     tower: TowerMemory | None = None
     """The memory of the tower, or None unless the run trains on pictures."""
 
@@ -137,18 +137,14 @@ class Manifest(Section):
     """Describes what a node needs besides the trained weights: the task, files and memory."""
 
     task: KnownTaskName
-    files: tuple[RunFile, ...]
-    footprint: Footprint | None
+    files: tuple[RunFile, ...] = ()
+    footprint: Footprint | None = None
     """The memory that a learner needs, or None if the members train with their own scripts."""
     hub: HubSource | None = None
-    versions: dict[str, str]
+    versions: dict[str, str] = Field(default_factory=dict)
     """The owner's versions of p2pdiloco and its libraries, for messages about a mismatch."""
-    end_tokens: tuple[int, ...] | None = None
-    """The tokens that end an answer in an RL run, or None in other runs."""
-    has_default_system: bool = False
-    """Whether the chat template adds a system message to the prompts of an RL run."""
-    needs_fallback_engine: bool = False
-    """Whether the model of an RL run can generate only with transformers' own cache."""
+    end_tokens: tuple[int, ...] = ()
+    """The tokens that end an answer in an RL run."""
 
 
 class Predecessor(Section):
@@ -181,9 +177,7 @@ class GenesisSpec(Section):
     """The config of the initial checkpoint, so that only the owner needs the checkpoint itself."""
     state_digests: tuple[Digest, ...]
     """The digest of each fragment's version 0, in fragment order."""
-    manifest: Manifest | None = None
-    """The run's task, files and memory needs. It is None in a run of protocol 1, whose nodes find
-    the text and the tokenizer by themselves."""
+    manifest: Manifest
     epoch_tokens: int | None = Field(default=None, ge=1)
     """The tokens that learners count in one pass over the training data, where that is known."""
     continues: Predecessor | None = None

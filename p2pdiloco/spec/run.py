@@ -286,17 +286,8 @@ class RunSpec(Section):
 
     @property
     def manifest(self) -> Manifest | None:
-        """The files and facts that a node needs. A draft or a run of protocol 1 has none."""
+        """The files and facts that a node needs. A draft has none."""
         return self.genesis.manifest if self.genesis else None
-
-    @property
-    def needs_manifest(self) -> bool:
-        """Whether the draft needs more than the built-in text and models, which every node has."""
-        built_in_data = DataSpec(sequence_length=self.data.sequence_length)
-        has_other_data = dict(self.data) != dict(built_in_data)
-        has_own_rl = self.rl is not None and bool(self.rl.format or self.rl.code)
-        names_task_or_checkpoint = bool(self.task or self.model.checkpoint)
-        return names_task_or_checkpoint or has_other_data or has_own_rl
 
     @property
     def footprint(self) -> Footprint | None:

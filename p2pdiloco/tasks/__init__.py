@@ -17,7 +17,5 @@ if TYPE_CHECKING:
 
 def open_task(spec: RunSpec, files: RunFiles) -> "Task":
     """Returns the task of a run, on a peer that holds these files."""
-    reads_local_text = spec.manifest is None and spec.traits.packs_documents  # protocol 1
-    path = "tasks.text:LocalTextTask" if reads_local_text else spec.task_definition.task_class
-    task: type[Task] = load(path)
+    task: type[Task] = load(spec.task_definition.task_class)
     return task(spec, files)

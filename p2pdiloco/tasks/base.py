@@ -20,15 +20,14 @@ from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in
 from p2pdiloco.data.records import Example, Progress
-from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, load_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.export import settings
-from p2pdiloco.export.asking import names_rows, tokenizer_as_trained
+from p2pdiloco.export.asking import tokenizer_as_trained
 from p2pdiloco.export.conventions import (
     CONVENTIONS_FILE,
     OWN_CONVENTIONS_FILE,
     ChatConventions,
     texts_of,
-    unrecorded_conventions,
 )
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.same_tokens import differences, probes
@@ -263,9 +262,7 @@ class Task(ABC):
 
     @cached_property
     def tokenizer(self) -> PreTrainedTokenizerBase:
-        name = self.spec.data.tokenizer
-        is_of_protocol_1 = self.spec.manifest is None and name != "bytes"  # see `learn/text.py`
-        return auto_tokenizer(name) if is_of_protocol_1 else load_tokenizer(name)
+        return load_tokenizer(self.spec.data.tokenizer)
 
     def stored_examples(self) -> Sequence[Example]:
         """Returns some of the run's tokenized examples, if this peer holds any."""
@@ -275,25 +272,17 @@ class Task(ABC):
     def conventions(self) -> ChatConventions:
         """What the training examples show about the model's prompts and answers.
 
-        This is the record that was made with the shards, or else what this peer's examples show.
+        This is the record that was made with the shards. An empty record has no file.
         """
         name = CONVENTIONS_FILE if listed(self.spec, CONVENTIONS_FILE) else OWN_CONVENTIONS_FILE
         if name == CONVENTIONS_FILE or (self.files.root / name).exists():
             return ChatConventions.model_validate_json((self.files.root / name).read_bytes())
-        examples = self.stored_examples()
-        if not examples:
-            return ChatConventions()
-        return unrecorded_conventions(examples, self.tokenizer, has_rows=names_rows(self.spec))
+        return ChatConventions()
 
     @cached_property
     def asking_tokenizer(self) -> PreTrainedTokenizerBase:
         """The tokenizer of the API and exports, whose template builds prompts as in training."""
-        spec = self.spec
-        has_recorded = listed(spec, CONVENTIONS_FILE)
-        may_chat = self.tokenizer.chat_template or names_rows(spec) or has_recorded
-        # Reading the conventions from examples takes time.
-        conventions = self.conventions if may_chat else ChatConventions()
-        return tokenizer_as_trained(spec, self.tokenizer, conventions)
+        return tokenizer_as_trained(self.spec, self.tokenizer, self.conventions)
 
     def end_tokens(self) -> list[int]:
         """Returns the tokens with which the task teaches the model to stop."""
@@ -350,7 +339,7 @@ class Task(ABC):
         warnings."""
         spec = self.spec
         is_there = has_tokenizer(folder)
-        if not is_there and (spec.model.checkpoint is None or spec.data.tokenizer == "bytes"):
+        if not is_there and spec.model.checkpoint is None:
             # Only a pretrained model has seen positions beyond the run's sequence length.
             tokenizer.model_max_length = spec.data.sequence_length
         ends = tokenizer.convert_ids_to_tokens(self.end_tokens())

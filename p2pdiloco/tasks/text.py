@@ -17,24 +17,21 @@ from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.export.conventions import examples_in
-from p2pdiloco.learn.disagreement import output_distributions, probe_batch
-from p2pdiloco.learn.evaluate import example_losses, held_out_loss
+from p2pdiloco.learn.disagreement import output_distributions
+from p2pdiloco.learn.evaluate import example_losses
 from p2pdiloco.learn.exact_match import Graded, loss_and_matches
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.learn.predictions import POSITIONS, pack_predictions
-from p2pdiloco.learn.text import BLOCK_BYTES, Text, TextStream, open_text
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, UNKNOWN_SIZE, HeldOutSize
+from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, HeldOutSize
 from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Prompt, Score, Task
 
 SCORE_TOKENS = 3072
 """The standard sample ends with the example that reaches this many tokens: about two steps."""
-SCORE_WINDOWS = 4
-"""The size of the held-out sample in a run of protocol 1, in windows for each held-out block."""
 OPENING_TOKENS = 32
 CONTINUATION_TOKENS = 48
 """The lengths of a sample's prompt and of its continuation. A sentence or two of each shows what a
@@ -175,44 +172,6 @@ class TextTask(Task):
 
     def _probe(self) -> torch.Tensor:
         return torch.tensor(self.held_out[0].tokens[:-1][: 4 * POSITIONS])[None]
-
-
-class LocalTextTask(TextTask):
-    """The task `text` in protocol 1, whose runs carry no data. Each node loads the whole text
-    itself."""
-
-    def batches(self, node_key: str) -> Stream:
-        stream = TextStream(self.text, self.spec.data.sequence_length, self.spec.seed, node_key)
-        return DealtStream(stream) if deck_of(self.spec, node_key) else stream
-
-    def score(self, model: PreTrainedModel, *, thorough: bool = False) -> Score:
-        length = self.spec.data.sequence_length
-        num_sampled = self.part_of(SCORE_WINDOWS)
-        windows_per_block = max(1, BLOCK_BYTES // length) if thorough else num_sampled
-        per_byte = held_out_loss(model, self.text, length, windows_per_block)
-        per_token = per_byte * self.text.held_out_bytes_per_token
-        return Score(per_token, per_byte, num_examples=windows_per_block * len(self.text.held_out))
-
-    def held_out_size(self) -> HeldOutSize:
-        return UNKNOWN_SIZE
-
-    def score_tokens(self) -> int:
-        return SCORE_WINDOWS * len(self.text.held_out) * self.spec.data.sequence_length
-
-    def prompts(self) -> Iterator[Prompt]:
-        parts = self.text.held_out
-        return (self._opening(self.text.tokens[part.start : part.stop]) for part in parts)
-
-    def end_tokens(self) -> list[int]:
-        return []
-
-    @cached_property
-    def text(self) -> Text:
-        return open_text(self.spec.data)
-
-    def _probe(self) -> torch.Tensor:
-        length = self.spec.data.sequence_length
-        return probe_batch(self.text, length, -(-POSITIONS // length) + 3)
 
 
 def _first_examples(examples: Iterable[Example], num_tokens: int) -> list[Example]:

@@ -10,6 +10,7 @@ from typing import TypeVar
 import numpy as np
 
 from benchmarks.harness.launchers import shared_forkserver
+from benchmarks.harness.unsigned_run import write_text_shards
 from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.spec import RunSpec
@@ -97,6 +98,7 @@ async def open_stage(
     worker: str = "",
 ) -> AsyncIterator[Stage]:
     """A learner that is not forked takes seconds to import, and has this process's environment."""
+    write_text_shards(spec, directory)
     stage = Stage(
         LearnerOptions(
             spec=spec,

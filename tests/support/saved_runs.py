@@ -11,7 +11,7 @@ from protocol_builders import A
 
 from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
@@ -58,7 +58,12 @@ class SavedRun:
     @classmethod
     def named(cls, name: str, strategy: str = "quorum", **tables: Any) -> "SavedRun":
         owner, tensors = Identity.generate(), (TensorLayout(name="w", shape=(8,)),)
-        genesis = GenesisSpec(num_parameters=8, tensors=tensors, state_digests=("0" * 64,))
+        genesis = GenesisSpec(
+            num_parameters=8,
+            tensors=tensors,
+            state_digests=("0" * 64,),
+            manifest=Manifest(task="text"),
+        )
         tables = {"end": {"tokens": END_TOKENS}} | tables
         draft = RunSpec(name=name, sync=SyncSpec(num_fragments=1, strategy=strategy), **tables)
         spec = canonical_bytes(draft.with_genesis(genesis))

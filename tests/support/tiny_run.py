@@ -34,7 +34,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.simulation.owner import order_log
-from p2pdiloco.spec import GenesisSpec, ModelSpec, RunSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, ModelSpec, RunSpec, TensorLayout
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training.shell.strategies.gossip.vectors import MixSettings
@@ -181,6 +181,7 @@ class Swarm(VirtualSwarm):
             num_parameters=sum(math.prod(tensor.shape) for tensor in tensors),
             tensors=tensors,
             state_digests=("0" * 64,) * draft.sync.num_fragments,
+            manifest=Manifest(task="text"),
         )
         spec = draft.with_genesis(layout)
         self.fragments = fragments_of(spec)

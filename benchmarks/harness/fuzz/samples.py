@@ -10,7 +10,7 @@ from p2pdiloco.protocol.signed import orders
 from p2pdiloco.protocol.signed.group_record import GroupRecord, pack_members
 from p2pdiloco.protocol.signed.lineage import Attestation, Contributor, Record, Refused
 from p2pdiloco.protocol.suspicion import Suspicion
-from p2pdiloco.spec import GenesisSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
@@ -115,6 +115,7 @@ _GENESIS = GenesisSpec(
     tensors=(TensorLayout(name="w", shape=(2, 3), is_embedding=False),),
     state_digests=(DIGEST,),
     config={"model_type": "llama", "rms_norm_eps": 1e-6},
+    manifest=Manifest(task="text"),
 )
 SPECS = tuple(parse_spec(draft, "a sample").with_genesis(_GENESIS) for draft in DRAFTS)
 SIGNED_SPECS = tuple(

@@ -178,10 +178,8 @@ async def _provision(
         status.provision,
         workload.prepare,
     )
-    # The manifest lists the run's files. A run of protocol 1 has none.
-    if spec.manifest:
-        status.sentence = "Getting the files that the first step needs."
-        await prepare_while_serving(provisioner, network, membership_id, context.traffic, storage)
+    status.sentence = "Getting the files that the first step needs."
+    await prepare_while_serving(provisioner, network, membership_id, context.traffic, storage)
     return provisioner
 
 

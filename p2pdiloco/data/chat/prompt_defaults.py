@@ -51,7 +51,7 @@ _WRITE_CHAT = """\
     | replace(answer_header + empty_think_block + think_tag, answer_header + think_tag) -}}
 """
 """These lines capture the template's text and change it. They stand outside the lines of the
-defaults, so that an earlier release, which replaces those, leaves them whole."""
+defaults."""
 
 
 @dataclass(frozen=True, slots=True)

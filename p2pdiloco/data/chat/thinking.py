@@ -4,7 +4,7 @@ A template's generation prompt may open or close a think block, and a variable m
 templates also write an empty think block in a prompt, but none before the earlier answers.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 
 from transformers import PreTrainedTokenizerBase
@@ -51,7 +51,7 @@ def thinking_off(tokenizer: PreTrainedTokenizerBase) -> Thinking:
 
     It is empty if the template knows nothing of thinking.
     """
-    thinking = _without_think_block(tokenizer)
+    thinking = without_think_block(tokenizer)
     opening = _after_question(_render(tokenizer, thinking, _ASKED))
     header = _after_question(_render(tokenizer, thinking, _CONTINUED))
     empty_block = opening.removeprefix(header)
@@ -60,22 +60,10 @@ def thinking_off(tokenizer: PreTrainedTokenizerBase) -> Thinking:
     return thinking
 
 
-def thinking_shown_by(chats: Sequence[str], tokenizer: PreTrainedTokenizerBase) -> Thinking | None:
-    """Returns the setting for chats that a release before 0.8.0 has rendered and left no record of.
-
-    It is the one whose prompt has the most of what the chats have before their answers. The result
-    is None if the chats give no evidence, for example because they are documents.
-    """
-    usual_start, _, _ = _render(tokenizer, Thinking(), _ASKED).partition(_QUESTION)
-    by_opening: dict[str, Thinking] = {}
-    for thinking in (Thinking(), _without_think_block(tokenizer), thinking_on(tokenizer)):
-        start, _, opening = _render(tokenizer, thinking, _ASKED).partition(_QUESTION)
-        if opening and start == usual_start:  # Those releases rendered chats without any switch.
-            by_opening.setdefault(opening, thinking)
-    counts = {opening: sum(opening in chat for chat in chats) for opening in by_opening}
-    most = max(counts.values(), default=0)
-    common = [opening for opening, count in counts.items() if most and is_nearly_all(count, most)]
-    return by_opening[max(common, key=len)] if common else None
+def around_question(tokenizer: PreTrainedTokenizerBase, thinking: Thinking) -> tuple[str, str]:
+    """Returns the texts before and after the question in a plain prompt with this setting."""
+    before, _, after = _render(tokenizer, thinking, _ASKED).partition(_QUESTION)
+    return before, after
 
 
 def is_nearly_all(count: int, total: int) -> bool:
@@ -83,7 +71,7 @@ def is_nearly_all(count: int, total: int) -> bool:
     return count >= total - total // 10
 
 
-def _without_think_block(tokenizer: PreTrainedTokenizerBase) -> Thinking:
+def without_think_block(tokenizer: PreTrainedTokenizerBase) -> Thinking:
     """Returns a setting whose prompt leaves no think block open.
 
     If no switch does that, the prompt ends as a finished chat does before an answer.

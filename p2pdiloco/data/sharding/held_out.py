@@ -37,8 +37,8 @@ REPEATS_MAX = 3
 Such a row is meant to be learnt."""
 
 ALL_TRAINED_FILE = "all-trained.txt"
-"""The file beside the shards which says that nothing is held out. It is a file because older nodes
-then ignore it."""
+"""The file beside the shards which says that nothing is held out. It is a file because a member's
+own data has no manifest that could say so."""
 
 ALL_TRAINED = (
     "the data is too small or repetitive to spare examples, so all of it is trained on; the loss "

@@ -69,7 +69,7 @@ class RowFormat:
         return self.num_tokens(row)
 
     def simplest(self, rows: list[bytes]) -> tuple["RowFormat", list[bytes]]:
-        """Returns the oldest format that can hold these rows, and the rows in that format."""
+        """Returns the smallest format that can hold these rows, and the rows in that format."""
         return self, rows
 
     def tokens_of(self, row: bytes) -> bytes:
@@ -102,7 +102,7 @@ class RowFormat:
 
 
 class TreeRowFormat(RowFormat):
-    """Rows of tokens with a mask, and their forks. Only nodes of protocol 12 can read them."""
+    """Rows of tokens with a mask, and their forks."""
 
     __slots__ = ()
 

@@ -397,6 +397,6 @@ def _write_shard_files(
 
 
 def _write_shard(path: Path, form: RowFormat, rows: list[bytes]) -> None:
-    """Writes the rows in the oldest format that can hold them, so that older nodes read them."""
+    """Writes the rows in the smallest format that can hold them."""
     form, rows = form.simplest(rows)
     Shard.write(path, form.header, rows)

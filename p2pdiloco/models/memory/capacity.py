@@ -200,7 +200,7 @@ def with_length(spec: RunSpec, length: int) -> RunSpec:
     """Returns a draft with this `data.sequence_length`, or a run whose examples are that long."""
     data = spec.data.model_copy(update={"sequence_length": length})
     genesis = spec.genesis
-    if not (genesis and genesis.manifest and spec.footprint):
+    if not (genesis and spec.footprint):
         return spec.model_copy(update={"data": data})
     example_tokens = length * spec.traits.num_sequences
     footprint = spec.footprint.model_copy(update={"example_tokens_max": example_tokens})

@@ -233,7 +233,7 @@ def leaves_spare(needed_bytes: float, free_bytes: float) -> bool:
 def learner_bytes(spec: RunSpec, fit: Fit, traits: DeviceTraits = CPU) -> int:
     """Returns the peak memory that a learner takes on its device.
 
-    Activations count only if the run has a manifest, which says how large they are.
+    Activations count only if the run has a footprint, which says how large they are.
 
     The peak is reached either while the model loads, or during a pass.
     """
@@ -538,7 +538,7 @@ def _counted_twice_bytes(spec: RunSpec, fit: Fit, is_half: bool, traits: DeviceT
 def _activation_bytes(spec: RunSpec, fit: Fit, is_half: bool) -> int:
     """Returns the memory of the layers' activations for one micro-batch.
 
-    The footprint counts float32 and includes all logits, as older nodes expect. This corrects both.
+    The footprint counts float32 and includes all logits. This corrects both.
     """
     footprint = spec.footprint
     assert footprint

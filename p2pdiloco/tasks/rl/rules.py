@@ -7,8 +7,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Protocol, runtime_checkable
 
-from p2pdiloco.errors import UserError
-from p2pdiloco.learn.text import Tokenizer, open_tokenizer
+from p2pdiloco.learn.text import open_tokenizer
 from p2pdiloco.registry import ENVIRONMENTS, environment_key
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks, trajectory_of
@@ -67,7 +66,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     `task` defaults to the one that `rl.environment` names.
     """
     rl = rl_of(spec)
-    end_tokens = spec.manifest.end_tokens if spec.manifest else None
+    end_tokens = spec.manifest.end_tokens if spec.manifest else ()
     text_format, stops = _format(spec.data, rl, end_tokens)
     if isinstance(task, StepAware):
         task = task.at_step(step)
@@ -78,7 +77,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
         task=task,
         tokenizer=_tokenizer(spec.data),
         format=text_format,
-        num_logits=0 if end_tokens is None else _num_logits(spec),
+        num_logits=_num_logits(spec),
         policy=Policy(temperature=rl.temperature, stop_token=min(stops), more_stop_tokens=stops),
         limits=limits_of(spec),
         versions=frozenset({step}),
@@ -124,22 +123,12 @@ _tokenizer = cache(open_tokenizer)
 
 
 def _format(
-    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...] | None
+    data: DataSpec, rl: RlSpec, end_tokens: tuple[int, ...]
 ) -> tuple[Format, frozenset[int]]:
-    """Returns the format, and the tokens that end an answer. Before protocol 5 that is one line
-    break."""
-    if end_tokens is None:
-        return BareFormat(_tokenizer(data)), frozenset({_line_break(_tokenizer(data))})
+    """Returns the format, and the tokens that end an answer."""
+    # Lines of bytes are exact without the tokenizer's files, which only transformers can load.
+    if data.tokenizer == "bytes" and not (rl.format or rl.code):
+        return BareFormat(_tokenizer(data)), frozenset(b"\n")
     from p2pdiloco.tasks.rl.model_formats import open_format  # imports transformers
 
     return open_format(data, rl, end_tokens)
-
-
-def _line_break(tokenizer: Tokenizer) -> int:
-    tokens = tokenizer.encode(b"\n")
-    if len(tokens) != 1:
-        raise UserError(
-            f"the tokenizer encodes a line break, which ends an answer, as {len(tokens)} tokens;"
-            " choose a tokenizer that has a single token for it"
-        )
-    return int(tokens[0])

@@ -13,6 +13,7 @@ from p2pdiloco.spec import (
     EndSpec,
     GenesisSpec,
     InnerSpec,
+    Manifest,
     RunSpec,
     SyncSpec,
     TensorLayout,
@@ -74,7 +75,11 @@ def started(root: Path, capsys: pytest.CaptureFixture[str], **tables: object) ->
         (TensorLayout(name="w", shape=(8,)),),
     )
     genesis = GenesisSpec(
-        num_parameters=8, tensors=tensors, state_digests=("0" * 64,), epoch_tokens=1000
+        num_parameters=8,
+        tensors=tensors,
+        state_digests=("0" * 64,),
+        epoch_tokens=1000,
+        manifest=Manifest(task="text"),
     )
     draft = RunSpec(name="a", **{"sync": SyncSpec(num_fragments=1), **tables})
     spec = canonical_bytes(draft.with_genesis(genesis))

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.spec import DataSpec, GenesisSpec, Manifest, RunFile, RunSpec
-from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.files import RunFiles, row_files
 from p2pdiloco_daemon.member.owners_rows import OwnersRows
 from p2pdiloco_daemon.storage.directories import OWNERS_MARKER
 
@@ -22,7 +22,7 @@ MANIFEST = tuple(
 )
 
 
-def spec_with(source: str = "kjv") -> RunSpec:
+def spec_with(source: str = "files") -> RunSpec:
     genesis = GenesisSpec.model_construct(manifest=Manifest.model_construct(files=MANIFEST))
     return RunSpec.model_construct(data=DataSpec.model_construct(source=source), genesis=genesis)
 
@@ -44,8 +44,12 @@ def test_rows_and_their_downloads_go_but_her_files_and_the_targets_of_links_stay
     assert left == {*kept, files.deletion_mark}
 
 
+def test_the_shards_of_the_built_in_text_are_kept() -> None:
+    assert not any(file.name.startswith("data/") for file in row_files(spec_with("kjv")))
+
+
 @pytest.mark.parametrize("why", ["own data", "the owner's node"])
 def test_own_data_and_the_owners_node_have_nothing_to_delete(why: str, tmp_path: Path) -> None:
     if why == "the owner's node":
         (tmp_path / OWNERS_MARKER).touch()
-    assert OwnersRows.held_in(tmp_path, spec_with("own" if why == "own data" else "kjv")) is None
+    assert OwnersRows.held_in(tmp_path, spec_with("own" if why == "own data" else "files")) is None

@@ -11,7 +11,7 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Revocation
-from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SecuritySpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.certificate import Certificate
 from p2pdiloco_bootstrap.membership.gate import Gate
@@ -89,6 +89,7 @@ def signed_run(is_robust: bool) -> SignedSpec:
         num_parameters=6,
         tensors=(TensorLayout(name="weight", shape=(2, 3)),),
         state_digests=("0" * 64,),
+        manifest=Manifest(task="text"),
     )
     security = SecuritySpec(robust=is_robust)
     draft = RunSpec(name="run", sync=SyncSpec(num_fragments=1), security=security)

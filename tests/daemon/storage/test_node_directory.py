@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import PeerError, UserError
-from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
@@ -25,6 +25,7 @@ def make_run(name: str = "first", owner: Identity = OWNER) -> SignedSpec:
         num_parameters=6,
         tensors=(TensorLayout(name="weight", shape=(2, 3)),),
         state_digests=("0" * 64,),
+        manifest=Manifest(task="text"),
     )
     draft = RunSpec(name=name, sync=SyncSpec(num_fragments=1))
     spec_bytes = canonical_bytes(draft.with_genesis(genesis))

@@ -79,4 +79,3 @@ def test_rl_on_the_fallback_engine_is_announced(
     )
     checked = try_draft(CheckRequest(draft=draft, directory=tmp_path / "run"))
     assert ("transformers' own cache" in "\n".join(checked.report.warnings)) == falls_back
-    assert checked.genesis.manifest.needs_fallback_engine == falls_back

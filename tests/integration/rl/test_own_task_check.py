@@ -9,7 +9,7 @@ from tiny_checkpoint import tiny_model, write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec import Manifest, RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks.rl.environments import Ended
@@ -60,7 +60,7 @@ def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
         dialogue = rulebook_of(files.localized(spec), "run", 7, task).task.begin(0)
         assert dialogue.step(says(str(int(dialogue.prompt[:-3]) + 1))) == Ended(8.0)
 
-    without_files = spec.genesis.model_copy(update={"manifest": None})
+    without_files = spec.genesis.model_copy(update={"manifest": Manifest(task="rl")})
     with pytest.raises(ValidationError, match=r"must list task/code\.py exactly once"):
         spec.with_genesis(without_files)
 

@@ -23,7 +23,7 @@ from p2pdiloco.models.memory.fit import state_bytes
 from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.recipes import draft_warnings, with_defaults
-from p2pdiloco.spec import GenesisSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, TensorLayout
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 
 ROOT = Path(__file__).parents[3]
@@ -48,7 +48,12 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def run_of(draft: RunSpec) -> RunSpec:
     tensors, digests = (TensorLayout(name="w", shape=(10,)),), ("0" * 64,) * 6
     return draft.with_genesis(
-        GenesisSpec(num_parameters=10, tensors=tensors, state_digests=digests)
+        GenesisSpec(
+            num_parameters=10,
+            tensors=tensors,
+            state_digests=digests,
+            manifest=Manifest(task="text"),
+        )
     )
 
 

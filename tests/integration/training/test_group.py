@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -20,11 +21,14 @@ from two_ranks import on_two_ranks
 from benchmarks.harness.planned_step import plain_path
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
+from p2pdiloco.data.sharding.row_formats import RowFormat
+from p2pdiloco.data.sharding.shards import Shard
+from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.learn import cross_entropy, muon
 from p2pdiloco.learn.evaluate import held_out_loss, total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.parallel import Replicas, Shards
-from p2pdiloco.learn.text import ByteTokenizer, TextStream, split_text
+from p2pdiloco.learn.text import ByteTokenizer, split_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.hardware.sharding import reshard, shard_model
 from p2pdiloco.models.memory.fit import Fit
@@ -32,6 +36,7 @@ from p2pdiloco.models.presets import build_model, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.protocol.spans import packed
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec
+from p2pdiloco.spec.files import shard_name
 from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.training.learner.child.group import Group
 from p2pdiloco_daemon.training.learner.messages import LearnerSettings
@@ -265,11 +270,17 @@ def _meet_mishaps() -> None:
 
 
 def _read_dealt_blocks() -> None:
-    text = split_text(bytes(range(29)) * 8000, ByteTokenizer())
+    scratch = TemporaryDirectory()
+    folder = Path(scratch.name)
+    text = bytes(range(29)) * 8000
+    rows = [text[start : start + 9] for start in range(0, len(text) - 9, 8)]
+    Shard.write(folder / shard_name(0), RowFormat(1, has_mask=False).header, rows)
     model, spec = _llama(), InnerSpec(optimizer="adamw", batch_size=4)
     fragments = plan_fragments(parameter_shapes(model), 2, ())
     alone, loop = (
-        InnerLoop(copy.deepcopy(model), DealtStream(TextStream(text, 8, 0, "a")), spec, fragments)
+        InnerLoop(
+            copy.deepcopy(model), DealtStream(ShardStream(folder, 1, 0, "a")), spec, fragments
+        )
         for _ in range(2)
     )
     loop.parallelism = Replicas()

@@ -161,7 +161,7 @@ def test_files_and_directories_are_read_in_order(tmp_path: Path) -> None:
 
 
 def test_a_missing_file_is_named() -> None:
-    with pytest.raises(UserError, match=r"/no/such\.txt cannot be read"):
+    with pytest.raises(UserError, match=r"/no/such\.txt"):
         open_text(DataSpec(source="files", paths=("/no/such.txt",)))
 
 

@@ -8,7 +8,7 @@ from p2pdiloco.planning.gossip import DENSITY_USUAL, RETURNING_MAX, MixSizes
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.strategies.gossip import settings
 from p2pdiloco.strategies.gossip.topology import sweep_rounds
 
@@ -16,7 +16,12 @@ from p2pdiloco.strategies.gossip.topology import sweep_rounds
 def run_of(mix: str) -> tuple[RunSpec, GossipPlan, MixSizes]:
     sync = SyncSpec.model_validate({"strategy": "gossip", "mix": mix, "num_fragments": 1})
     tensors = (TensorLayout(name="weight", shape=(10**6,)),)
-    genesis = GenesisSpec(num_parameters=10**6, tensors=tensors, state_digests=("0" * 64,))
+    genesis = GenesisSpec(
+        num_parameters=10**6,
+        tensors=tensors,
+        state_digests=("0" * 64,),
+        manifest=Manifest(task="text"),
+    )
     spec = with_defaults(RunSpec(name="a", sync=sync)).with_genesis(genesis)
     plan = settings.gossip_plan(spec, "run")
     assert plan and plan.sizes

@@ -9,7 +9,7 @@ from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
-from p2pdiloco.spec import GenesisSpec, RlSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RlSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes, spec_from_bytes
 from p2pdiloco.spec.toml import differences, parse_spec, read_spec_file
 
@@ -34,7 +34,12 @@ def complete_spec(name: str = "kjv") -> RunSpec:
 
 def genesis(digests: tuple[str, ...], num_parameters: int = 12) -> GenesisSpec:
     tensors = (TensorLayout(name="a", shape=(2, 3)), TensorLayout(name="b", shape=(6,)))
-    return GenesisSpec(num_parameters=num_parameters, tensors=tensors, state_digests=digests)
+    return GenesisSpec(
+        num_parameters=num_parameters,
+        tensors=tensors,
+        state_digests=digests,
+        manifest=Manifest(task="text"),
+    )
 
 
 def signed_spec(spec: RunSpec) -> SignedSpec:

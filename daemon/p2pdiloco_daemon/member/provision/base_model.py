@@ -36,7 +36,8 @@ class BaseFetcher:
         throttle: Throttle,
     ) -> None:
         self._files = sorted(listed(spec, "base/"), key=lambda file: not is_weights(file))
-        hub = spec.manifest.hub if spec.manifest else None
+        assert spec.genesis
+        hub = spec.genesis.manifest.hub
         self._hub = HubFetcher(hub, store, report, throttle) if hub else None
         self._store = store
         self._peers = peers

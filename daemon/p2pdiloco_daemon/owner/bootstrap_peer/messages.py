@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from p2pdiloco.spec.files import row_files
 from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_daemon.network.audience import Audience
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
@@ -64,7 +65,7 @@ def brief_welcome(
 ) -> str:
     """Returns the short start message of `train`, which begins with the invites."""
     spec = options.signed.spec
-    may = "join and read the data" if spec.manifest and spec.data.source != "own" else "join"
+    may = "join and read the data" if row_files(spec) else "join"
     lines = [
         *_inviting(options, invites, audience, may),
         *(line for line in duties if not isinstance(line, Detail)),

@@ -87,10 +87,8 @@ def _build_language_run(
     inputs.workload.write_files(files)
     prepared = _prepare_model(model_kind, inputs)
     genesis = _write_initial_weights(draft, prepared.model, directory)
-    data_facts = None
-    if draft.needs_manifest:
-        manifest, data_facts = _write_manifest_files(inputs, prepared, genesis, files, is_kept)
-        genesis = genesis.model_copy(update={"manifest": manifest})
+    manifest, data_facts = _write_manifest_files(inputs, prepared, genesis, files, is_kept)
+    genesis = genesis.model_copy(update={"manifest": manifest})
     return Built(
         spec=completed(draft, genesis, data_facts),
         architecture=prepared.class_name,
@@ -132,7 +130,7 @@ def _check_before_download(inputs: Inputs, config: PretrainedConfig) -> None:
 
 
 def _write_initial_weights(draft: RunSpec, model: PreTrainedModel, directory: Path) -> GenesisSpec:
-    """Writes version 0 of each fragment, and returns a genesis that has no manifest yet."""
+    """Writes version 0 of each fragment, and returns a genesis whose manifest is still empty."""
     config = presets.config_table(model) if draft.model.checkpoint else None
     genesis = write_states(draft, model, buffers={}, directory=directory)
     return genesis.model_copy(update={"config": config})

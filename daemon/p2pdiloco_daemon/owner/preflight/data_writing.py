@@ -56,7 +56,7 @@ def has_shards(inputs: Inputs) -> bool:
     """
     draft = inputs.draft
     has_data = draft.data.source != "own" or bool(draft.data.paths)
-    return draft.needs_manifest and has_data and inputs.workload.has_examples
+    return has_data and inputs.workload.has_examples
 
 
 def write_data(

@@ -163,7 +163,6 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
         spec = spec_from_bytes(canonical_bytes(built.spec))
         code = inputs.workload.try_task(spec, files)
         tried = _try_model(spec, built, inputs, request)
-        spec = inputs.workload.complete_spec(spec)
         task = open_task(spec, files)
         gguf = try_gguf(task) if spec.traits.has_sequences else None
     if segments:
@@ -308,7 +307,7 @@ def _try_with_placement(
         difference = require_same_logits(model, logits, expected)
         task.require_faithful(model)
     with timer("taking a test step"):
-        stepped = _take_test_step(built, workload, task.files, model, placement, precision)
+        stepped = _take_test_step(built, task.files, model, placement, precision)
     step = stepped.facts
     timings = None
     if has_foreseeable_end(spec) and built.data:
@@ -400,7 +399,6 @@ class _TestStep(NamedTuple):
 
 def _take_test_step(
     built: Built,
-    workload: WorkloadChecks,
     files: RunFiles,
     model: PreTrainedModel,
     placement: ModelPlacement,
@@ -424,7 +422,7 @@ def _take_test_step(
     task = open_task(spec, files)
     trainer: LocalModel
     # Dummy tokens stand in for an RL run's rollouts, and for data that only members have.
-    if not workload.has_examples or (spec.manifest and not built.data):
+    if not built.data:
         stream = _CountingStream(spec.data.sequence_length)
         trainer = InnerLoop(
             model, stream, spec.inner, fragments_of(spec), placement.device, fit=fit

@@ -44,6 +44,6 @@ def keep_forecast(
 def read_forecast(directory: Path) -> EvaluationForecast | None:
     """Returns the stored forecast, or None if it is damaged or missing.
 
-    It is missing if the run has no end, took no test step, or was built by an earlier release.
+    It is missing if the run has no end or took no test step.
     """
     return read_json(directory / _FILE, EvaluationForecast)

@@ -68,7 +68,7 @@ class FootprintProbe:
 
     def run_with(self, footprint: Footprint, task: TaskName) -> RunSpec:
         """Returns the run without its files, which is enough to estimate a member's memory."""
-        manifest = Manifest(task=task, files=(), footprint=footprint, versions={})
+        manifest = Manifest(task=task, footprint=footprint)
         genesis = self.genesis.model_copy(update={"manifest": manifest})
         return self.inputs.draft.model_copy(update={"genesis": genesis})
 
@@ -104,6 +104,7 @@ def _sketch_probe(inputs: Inputs) -> FootprintProbe:
         tensors=tuple(TensorLayout(name=name, shape=shape) for name, shape in shapes.items()),
         config=presets.config_table(model),
         state_digests=(),
+        manifest=Manifest(task=draft.task_name),
     )
     is_checkpoint_4bit = is_4bit(load_config(str(inputs.model.checkpoint)))
     return FootprintProbe(inputs, kind, model, is_checkpoint_4bit, genesis)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.seeded_adapter import seeded_anchor
-from p2pdiloco.spec import GenesisSpec, RunFile, RunSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunFile, RunSpec, TensorLayout
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco_daemon.storage.genesis_states import write_genesis
 from p2pdiloco_daemon.system.progress import progress_bar
@@ -25,6 +25,7 @@ def write_first_states(
     """Writes version 0 of each fragment. `embeddings` and `buffers` name tensors of `state`.
 
     An untrained adapter gets the values that members derive from the seed, not those in `state`.
+    The manifest of the result is empty, since the run's files are written afterwards.
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in state.items()}
     digests = []
@@ -42,6 +43,7 @@ def write_first_states(
             for n, shape in shapes.items()
         ),
         state_digests=tuple(digests),
+        manifest=Manifest(task=draft.task_name),
     )
 
 

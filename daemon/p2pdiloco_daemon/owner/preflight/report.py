@@ -407,8 +407,6 @@ def sharing_of(spec: RunSpec) -> str:
         return "each member brings its own (join --data FOLDER), which never leaves its machine"
     if spec.data.source == "kjv" and spec.shares_data:
         return "the King James Bible, which is public"
-    if spec.manifest is None:
-        return "not sent: each member must have it where the spec says"
     if spec.security.members_only:
         return "the run carries it: everybody who has an invite can read it"
     return "the run carries it: every member, and anybody who can reach a peer, can read it"

@@ -25,7 +25,6 @@ from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, e
 from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.export.prompt_check import prompt_warnings
 from p2pdiloco.export.same_tokens import difference, differences
-from p2pdiloco.learn.text import TextStream, open_text
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
 from p2pdiloco.models.memory.fit import trained_bytes_per_parameter
@@ -124,21 +123,11 @@ def finish_files(
 def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> RunSpec:
     """Returns the draft with its genesis, which makes it a complete spec.
 
-    A run that has epochs states `epoch_tokens`. With the members' own data that is the size of the
-    owner's sample, which the roster then replaces.
+    With the members' own data, `epoch_tokens` is the size of the owner's sample, which the roster
+    then replaces.
     """
-    has_epochs = draft.shares_data or (draft.keeps_roster and data)
-    if not has_epochs:
-        return draft.with_genesis(genesis)
-    epoch_tokens = data.num_targets if data else _built_in_epoch_tokens(draft)
+    epoch_tokens = data.num_targets if data else None
     return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))
-
-
-def _built_in_epoch_tokens(draft: RunSpec) -> int:
-    """Returns the tokens in one pass over a text that has no shards, such as the built-in one."""
-    length = draft.data.sequence_length
-    stream = TextStream(open_text(draft.data), length, draft.seed, "")
-    return length * stream.windows_per_epoch
 
 
 def _write_conventions(

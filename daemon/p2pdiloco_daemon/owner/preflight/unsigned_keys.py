@@ -23,7 +23,7 @@ def keep_unsigned_keys(draft: RunSpec, directory: Path) -> None:
 
 
 def with_unsigned_keys(run: RunSpec, directory: Path) -> RunSpec:
-    """Returns the run with the unsigned keys of its draft. Earlier releases stored fewer."""
+    """Returns the run with the unsigned keys of its draft."""
     stored = {}
     for key, name in _FILES.items():
         path = directory / name

@@ -32,6 +32,6 @@ def keep_work_forecast(directory: Path, forecast: WorkForecast) -> None:
 def read_work_forecast(directory: Path) -> WorkForecast:
     """Returns the stored forecast, or one without any steps if there is none.
 
-    There is none if this machine could not hold the model, or an earlier release built the run.
+    There is none if this machine could not hold the model.
     """
     return read_json(directory / _FILE, WorkForecast) or WorkForecast.of_loading(0.0)

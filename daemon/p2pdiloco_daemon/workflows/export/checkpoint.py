@@ -317,7 +317,7 @@ def _thinking_warnings(task: Task) -> Iterator[str]:
     spec = task.spec
     if not (spec.data.source == "own" and spec.traits.marks_answers):
         return
-    has_seen_chats = (task.files.root / OWN_CONVENTIONS_FILE).exists() or task.stored_examples()
+    has_seen_chats = (task.files.root / OWN_CONVENTIONS_FILE).exists()
     if not has_seen_chats and task.tokenizer.chat_template and thinking_off(task.tokenizer).is_off:
         yield (
             "this peer has none of the members' chats, so the export keeps the base's setting for "
@@ -502,7 +502,7 @@ def _why_not_evaluated(task: Task) -> str | None:
         return "not measured: too slow at this size; `export --best` has the bootstrap peer's"
     if task.files.are_rows_deleted():
         return "not measured, since this node deleted the owner's data at the end of the run"
-    if spec.manifest and not (task.files.data / HELD_OUT_SHARD).exists():
+    if not (task.files.data / HELD_OUT_SHARD).exists():
         return "not measured, since this peer lacks the held-out data"
     return None
 

@@ -21,7 +21,7 @@ from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import Target, targets_of
-from p2pdiloco.spec import GenesisSpec, RunSpec, SecuritySpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SecuritySpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
@@ -105,7 +105,9 @@ def run(
 ) -> Iterator[Run]:
     monkeypatch.setattr(owner, "CONFIRM_S", 0.0)
     key, tensors = Identity.load_or_create(tmp_path / "key"), (TensorLayout(name="w", shape=(8,)),)
-    genesis = GenesisSpec(num_parameters=8, tensors=tensors, state_digests=("0" * 64,))
+    genesis = GenesisSpec(
+        num_parameters=8, tensors=tensors, state_digests=("0" * 64,), manifest=Manifest(task="text")
+    )
     security = SecuritySpec(robust=getattr(request, "param", True))
     draft = RunSpec(name="a", sync=SyncSpec(num_fragments=1), security=security)
     spec = canonical_bytes(draft.with_genesis(genesis))

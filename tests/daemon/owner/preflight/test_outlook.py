@@ -9,6 +9,7 @@ from p2pdiloco.spec import (
     AdapterSpec,
     EndSpec,
     GenesisSpec,
+    Manifest,
     ModelSpec,
     RunSpec,
     SyncSpec,
@@ -26,7 +27,12 @@ SLOW_CARDS = Group(step_tokens=STEP_TOKENS, step_s=1.0)
 
 def run_of(tokens: int) -> RunSpec:
     tensors = tuple(TensorLayout(name=name, shape=(NUM // 3,)) for name in "abc")
-    genesis = GenesisSpec(num_parameters=NUM, tensors=tensors, state_digests=("0" * 64,) * 3)
+    genesis = GenesisSpec(
+        num_parameters=NUM,
+        tensors=tensors,
+        state_digests=("0" * 64,) * 3,
+        manifest=Manifest(task="text"),
+    )
     return with_defaults(RunSpec(name="a", end=EndSpec(tokens=tokens))).with_genesis(genesis)
 
 
@@ -69,7 +75,12 @@ def adapter_run(steps: int, **sync: object) -> RunSpec:
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1_750_000,)) for i in range(12))
     digests = ("0" * 64,) * spec.sync.num_fragments
     return spec.with_genesis(
-        GenesisSpec(num_parameters=21 * 10**6, tensors=tensors, state_digests=digests)
+        GenesisSpec(
+            num_parameters=21 * 10**6,
+            tensors=tensors,
+            state_digests=digests,
+            manifest=Manifest(task="text"),
+        )
     )
 
 

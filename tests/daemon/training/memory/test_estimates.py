@@ -15,7 +15,7 @@ from p2pdiloco.display import duration
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import EndSpec, GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import EndSpec, GenesisSpec, Manifest, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco_daemon.owner.preflight.forecast import Group
 from p2pdiloco_daemon.owner.preflight.outlook import merge_costs
 from p2pdiloco_daemon.owner.preflight.report import writes_of
@@ -26,7 +26,12 @@ from p2pdiloco_daemon.training.memory import estimates, resources
 
 NUM = 600_000_000
 TENSORS = tuple(TensorLayout(name=name, shape=(NUM // 6,)) for name in "abcdef")
-GENESIS = GenesisSpec(num_parameters=NUM, tensors=TENSORS, state_digests=("0" * 64,) * 6)
+GENESIS = GenesisSpec(
+    num_parameters=NUM,
+    tensors=TENSORS,
+    state_digests=("0" * 64,) * 6,
+    manifest=Manifest(task="text"),
+)
 SPEC = RunSpec(name="large", genesis=GENESIS)
 NEW_RUN = with_defaults(RunSpec(name="large", sync=SyncSpec(num_fragments=6))).with_genesis(GENESIS)
 

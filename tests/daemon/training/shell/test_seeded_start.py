@@ -13,7 +13,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.seeded_adapter import seeded_anchor
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import AdapterSpec, GenesisSpec, ModelSpec, RunSpec, TensorLayout
+from p2pdiloco.spec import AdapterSpec, GenesisSpec, Manifest, ModelSpec, RunSpec, TensorLayout
 
 TENSORS = tuple(
     TensorLayout(name=f"layers.{i}.lora_{half}.default.weight", shape=(32, 32))
@@ -26,7 +26,12 @@ def swarm_of(directory: Path, is_seeded: bool = True, **tables: Any) -> VirtualS
     tables = {"model": ModelSpec(checkpoint="b")} | tables
     draft = with_defaults(RunSpec(name="a", adapter=AdapterSpec(), **tables))
     digests = ("0" * 64,) * draft.sync.num_fragments
-    layout = GenesisSpec(num_parameters=8 * 32 * 32, tensors=TENSORS, state_digests=digests)
+    layout = GenesisSpec(
+        num_parameters=8 * 32 * 32,
+        tensors=TENSORS,
+        state_digests=digests,
+        manifest=Manifest(task="text"),
+    )
     spec = draft.with_genesis(layout)
     source = spec if is_seeded else spec.model_copy(update={"seed": spec.seed + 1})
     return VirtualSwarm(directory, spec, [seeded_anchor(source, p) for p in fragments_of(spec)])

@@ -7,7 +7,7 @@ import pytest
 from rich.filesize import decimal
 
 from p2pdiloco.models.memory.fit import Preferences
-from p2pdiloco.spec import GenesisSpec, RunSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, TensorLayout
 from p2pdiloco_daemon.cli import doctor
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
@@ -17,7 +17,12 @@ from p2pdiloco_daemon.workflows.doctor.target import Target
 from p2pdiloco_daemon.workflows.doctor.torch_check import TorchReport, TorchRequest, try_torch
 
 TENSORS = tuple(TensorLayout(name=name, shape=(10**8,)) for name in "abcdef")
-GENESIS = GenesisSpec(num_parameters=6 * 10**8, tensors=TENSORS, state_digests=("0" * 64,) * 6)
+GENESIS = GenesisSpec(
+    num_parameters=6 * 10**8,
+    tensors=TENSORS,
+    state_digests=("0" * 64,) * 6,
+    manifest=Manifest(task="text"),
+)
 SPEC = RunSpec(name="large", genesis=GENESIS)
 GPUS = {"device": "cuda:0", "more_devices": ("cuda:1",)}
 

@@ -4,7 +4,6 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
-import numpy as np
 import pytest
 from transformers import PreTrainedTokenizerBase
 
@@ -14,7 +13,7 @@ from p2pdiloco.data.records import Conversation, DataReport, Example, Message
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.conventions import ChatConventions, conventions_of, unrecorded_conventions
+from p2pdiloco.export.conventions import ChatConventions, conventions_of
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import DataSpec, RunSpec
 
@@ -156,24 +155,3 @@ def test_a_later_run_teaches_thinking_anew_and_documents_leave_it_as_it_was() ->
     later = trained(earlier, chat(reasons=True))
     assert later.chat_template == trained(bare, chat(reasons=True)).chat_template
     assert trained(earlier).chat_template == earlier.chat_template
-
-
-@pytest.mark.parametrize(
-    ("name", "reasons", "expected"),
-    [
-        ("qwen3", False, OFF),
-        ("qwen3", True, Thinking()),
-        ("qwen3_5_nothink", True, ON),
-        ("deepseek_r1_distill", False, Thinking(opening="<\uff5cAssistant\uff5c>")),
-    ],
-)
-def test_shards_of_an_earlier_release_show_their_thinking(
-    name: str, reasons: bool, expected: Thinking
-) -> None:
-    bare = published(name)
-    text = bare.apply_chat_template(chat(reasons=reasons).messages, tokenize=False)
-    tokens = np.array(list(text.encode()))
-    stored = Example(tokens, np.ones(len(tokens), np.bool_))
-    conventions = unrecorded_conventions([stored], bare, has_rows=False)
-    asking = tokenizer_as_trained(RunSpec(name="a"), bare, conventions)
-    assert defaults_in(asking).thinking == expected

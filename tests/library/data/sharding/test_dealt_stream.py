@@ -6,7 +6,6 @@ from benchmarks.harness.convergence.dealt_epochs import write_numbered_shards
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.stream import ShardStream
-from p2pdiloco.learn.text import ByteTokenizer, TextStream, split_text
 from p2pdiloco.protocol.deck import SHARD_BLOCKS
 from p2pdiloco.spec.files import shard_name
 
@@ -80,13 +79,3 @@ def test_ranks_that_drew_different_batches_notice_it_and_draw_again(folder: Path
     assert ranks[0].cursor != ranks[1].cursor
     ranks[0].cursor = ranks[1].cursor = start
     assert rows(ranks[0], 30) == rows(ranks[1], 30) and ranks[0].cursor == ranks[1].cursor
-
-
-def test_the_built_in_text_is_dealt_as_one_shard() -> None:
-    text = split_text(b"".join(b"%07d " % i for i in range(26_000)), ByteTokenizer())
-    anna, bert = (TextStream(text, 64, 0, name) for name in ("anna", "bert"))
-    halves, windows = DealtStream(anna), anna.windows_per_epoch
-    others = DealtStream(bert)
-    halves.deal([(0, SHARD_BLOCKS // 2)]), others.deal([(SHARD_BLOCKS // 2, SHARD_BLOCKS)])
-    read = halves.next_batch(windows // 2) + others.next_batch(windows - windows // 2)
-    assert len({example.tokens.tobytes() for example in read}) == windows

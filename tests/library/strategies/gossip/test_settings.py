@@ -3,7 +3,7 @@
 import pytest
 
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.spec import GenesisSpec, OuterSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, OuterSpec, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.strategies.gossip.settings import (
     blocking_mix,
     gossip_plan,
@@ -31,7 +31,12 @@ def spec_of(**sync: object) -> RunSpec:
     )
     num = sum(size for size in (2048, 64, 64, 64, 8))
     settings = SyncSpec.model_validate({"num_fragments": 3, **sync})
-    genesis = GenesisSpec(num_parameters=num, tensors=tensors, state_digests=("ab" * 32,) * 3)
+    genesis = GenesisSpec(
+        num_parameters=num,
+        tensors=tensors,
+        state_digests=("ab" * 32,) * 3,
+        manifest=Manifest(task="text"),
+    )
     return RunSpec(name="first", sync=settings, genesis=genesis)
 
 

@@ -1,13 +1,7 @@
 """Rules of a step: what the spec of a run says, the same for everybody."""
 
-from collections.abc import Sequence
-
-import pytest
-
-from p2pdiloco.errors import UserError
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
-from p2pdiloco.tasks.rl import rules
 from p2pdiloco.tasks.rl.assignment import SHARED
 from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.environments.calculator import sums_with_calculator
@@ -80,24 +74,6 @@ def test_a_tool_of_the_spec_answers_within_a_trajectory_that_checks_out() -> Non
 
 def written(answer: str) -> list[Token]:
     return [Token(byte, -0.5, 7) for byte in answer.encode()]
-
-
-class _Splitting:
-    """Makes two tokens of a line break."""
-
-    vocabulary_size = 256
-
-    def encode(self, text: bytes) -> list[int]:
-        return [0, 1]
-
-    def decode(self, tokens: Sequence[int]) -> str:
-        return ""
-
-
-def test_a_line_break_of_two_tokens_cannot_end_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rules, "_tokenizer", lambda data: _Splitting())
-    with pytest.raises(UserError, match=r"encodes a line break, .* as 2 tokens"):
-        rulebook_of(spec_of(), "run", 7)
 
 
 def test_what_is_placed_has_the_prompt_of_each_group() -> None:

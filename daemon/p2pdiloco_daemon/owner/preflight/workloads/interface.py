@@ -56,7 +56,3 @@ class WorkloadChecks:
 
         The model cannot train afterwards.
         """
-
-    def complete_spec(self, spec: RunSpec) -> RunSpec:
-        """Returns the spec, with what the tests have found that members need."""
-        return spec

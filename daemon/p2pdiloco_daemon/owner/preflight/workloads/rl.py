@@ -4,11 +4,9 @@ import time
 
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.errors import UserError
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.engines import explain_fallback, open_engine
-from p2pdiloco.rollout.model_check import unsupported_feature
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.prompting import end_tokens_of
 from p2pdiloco.spec import Manifest, RunSpec
@@ -29,7 +27,6 @@ class RlChecks(WorkloadChecks):
 
     def __init__(self, inputs: DraftInputs) -> None:
         self._inputs = inputs
-        self._needs_fallback = False
 
     def write_files(self, files: RunFiles) -> None:
         if self._inputs.draft.task_code:
@@ -49,13 +46,8 @@ class RlChecks(WorkloadChecks):
         return None
 
     def complete_manifest(self, manifest: Manifest, model: PreTrainedModel) -> Manifest:
-        # A machine without room for the model skips `try_generating`, and knows only this.
-        self._needs_fallback = unsupported_feature(model) is not None
-        tokenizer = self._inputs.tokenizer
-        has_system = self._rolls_out_chats(tokenizer) and bool(defaults_in(tokenizer).system)
-        end_tokens = end_tokens_of(tokenizer, model.generation_config)
-        keys = {"end_tokens": end_tokens, "has_default_system": has_system}
-        return manifest.model_copy(update=keys)
+        end_tokens = end_tokens_of(self._inputs.tokenizer, model.generation_config)
+        return manifest.model_copy(update={"end_tokens": end_tokens})
 
     def try_task(self, spec: RunSpec, files: RunFiles) -> CodeFacts | None:
         if spec.code_digest:
@@ -66,15 +58,6 @@ class RlChecks(WorkloadChecks):
     def try_generating(self, spec: RunSpec, model: PreTrainedModel, device: str) -> None:
         if explanation := require_decodable(model.to(rollout_device(spec, device)), spec):
             self._inputs.warnings.append(explanation)
-            self._needs_fallback = True
-
-    def complete_spec(self, spec: RunSpec) -> RunSpec:
-        """Keeps out the nodes that lack the fallback engine, if the model needs it."""
-        if not self._needs_fallback:
-            return spec
-        assert spec.genesis and spec.manifest
-        manifest = spec.manifest.model_copy(update={"needs_fallback_engine": True})
-        return spec.with_genesis(spec.genesis.model_copy(update={"manifest": manifest}))
 
     def _rolls_out_chats(self, tokenizer: PreTrainedTokenizerBase) -> bool:
         return format_name(rl_of(self._inputs.draft), tokenizer) == "chat"

@@ -97,8 +97,6 @@ class ModelDetokenizer(Detokenizer):
     """Encodes and decodes with a model's own tokenizer."""
 
     prompter: Prompter
-    has_start: bool
-    """Whether texts begin with the start token, as they do in the run's training."""
 
     @property
     def chats(self) -> bool:
@@ -112,9 +110,7 @@ class ModelDetokenizer(Detokenizer):
         return self.prompter.decode(tokens)
 
     def _encode(self, text: str) -> list[int]:
-        if self.has_start:
-            return self.prompter.text_prompt(text)
-        return list(self.prompter.tokenizer.encode(text, add_special_tokens=False, verbose=False))
+        return self.prompter.text_prompt(text)
 
     def _chat(self, chat: str) -> Prompt:
         if not self.chats:
@@ -142,14 +138,13 @@ def detokenizer_of(task: Task, generation: GenerationConfig | None) -> Detokeniz
     """Returns the task's detokenizer. A new model's generation settings are only its architecture's
     defaults, and are not used."""
     spec = task.spec
-    manifest = task.spec.manifest
+    assert spec.genesis
     if spec.data.tokenizer == "bytes":
         return Detokenizer()
-    signed = manifest.end_tokens if manifest else None
+    signed = spec.genesis.manifest.end_tokens
     ends = signed or end_tokens_of(task.tokenizer, generation if spec.model.checkpoint else None)
-    has_start = manifest is not None and (spec.rl is None or signed is not None)
     prompter = Prompter(task.asking_tokenizer, ends, fixes_date=spec.traits.rolls_out)
-    return ModelDetokenizer(prompter=prompter, has_start=has_start)
+    return ModelDetokenizer(prompter=prompter)
 
 
 class OpenCompletion:

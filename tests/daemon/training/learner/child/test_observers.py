@@ -8,7 +8,7 @@ from typing import Any, get_args
 import pytest
 import torch
 
-from benchmarks.harness.unsigned_run import made_up_spec
+from benchmarks.harness.unsigned_run import made_up_spec, write_text_shards
 from p2pdiloco.learn.inner_loop import REGROWTH_STEPS_MIN
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec, SyncSpec
@@ -34,6 +34,7 @@ class Scene:
             sync=SyncSpec(num_fragments=1),
             data=DataSpec(sequence_length=8),
         )
+        write_text_shards(draft, folder)
         self.task = open_task(made_up_spec(draft), RunFiles.in_directory(folder))
         self.model = self.task.model()
         self.model.model.norm.register_forward_hook(self._allocate)

@@ -20,7 +20,7 @@ def prompt_with(arguments: object, **others: object) -> str:
     [question] = ChatRequest.model_validate_json(json.dumps(body | others)).questions(seed=0)
     tokenizer = byte_tokenizer()
     tokenizer.chat_template = TEMPLATE
-    detokenizer = ModelDetokenizer(prompter=Prompter(tokenizer, ()), has_start=False)
+    detokenizer = ModelDetokenizer(prompter=Prompter(tokenizer, ()))
     return bytes(detokenizer.prompt(Submit(chat=question.chat)).tokens).decode()
 
 
