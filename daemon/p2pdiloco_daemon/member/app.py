@@ -77,7 +77,7 @@ from p2pdiloco_daemon.training.memory.resources import (
 )
 from p2pdiloco_daemon.training.preview import what_is_trained
 from p2pdiloco_daemon.training.shell.finish import leave_when_finished, mark_undelivered
-from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity, report_uplink_usage
+from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.periodic import discover, drain_when_asked
 from p2pdiloco_daemon.training.shell.pressure import measure_machine
@@ -286,10 +286,8 @@ def _background_tasks(
     """Returns, by name, the work that runs beside the core until the node leaves."""
     result = _own_result(context, run, learner)
     background = run.node.background_tasks() | {
-        "uplink": (
-            report_uplink_capacity(run.shell, context.exchange, context.traffic, context.network)
-            if run.signed.spec.sync.adaptive
-            else report_uplink_usage(run.shell, context.traffic, context.network)
+        "uplink": report_uplink_capacity(
+            run.shell, context.exchange, context.traffic, context.network
         ),
         "settling": drain_when_asked(context.settle, learner, run.shell, run.report),
         "strategy": run.shell.strategy.run(),

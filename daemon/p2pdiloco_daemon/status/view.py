@@ -200,7 +200,7 @@ class Traffic:
     """It keeps messages from queueing behind payloads. It is None until the link has
     been saturated once."""
     upload_capacity_bytes_per_s: float | None = None
-    """The uplink's measured capacity, or its share of a relay's; only in an adaptive run."""
+    """The uplink's measured capacity, or its share of a relay's."""
     relay_limit: Annotated[str | None, Figure("Limited by a relay", "text", optional=True)] = None
     """Says which relay limits this node to less than its uplink carries, or is None."""
 

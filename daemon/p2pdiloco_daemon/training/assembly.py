@@ -107,8 +107,7 @@ class OpenNode:
         shell = self.shell
         traffic = self._peer.traffic
         app = exchange_application(content, traffic, shell.take_message, shell.strategy.served)
-        if self._spec.sync.adaptive:
-            add_probe(app, self._may_probe, traffic)
+        add_probe(app, self._may_probe, traffic)
         if shell.node.config.is_observer:
             add_seal_route(app, shell.node)
         return app

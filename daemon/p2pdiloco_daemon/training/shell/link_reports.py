@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 async def report_uplink_capacity(
     shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
 ) -> None:
-    """Keeps the core's uplink rate at that of a `UsableUplink`. This task runs in adaptive runs."""
+    """Keeps the core's uplink rate at that of a `UsableUplink`."""
     reporter = _CapacityReporter(shell, traffic, network)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(reporter.probe(exchange), name="probes")
@@ -155,31 +155,6 @@ def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:
         level = logging.DEBUG if share and is_url(share.relay) else logging.INFO
         logger.log(level, "%s", words or "no relay limits this node any more")
         traffic.relay_limit = words
-
-
-async def report_uplink_usage(shell: NodeShell, traffic: Traffic, network: Network) -> None:
-    """Keeps the core's uplink rate at the recent peak of what was sent, within the upload cap.
-
-    This task runs in runs that are not adaptive, which send no probes.
-    """
-    uplink = traffic.uplink
-    peak_mb_s = 0.0
-
-    def sent_bytes() -> int:
-        return uplink.sent_bytes + traffic.up["message"]
-
-    while True:
-        sent_before = sent_bytes()
-        distance = uplink.distances.farthest
-        await asyncio.sleep(USAGE_PERIOD_S)
-        rate_mb_s = (sent_bytes() - sent_before) / USAGE_PERIOD_S / 1e6
-        carried_mb_s = (uplink.carried or 0.0) / 1e6
-        peak_mb_s = max(rate_mb_s, carried_mb_s, 0.98 * peak_mb_s)
-        _update_distances(shell.node, uplink, network)
-        if uplink.distances.farthest is not distance:
-            uplink.reset()
-            peak_mb_s = 0.0
-        _report_rate(shell, min(peak_mb_s, (uplink.allowed or inf) / 1e6))
 
 
 async def report_round_trips(shell: NodeShell, traffic: Traffic) -> None:

@@ -132,7 +132,7 @@ async def discover(
 
 def _needs_lookup(node: Node, found: Collection[PeerId], age_s: float) -> bool:
     """Returns whether the last lookup, which `found` these members, is too old or out of date."""
-    is_slow = node.config.adaptive and 0 < 1e6 * node.read.training().uplink_mb_s < SLOW_LINK
+    is_slow = 0 < 1e6 * node.read.training().uplink_mb_s < SLOW_LINK
     alive = {member.peer for member in node.read.members() if member.is_alive}
     is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])
     return is_old or not alive or alive != set(found)

@@ -159,7 +159,7 @@ def _upload(upload: Upload, cap: float | None) -> Finding:
         if upload.is_spared:
             return Finding("upload", Level.SKIPPED, "no probe is sent through a free relay")
         if not upload.is_served:
-            why = "this peer takes no probe; only one that follows an adaptive run does"
+            why = "this peer takes no probe; only one that follows a run does"
             return Finding("upload", Level.SKIPPED, why)
         if upload.is_cut_short:
             return Finding("upload", Level.SKIPPED, f"a probe would be too large{limit}")
