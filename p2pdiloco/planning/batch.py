@@ -36,7 +36,7 @@ class UpdateCost:
 class BatchRule:
     """The spec's batch and its critical batch, in steps.
 
-    Runs before 0.6.0 have no critical batch.
+    `critical_steps` is 0 if the spec names no critical batch, or does not divide its batch.
     """
 
     batch_steps: int = 1

@@ -34,8 +34,8 @@ UNSEEN_AFTER_S = 600.0
 """For this long, a member without a witnessed speed is assumed to be as fast as the fastest.
 
 After that it may be `STEPS_RATIO_MAX` times as fast, since it could be the first with a GPU. A liar
-can choose to have no witnessed speed, so from protocol 9 on, the limit of a member with a witnessed
-speed rises by the same factor.
+can choose to have no witnessed speed, so the limit of a member with a witnessed speed rises by
+the same factor.
 """
 FIRST_PERIOD_S = 10.0
 """Until two consecutive merges show a speed, the last merge is assumed to have taken this long."""
