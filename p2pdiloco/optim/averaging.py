@@ -7,9 +7,9 @@ is a fixed share of the run so far, as arXiv 2602.03702 advises for runs without
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import Protocol, Self
 
-from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Record
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
 from p2pdiloco.spec import RunSpec
 
 POWER = 9
@@ -27,6 +27,17 @@ def is_averaged(spec: RunSpec) -> bool:
     return spec.inner.schedule == "linear" and spec.traits.is_steered
 
 
+class Merge(Protocol):
+    """What an average needs to know of a merge record."""
+
+    @property
+    def version(self) -> int: ...
+    @property
+    def state_digest(self) -> str: ...
+    @property
+    def tokens_total(self) -> int: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Position:
     """A state of one fragment, and the newest merge `records` that lead to that state.
@@ -36,7 +47,7 @@ class Position:
 
     version: int
     digest: str
-    records: Sequence[Record] = ()
+    records: Sequence[Merge] = ()
 
     @property
     def progress(self) -> int:

@@ -38,7 +38,8 @@ def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
     settings = _resolved(draft)
     if started:
         run_settings = settings | settings_of(started)
-        left_out = recipe_for(draft).keys() - given_in(draft).keys()
+        # A run that goes on from an earlier one has that one's fragments, whatever its recipe.
+        left_out = {*recipe_for(draft), "sync.num_fragments"} - given_in(draft).keys()
         if started.sync.pacing == "fixed":  # The run has no slack to give to a paced draft.
             left_out.discard("sync.slack_steps")
         settings |= {key: run_settings[key] for key in left_out}

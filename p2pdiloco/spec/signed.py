@@ -18,6 +18,7 @@ This module has no cryptographic keys, which belong to the bootstrap package. Th
 import json
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Self
@@ -78,6 +79,15 @@ class SignedSpec:
         """The parsed spec. Raises PeerError unless the bytes are a complete, canonical spec."""
         return spec_from_bytes(self.spec_bytes)
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the spec states a lower protocol than ours, so that no node here can run it."""
+        with suppress(ValueError, RecursionError):
+            match json.loads(self.spec_bytes):
+                case {"protocol_version": int(version)}:
+                    return version < PROTOCOL_VERSION
+        return False
+
     def pack(self) -> bytes:
         """Encodes the three fields with msgpack."""
         fields = {"spec": self.spec_bytes, "owner": self.owner, "signature": self.signature}
@@ -96,11 +106,9 @@ class SignedSpec:
         Raises PeerError if the size, form, signature or content is invalid, or if the spec is not
         of a given `owner` and `membership_id`.
         """
-        signed = cls._parse(buffer)
+        signed = cls.unpack_envelope(buffer, verify)
         if owner not in (None, signed.owner):
             raise PeerError(f"the spec is signed by {signed.owner}, the invite by {owner}")
-        if not verify(signed.owner, bytes_to_sign(signed.spec_bytes), signed.signature):
-            raise PeerError(f"the spec is not signed by its owner {signed.owner}; do not use it")
         if membership_id not in (None, signed.membership_id):
             raise PeerError(
                 f"this is the spec of another run: expected run {membership_id}, "
@@ -110,6 +118,14 @@ class SignedSpec:
             spec_from_bytes(signed.spec_bytes)
         except PeerError as error:
             raise UnsupportedRunError(str(error)) from error
+        return signed
+
+    @classmethod
+    def unpack_envelope(cls, buffer: bytes, verify: Verify) -> Self:
+        """Verifies the signature as `unpack` does, but leaves the signed bytes unread."""
+        signed = cls._parse(buffer)
+        if not verify(signed.owner, bytes_to_sign(signed.spec_bytes), signed.signature):
+            raise PeerError(f"the spec is not signed by its owner {signed.owner}; do not use it")
         return signed
 
     @classmethod

@@ -3,6 +3,7 @@
 Each sample gets a host of the lab, where the ports in its invites and options are free.
 """
 
+import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -22,10 +23,10 @@ from released_samples import (
 )
 from required_lab import required_lab
 
-from benchmarks.harness.daemons import PATIENCE_S
+from benchmarks.harness.daemons import PATIENCE_S, wait_until
 from p2pdiloco_daemon.status.view import JsonObject
 
-pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]
+pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 FOLDERS = stored_samples()
 SAMPLES = {name: read_sample(folder) for name, folder in FOLDERS.items()}
@@ -57,7 +58,7 @@ def wait_for_own_merges(
         return any(status["peer_id"] in each["contributors"] for each in merges)
 
     first = member.until(process, "a merge of its work", has_contributed)
-    assert first["run"]["id"] == sample.run_id
+    assert first["membership_id"] == sample.run_id
     return member.until(
         process,
         "merges of each fragment",
@@ -65,18 +66,21 @@ def wait_for_own_merges(
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", UNFINISHED)
 def test_an_unfinished_run_goes_on_merging(name: str, person: People) -> None:
     sample, owner, anna = SAMPLES[name], person("owner"), person("anna")
     with owner.running(sample.commands["owner"]) as owners:
         resumed = owner.until(owners, "its progress", tokens_merged)
-        assert resumed["run"]["id"] == sample.run_id
+        assert resumed["membership_id"] == sample.run_id
         with anna.running(sample.commands["anna"]) as annas:
             status = wait_for_own_merges(anna, annas, sample)
-            assert status["tokens"]["adds_up"] and tokens_merged(status) > sample.tokens_merged
+            assert status["tokens"]["adds_up"] and status["run"]["id"] == resumed["run"]["id"]
+            assert tokens_merged(status) > tokens_merged(resumed)
             owner.until(owners, "her merges", lambda s: tokens_merged(s) >= tokens_merged(status))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_bare", [False, True], ids=["same command", "bare"])
 @pytest.mark.parametrize("name", [name for name in OF_TRAIN if name in UNFINISHED])
 def test_train_resumes_an_unfinished_run_and_delivers_it(
@@ -96,6 +100,7 @@ def test_train_resumes_an_unfinished_run_and_delivers_it(
     assert [path.name for path in owner.project.glob("*.toml")] == ["run.toml"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_bare", [False, True], ids=["same command", "bare"])
 @pytest.mark.parametrize("name", [name for name in OF_TRAIN if name not in UNFINISHED])
 def test_train_keeps_the_model_of_a_finished_run_and_starts_no_other(
@@ -119,3 +124,30 @@ def test_the_revocation_the_amendment_and_the_unused_invite_hold(name: str, pers
         with carol.running(carol.join_command(sample.unused_invite)) as carols:
             status = wait_for_own_merges(carol, carols, sample)
     assert status["learning_rates"]["outer"] == AMENDED_OUTER_RATE
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", AMENDED)
+def test_a_member_who_was_ahead_waits_for_the_owner_who_can_go_on_from_her_model(
+    name: str, person: People
+) -> None:
+    sample, owner, anna = SAMPLES[name], person("owner"), person("anna")
+    [node] = anna.home.glob(".local/share/p2pdiloco/nodes/*")
+    with anna.running(sample.commands["anna"]) as annas:
+        wait_until("she waits", lambda: "once its owner has started it" in anna.log.read_text())
+        anna.run("p2pdiloco export hers --newest --no-evaluate")
+        assert not (node / "before").exists()
+        with owner.running(sample.commands["owner"]):
+            wait_until("the owner is told", lambda: "--continue-from" in owner.log.read_text())
+        assert f"send the folder {node / 'before'}" in anna.log.read_text()
+        anna.run("p2pdiloco pause")
+        sent = shutil.copytree(node / "before", owner.project / "from-anna")
+        with owner.running(f"{sample.commands['owner']} --continue-from {sent}") as owners:
+            resumed = owner.until(owners, "her progress", tokens_merged)
+            assert tokens_merged(resumed) >= sample.tokens_merged
+            owner.run("p2pdiloco export ours --newest --no-evaluate")
+            anna.run("p2pdiloco resume")
+            run_id = resumed["run"]["id"]
+            anna.until(annas, "the change", lambda s: (s["run"] or {}).get("id") == run_id)
+            wait_for_own_merges(anna, annas, sample)
+    assert weight_digests(owner.project / "ours") == weight_digests(anna.project / "hers")

@@ -71,6 +71,13 @@ def _add_run_options(parser: argparse._ActionsContainer) -> None:
         "`p2pdiloco start` starts without the missing ones (default: each starts when it is ready)",
     )
     parser.add_argument(
+        "--continue-from",
+        type=directory_path,
+        metavar="FOLDER",
+        help="after an update of p2pdiloco: go on from the model of a member who was ahead, whose "
+        "`join` has named this folder",
+    )
+    parser.add_argument(
         "--no-evaluate",
         action="store_true",
         help="do not evaluate the merged models, and so keep no best model",

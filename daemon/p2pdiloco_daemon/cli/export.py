@@ -32,7 +32,11 @@ from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
-from p2pdiloco_daemon.storage.files import remove_killed_exports, require_free_directory
+from p2pdiloco_daemon.storage.files import (
+    lock_directory,
+    remove_killed_exports,
+    require_free_directory,
+)
 from p2pdiloco_daemon.storage.local_runs import (
     LocalPeer,
     LocalRun,
@@ -44,6 +48,7 @@ from p2pdiloco_daemon.storage.local_runs import (
 )
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.save_request import SaveRequest
+from p2pdiloco_daemon.storage.succession import earlier_folders, enter_staged_run, has_staged_run
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.progress import STATUS_FILE_FLAG, publish_counts
@@ -170,6 +175,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.node and not arguments.node.is_dir():
         raise UserError(f"there is no node in {arguments.node}; name its directory with --from")
     local = run_of(arguments.node) if arguments.node else _default_run(arguments)
+    local = _with_saved_models(local)
     if not is_brief():
         local.announce()
     for folder in remove_killed_exports(arguments.directory):
@@ -206,7 +212,7 @@ def run(arguments: argparse.Namespace) -> int:
         tell=lambda line: print(line, file=sys.stderr),
     )
     num_merges = sum(exported.versions)
-    merges = f"after {num_merges} merges" if num_merges else "but nothing has been merged yet"
+    merges = _how_far(exported)
     say(
         f"{arguments.directory}: written from {node}, {merges}",
         brief=f"the model is in {arguments.directory}, {merges}",
@@ -227,6 +233,13 @@ def run(arguments: argparse.Namespace) -> int:
     if solo_warning and not is_brief():  # `train` says it in its own last lines.
         print(f"warning: {solo_warning}", file=sys.stderr)
     return 0
+
+
+def _how_far(exported: "Exported") -> str:
+    num_merges = sum(exported.versions)
+    if num_merges:
+        return f"after {num_merges} merges"
+    return "as it was before the update" if exported.tokens else "but nothing has been merged yet"
 
 
 def _require_usable_flags(arguments: argparse.Namespace, repository: Repository | None) -> None:
@@ -443,6 +456,20 @@ def _default_run(arguments: argparse.Namespace) -> LocalRun:
         with suppress(NoRunError):  # `_require_model` explains that nodes keep no best model.
             return choose_run(arguments.wanted_run, Need.BOOTSTRAP_PEER, purpose)
     return choose_run(arguments.wanted_run, Need.ANY, purpose)
+
+
+def _with_saved_models(local: LocalRun) -> LocalRun:
+    """Lets an earlier run's folder stand for each peer that has no model of the next run yet."""
+    peers = []
+    for peer in local.peers:
+        if has_staged_run(peer.directory) and not peer.is_running:  # A crash has left it so.
+            with lock_directory(peer.directory):
+                enter_staged_run(peer.directory)
+        earlier = earlier_folders(peer.directory)
+        if earlier and not saved_progress(peer, local).has_model:
+            peer = LocalPeer.read(earlier[-1], peer.started_at)
+        peers.append(peer)
+    return replace(local, peers=tuple(peers))
 
 
 def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:

@@ -2,9 +2,11 @@
 
 import argparse
 import re
+import shlex
 import sys
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.signed.orders import Amendment, Rollback
@@ -17,6 +19,7 @@ from p2pdiloco_daemon.storage.local_runs import Purpose
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import Scratch
+from p2pdiloco_daemon.storage.succession import earlier_folders
 
 _AMEND_FLAGS = {
     "inner_learning_rate": "--inner-lr",
@@ -57,6 +60,7 @@ def run(arguments: argparse.Namespace) -> int:
     states = disk.listed()
     if only_lists:
         print(_table(owned, states) if states else _none_kept(owned))
+        _tell_of_earlier_runs(owned.files.directory)
         return 0
     _go_back(owned, disk, _choose(owned, states, arguments.to))
     return 0
@@ -77,6 +81,16 @@ def _ask_to_save(owned: OwnedRun) -> None:
         print("asking the bootstrap peer to save its best state ...", file=sys.stderr)
         if not request.ask():
             print("warning: it has not answered, and may hold a better one", file=sys.stderr)
+
+
+def _tell_of_earlier_runs(directory: Path) -> None:
+    """Names the states that were kept before the run went on under a new spec."""
+    for folder in earlier_folders(directory):
+        states = KeptStates(kept_folder(folder), Scratch(None)).listed()
+        if states:
+            versions = ", ".join(str(state.version) for state in states)
+            command = shlex.join(["p2pdiloco", "export", "model", "--from", str(folder), "--kept"])
+            print(f"versions kept before the update, for `{command} VERSION`: {versions}")
 
 
 def _none_kept(owned: OwnedRun) -> str:

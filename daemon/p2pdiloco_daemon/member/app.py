@@ -32,6 +32,7 @@ from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.next_run import lead_to_report
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import OwnResult
@@ -113,10 +114,11 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
         async with (
             control.watching(),
             node_context(options, inherited, control, signalled) as context,
-            reporting_stages(context),
+            reporting_stages(context) as stages,
         ):
             signed = await _until_stopped(find_spec(context), context.stop)
             if signed:
+                stages.lead = await asyncio.to_thread(lead_to_report, options.directory, signed)
                 require_suitable(options, signed.spec)
                 require_attachable(signed.spec, options.compute, has_data=bool(options.flags.data))
                 trained = what_is_trained(signed.spec)

@@ -20,6 +20,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.current_spec import RETRY_S, SpecSource
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
+from p2pdiloco_daemon.member.next_run import take_spec
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import running_network
@@ -163,7 +164,7 @@ async def find_spec(context: NodeContext) -> SignedSpec:
     while (signed := await context.specs.ask_everybody()) is None:
         status.no_spec = context.specs.problem
         await asyncio.sleep(RETRY_S)
-    node_dir.keep_spec(signed)
+    await asyncio.to_thread(take_spec, node_dir, signed)
     _enter_run(signed, context.gate, context.orders, node_dir)
     status.no_spec = None
     status.spec = signed.spec

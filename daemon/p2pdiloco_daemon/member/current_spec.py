@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from p2pdiloco.display import short_id
-from p2pdiloco.errors import OutdatedError, PeerError, UserError
+from p2pdiloco.errors import OutdatedError, PeerError
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
@@ -18,6 +18,7 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_daemon.member.next_run import RunReplacedError
 from p2pdiloco_daemon.network.client import Exchange, ExchangeError
 from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
@@ -37,17 +38,6 @@ _NO_SPEC = (
 )
 
 logger = logging.getLogger(__name__)
-
-
-class RunReplacedError(UserError):
-    """The owner has signed `signed`, which is a later run of the node's membership."""
-
-    def __init__(self, signed: SignedSpec) -> None:
-        super().__init__(
-            "the owner has replaced this run by a new one with the same members, so this node has "
-            "stopped; run `p2pdiloco join` again to take the new one"
-        )
-        self.signed = signed
 
 
 def bootstrap_peers(node_dir: NodeDirectory) -> list[str]:

@@ -34,6 +34,12 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.background_delivery import start_background_delivery
 from p2pdiloco_daemon.member.claim import Claim, TakeoverWarning, claim_node, keep_log
 from p2pdiloco_daemon.member.handover import hand_over, receive_handover
+from p2pdiloco_daemon.member.next_run import (
+    awaits_successor,
+    enter_next_run,
+    takes_replacing_run,
+    tell_of_wait,
+)
 from p2pdiloco_daemon.member.option_checks import (
     chosen_devices,
     node_options,
@@ -67,6 +73,8 @@ def run_join(options: JoinOptions) -> int:
         if claim is None:
             return 0
         with closing(claim.fds), _restoring_options_if_refused(claim):
+            enter_next_run(claim.options.directory)
+            tell_of_wait(claim.options.directory)
             complete_deletion(claim.options.directory)
             _run_stages(claim, machine)
     return 0
@@ -126,7 +134,8 @@ def _needs_delivery(options: JoinOptions) -> bool:
     With `--stay` or `--attach`, the whole node runs and serves the model itself.
     """
     runs_whole_node = options.stay or options.attach
-    return is_undelivered(options.directory) and not runs_whole_node
+    can_deliver = not (runs_whole_node or awaits_successor(options.directory))
+    return is_undelivered(options.directory) and can_deliver
 
 
 def _train(claim: Claim, control: Controller) -> None:
@@ -195,11 +204,12 @@ def _retrying_from_standby(claim: Claim, control: Controller) -> Iterator[None]:
 
     Such reasons are a full disk, too little memory and a port that is taken. This applies only to a
     node that has paused or restarted, or is about to. On a first start, the error is raised.
+    It also returns there if the owner has replaced the run, to take part in the next one.
     """
     try:
         yield
     except (P2PDilocoError, OSError, ExceptionGroup) as error:
-        if control.retries_after(error):
+        if takes_replacing_run(claim.options.directory, error) or control.retries_after(error):
             _exec_standby(claim)
         raise
 

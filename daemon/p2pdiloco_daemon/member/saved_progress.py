@@ -20,6 +20,8 @@ from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.replay import SavedHead, saved_heads
+from p2pdiloco_daemon.upgrade.old_log import OldLog
+from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 SEAL_FILE = "seal.json"
 """The file in which `end_watch.py` keeps the seal."""
@@ -63,7 +65,7 @@ class SavedProgress:
 def node_progress(directory: Path) -> SavedProgress:
     """Reads a node's progress by the orders that it holds itself. Raises UserError for damage."""
     peer = LocalPeer.read(directory)
-    signed = open_directory(directory, None).spec()
+    signed = read_old_spec(directory) or open_directory(directory, None).spec()
     if signed is None:
         return SavedProgress(peer=peer)
     log = load_orders(directory, signed)
@@ -76,10 +78,12 @@ def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool
     `has_ended` says that the peer has once finished its part. The run may have been extended since.
     """
     directory = peer.directory
-    heads = list(saved_heads(directory))
+    old = OldLog.open(directory)
+    heads = old.heads() if old else list(saved_heads(directory))
     tokens = min((head.weight.tokens_total for head in heads), default=0)
     if spec.sync.gossips:
         tokens = _tallied(directory) // spec.sync.num_fragments
+    tokens += spec.initial_tokens
     end = log.end_instead_of(spec.end_tokens)
     has_its_tokens = end is not None and tokens >= end
     is_at_end = log.has_finish or has_its_tokens or _knows_of_seal(directory, log)

@@ -24,6 +24,7 @@ from p2pdiloco_daemon.status.stages import (
     REPEAT_S,
     STAGE_PATH,
     DownloadProgress,
+    Lead,
     MemberObstacle,
     MemberStage,
     StageReport,
@@ -95,6 +96,8 @@ class StageSender:
     """Posts reports to `peer` while it `is_connected`."""
 
     def __init__(self, exchange: Exchange, peer: str, is_connected: Callable[[], bool]) -> None:
+        self.lead: Lead | None = None
+        """What every report says of the node's model of an earlier run."""
         self._exchange = exchange
         self._peer = peer
         self._is_connected = is_connected
@@ -122,6 +125,7 @@ class StageSender:
         """Posts a report, and returns whether the peer has answered."""
         if not self._is_connected():
             return False
+        report = report.model_copy(update={"lead": self.lead})
         body = report.model_dump_json(exclude_none=True).encode()
         try:
             async with asyncio.timeout(timeout_s):
@@ -133,7 +137,7 @@ class StageSender:
 
 
 @asynccontextmanager
-async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
+async def reporting_stages(context: NodeContext) -> AsyncIterator[StageSender]:
     """Reports the node's stage during the block, and then why the block has ended."""
     status = context.status
 
@@ -150,7 +154,7 @@ async def reporting_stages(context: NodeContext) -> AsyncIterator[None]:
         async with asyncio.TaskGroup() as tasks:
             work = sender.run(read)
             sending = tasks.create_task(work, name="stage reports")
-            yield
+            yield sender
             sending.cancel()
     except ExceptionGroup as errors:
         report = StageReport(stage=MemberStage.STOPPED, obstacle=obstacle_of(errors))

@@ -65,6 +65,7 @@ from p2pdiloco_daemon.system.log_file import open_log_file
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, forkserver_on_demand
 from p2pdiloco_daemon.system.terminal import say, styled, warn, warning_line
+from p2pdiloco_daemon.upgrade.successor import continue_run
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.app import Companion
@@ -89,7 +90,9 @@ class SpecFile:
 def run_bootstrap(path: Path, draft: RunSpec, options: BootstrapOptions) -> None:
     """Serves the run of the spec file, which holds `draft`, until the peer is stopped."""
     file = SpecFile(path, draft, read_owner(path))
-    options = settled(replace(options, dir=_directory_of(file, options.dir)))
+    options = replace(options, dir=_directory_of(file, options.dir))
+    continue_run(path, draft, file.owner, options.directory, options.continue_from)
+    options = settled(options)
     with opened_run(file, options) as peer:
         prepare_limits(peer.directory, peer.signed.membership_id, options.limits)
         serve(peer)

@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes.resolve import given_in
+from p2pdiloco.recipes.resolve import given_in, settings_of
 from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -45,7 +45,7 @@ def directory_for(draft: RunSpec, owner: Identity, named: Path | None) -> tuple[
     changes: list[str] = []
     stem = os.path.abspath(first)
     for directory in filter(_is_signed, [first, *_matching(stem, ".[0-9]*")]):
-        changes = _changes(draft, owner, directory)
+        changes = changes_to(draft, owner, directory)
         if not changes:
             return directory, []
     if not _is_signed(first):
@@ -83,7 +83,7 @@ def _remembers_key(directory: Path, key: Path) -> bool:
     return OwnerFiles(directory, signed).read().key_path == str(key.absolute())
 
 
-def _changes(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
+def changes_to(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
     """Returns how the draft differs from the run in `directory`, or [] if that is unreadable."""
     signed = None
     given: list[str] = []
@@ -94,7 +94,10 @@ def _changes(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
         return []
     if signed.owner != owner.public_key:
         return ["another key owns it"]
-    return run_changes(with_unsigned_keys(signed.spec, directory), draft, given_earlier=given)
+    run = with_unsigned_keys(signed.spec, directory)
+    # An outdated run's successor takes today's value for each setting that the draft leaves out.
+    retuned = settings_of(run).keys() - given_in(draft).keys() if signed.is_outdated else set()
+    return run_changes(run, draft, given_earlier=given, is_open=retuned.__contains__)
 
 
 def _matching(start: str, pattern: str) -> list[Path]:

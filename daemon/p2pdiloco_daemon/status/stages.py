@@ -14,12 +14,13 @@ from rich.filesize import decimal
 
 from p2pdiloco.display import rough_duration
 from p2pdiloco.learn.member_result import MemberResult
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Meter, count_words, time_left_s
 
 STAGE_PATH = "/v1/stage"
 
-REPORT_BYTES_MAX = 512
-"""The largest report. One with a result, or with any other fields, has under 450 bytes."""
+REPORT_BYTES_MAX = 640
+"""The largest report. One with a result, or with any other fields, has under 550 bytes."""
 
 REPEAT_S = 60.0
 """A member repeats an unchanged report this often, to show that it is still current."""
@@ -163,6 +164,16 @@ class WorkProgress(BaseModel, frozen=True):
         return count_words(self.unit, self.done, self.total, self.left_s, self.elapsed_s)
 
 
+class Lead(BaseModel, frozen=True):
+    """How far a member's earlier model is ahead of the one from which the run has gone on."""
+
+    tokens: Annotated[int, Field(ge=0, lt=2**62)]
+    num_merges: Annotated[int, Field(ge=0, lt=2**32)]
+
+    def words(self, unit: str) -> str:
+        return plural(self.tokens, unit) if self.tokens else plural(self.num_merges, "merge")
+
+
 class StageReport(BaseModel, frozen=True):
     """The JSON body that a member posts to `STAGE_PATH` of the bootstrap peer."""
 
@@ -172,6 +183,7 @@ class StageReport(BaseModel, frozen=True):
     work: WorkProgress | None = None
     result: MemberResult | None = None
     """The scores of a finished member on its own data, unless it hides them."""
+    lead: Lead | None = None
 
     def with_work(self, meters: Sequence[Meter]) -> Self:
         """Adds the progress of a load, or of the result that the owner is waiting for."""

@@ -106,7 +106,7 @@ def lock_directory(directory: Path) -> BinaryIO:
             _take_lock(file, directory)
             for name in TEMPORARY_NAMES:  # Only now is it certain that nobody is writing them.
                 (directory / name).unlink(missing_ok=True)
-        except (OSError, UserError):
+        except BaseException:
             file.close()
             raise
     return file
@@ -233,7 +233,7 @@ def write_whole(path: Path, head: bytes, body: Sequence[Buffer]) -> None:
         except OSError:
             temporary.unlink(missing_ok=True)
             raise
-        _sync_folder(path.parent)
+        sync_folder(path.parent)
 
 
 def _write_lock(path: Path) -> threading.Lock:
@@ -241,7 +241,7 @@ def _write_lock(path: Path) -> threading.Lock:
         return _write_locks.setdefault(path.absolute(), threading.Lock())
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
     """Makes a rename survive a power cut."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:

@@ -23,6 +23,17 @@ def genesis_path(directory: Path, fragment: int) -> Path:
     return directory / "genesis" / f"{fragment}.state"
 
 
+def base_path(directory: Path, fragment: int, spec: RunSpec) -> Path:
+    """Returns the file of a fragment's state before any training, which is usually version 0."""
+    if spec.predecessor:
+        return _kept_base_path(directory, fragment)
+    return genesis_path(directory, fragment)
+
+
+def _kept_base_path(directory: Path, fragment: int) -> Path:
+    return directory / "genesis" / "base" / f"{fragment}.state"
+
+
 def built_path(directory: Path, fragment: int) -> Path:
     """Returns the file in which a member builds version 0 of a fragment from the hub's model."""
     return genesis_path(RunFiles.in_directory(directory).base, fragment)
@@ -57,6 +68,18 @@ def write_genesis(directory: Path, fragment: int, anchor: Vector, spec: RunSpec)
     """Writes version 0 of a fragment, and returns the state's digest."""
     state = genesis_state(fragment, anchor, spec)
     path = genesis_path(directory, fragment)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_whole(path, b"", state_parts(state))
+    return state.digest
+
+
+def write_base(directory: Path, fragment: int, anchor: Vector) -> str:
+    """Keeps a fragment's untrained weights for a run that goes on from an earlier one.
+
+    Returns the state's digest.
+    """
+    state = genesis(fragment, anchor, stores_momentum=False)
+    path = _kept_base_path(directory, fragment)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_whole(path, b"", state_parts(state))
     return state.digest

@@ -53,12 +53,17 @@ class NodeDirectory:
         return self.directory / IDENTITY_FILE
 
     def spec(self) -> SignedSpec | None:
-        """Returns the saved spec after verifying it, or None if there is none yet."""
+        """Returns the saved spec after verifying it, or None if there is none yet.
+
+        An outdated spec counts as none, since the node must wait for its successor.
+        """
         path = self.directory / SPEC_FILE
         if not path.exists():
             return None
         try:
-            return self.checked(path.read_bytes())
+            packed = path.read_bytes()
+            is_outdated = SignedSpec.unpack_envelope(packed, verify_with_key).is_outdated
+            return None if is_outdated else self.checked(packed)
         except (OSError, PeerError) as error:
             raise UserError(
                 f"{path}: {error}; if the file is damaged, remove it, and it is fetched again"

@@ -233,7 +233,7 @@ async def _bootstrap_peer(
             status=status,
             registry=registry,
             limiter=limiter,
-            stages=MemberStages(registry),
+            stages=MemberStages(registry, unit=options.signed.spec.traits.unit),
             orders=orders,
             gate=gate,
         )

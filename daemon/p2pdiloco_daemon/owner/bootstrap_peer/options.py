@@ -9,6 +9,7 @@ open their tunnels. `BootstrapPeerOptions` has the first kind in `relays`, and t
 import argparse
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Annotated, ClassVar
 
 from p2pdiloco.errors import UserError
@@ -54,4 +55,5 @@ class BootstrapOptions(PeerOptions):
     limits: Mapping[str, str] = field(default_factory=dict)
     """The text of each limit that is given, by the limit's name."""
     wait_for: int | None = None
+    continue_from: Path | None = None
     outlast: bool = False

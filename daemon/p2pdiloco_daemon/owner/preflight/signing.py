@@ -26,6 +26,7 @@ from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 SIGNED_SPEC_FILE = "run.spec"
 
@@ -66,11 +67,14 @@ def prepare_run(
         draft = with_length(draft, report.length.chosen)
         on_shortened(report.length.chosen)
     on_checked(report)
-    spec_bytes = canonical_bytes(draft.with_genesis(genesis))
-    signature = owner.sign(bytes_to_sign(spec_bytes))
-    signed = SignedSpec(spec_bytes, owner.public_key, signature)
+    signed = sign_spec(draft.with_genesis(genesis), owner)
     write_whole(directory / SIGNED_SPEC_FILE, signed.pack(), ())
     return signed
+
+
+def sign_spec(run: RunSpec, owner: Identity) -> SignedSpec:
+    spec_bytes = canonical_bytes(run)
+    return SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
 
 
 def build_draft(
@@ -100,10 +104,13 @@ def served_files(spec: RunSpec, directory: Path) -> dict[str, Path]:
 
 
 def read_signed_spec(directory: Path) -> SignedSpec | None:
-    """Reads and verifies the run in a bootstrap peer's directory. Returns None if there is none."""
+    """Reads and verifies the run in a bootstrap peer's directory. Returns None if there is none.
+
+    A spec that `is_outdated` can only be looked at, until `upgrade` has replaced it.
+    """
     path = directory / SIGNED_SPEC_FILE
     try:
-        return SignedSpec.unpack(path.read_bytes(), verify_with_key)
+        return read_old_spec(directory) or SignedSpec.unpack(path.read_bytes(), verify_with_key)
     except FileNotFoundError:
         return None
     except PeerError as error:

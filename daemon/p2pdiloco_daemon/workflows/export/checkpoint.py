@@ -65,17 +65,21 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
-from p2pdiloco_daemon.storage.kept_states import KeptStates
+from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.storage.succession import earlier_folders, run_files_of
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
+from p2pdiloco_daemon.upgrade.old_files import in_todays_form
+from p2pdiloco_daemon.upgrade.old_log import OldLog
+from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 
 SCORED_PARAMETERS_MAX = 500_000_000
@@ -136,22 +140,47 @@ def export_checkpoint(
     Raises UserError if the node has no model yet, or if `directory` exists and is not empty.
     """
     require_free_directory(directory)
-    spec = _spec_in(node_directory)
-    files = RunFiles.in_directory(node_directory)
-    if adapter_only and spec.adapter is None and not spec.model.module:
-        raise UserError("this run trains the whole model and has no adapter; leave out --adapter")
-    _require_model_files(spec, files)
-    if best:
-        exported, anchors = _best_model(spec, node_directory)
-    elif kept is not None:
-        exported, anchors = _kept_model(spec, node_directory, kept)
-    else:
-        exported, anchors = current_model(spec, node_directory, newest=newest)
-    task = open_task(spec, files)
-    exported = replace(exported, scale=Scale.of_run(spec))
-    # This is a stored result, or the reason for having none, or None if it can be measured.
-    held_out = _stored_evaluation(node_directory, exported, anchors) or _why_not_evaluated(task)
-    system, system_warnings = _system_message(task)
+    with _run_in(node_directory) as (spec, files):
+        if adapter_only and spec.adapter is None and not spec.model.module:
+            raise UserError(
+                "this run trains the whole model and has no adapter; leave out --adapter"
+            )
+        _require_model_files(spec, files)
+        if best:
+            exported, anchors = _best_model(spec, node_directory)
+        elif kept is not None:
+            exported, anchors = _kept_model(spec, node_directory, kept)
+        else:
+            exported, anchors = current_model(spec, node_directory, newest=newest)
+        task = open_task(spec, files)
+        exported = replace(exported, scale=Scale.of_run(spec))
+        # This is a stored result, or the reason for having none, or None if it can be measured.
+        held_out = _stored_evaluation(node_directory, exported, anchors) or _why_not_evaluated(task)
+        system, system_warnings = _system_message(task)
+        with _writing(task, directory) as folder:
+            # The size of a merged base is checked when its writer reports it.
+            if adapter_only or not spec.adapter:
+                num_bytes = sum(map(len, anchors)) * _bytes_per_value(precision, gguf)
+                _require_space(folder, directory, round(num_bytes))
+            if gguf:
+                stem = run_of(node_directory).local_name if spec.name == OWN_DATA_NAME else None
+                warnings = export_gguf(task, anchors, folder, gguf, system, stem)
+            else:
+                warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
+            if system:
+                (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
+            outcome = _outcome(node_directory, exported, anchors, held_out)
+            write_card(folder, spec, Origin(spec, files), outcome, system)
+        if held_out is None and evaluates:
+            tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
+            held_out = _evaluate_for_card(task, anchors, directory / CARD_FILE, device)
+        all_warnings = (*(warnings or ()), *system_warnings, *_thinking_warnings(task))
+        return replace(exported, warnings=all_warnings, held_out=held_out or _NOT_EVALUATED)
+
+
+@contextmanager
+def _writing(task: Task, directory: Path) -> Iterator[Path]:
+    """Yields the folder that becomes `directory`, and shows the progress of the task's writers."""
     with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
 
         def progress(done_bytes: int, total_bytes: int | None) -> None:
@@ -161,24 +190,7 @@ def export_checkpoint(
             show(done_bytes, total_bytes)
 
         task.on_export = progress
-        # The size of a merged base is checked in `progress` instead.
-        if adapter_only or not spec.adapter:
-            num_values = sum(map(len, anchors))
-            _require_space(folder, directory, round(num_values * _bytes_per_value(precision, gguf)))
-        if gguf:
-            file_stem = run_of(node_directory).local_name if spec.name == OWN_DATA_NAME else None
-            warnings = export_gguf(task, anchors, folder, gguf, system, file_stem)
-        else:
-            warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
-        if system:
-            (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
-        outcome = _outcome(node_directory, exported, anchors, held_out)
-        write_card(folder, spec, Origin(spec, files), outcome, system)
-    if held_out is None and evaluates:
-        tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
-        held_out = _evaluate_for_card(task, anchors, directory / CARD_FILE, device)
-    all_warnings = (*(warnings or ()), *system_warnings, *_thinking_warnings(task))
-    return replace(exported, warnings=all_warnings, held_out=held_out or _NOT_EVALUATED)
+        yield folder
 
 
 def current_model(
@@ -189,37 +201,53 @@ def current_model(
     That is the stored average with the newest state added. With `newest`, or if the directory has
     no average, it is the newest anchors.
     """
-    fragments = fragments_of(spec)
-    replica = replica_of(spec, fragments)
     versions = []
     digests = []
     tokens = []
     averaged = []
     has_average = False
-    with Store(node_directory, len(fragments), read_only=True) as store:
-        files = AverageFiles(node_directory, store.scratch)
-        for fragment in fragments:
+    scratch = Scratch(None)
+    files = AverageFiles(node_directory, scratch)
+    with _reading_newest(spec, node_directory) as read_newest:
+        for fragment in fragments_of(spec):
             # The average is read first, or a running node could advance it beyond the state.
             before = None if newest else files.read(fragment.index)
-            state, records = _newest_state(replica, store, fragment.index)
-            lineage = _lineage(records) if before else ()
-            position = Position(state.version, state.digest, lineage)
+            position, anchor = read_newest(fragment)
             has_average |= before is not None
-            versions.append(state.version)
-            digests.append(state.digest)
-            tokens.append(unpack_record(records[-1]).tokens_total if records else 0)
-            averaged.append(with_newest(before, position, state.anchor, store.scratch))
+            versions.append(position.version)
+            digests.append(position.digest)
+            tokens.append(position.records[-1].tokens_total if position.records else 0)
+            averaged.append(with_newest(before, position, anchor, scratch))
     averages = tuple(each.average for each in averaged) if has_average else ()
     exported = Exported(
         versions=tuple(versions),
         is_state_dict=bool(spec.model.module),
         averages=averages,
-        tokens=None if spec.sync.gossips else min(tokens),
+        tokens=None if spec.sync.gossips else spec.initial_tokens + min(tokens),
     )
     # Without an average of several samples, the values are exactly the newest states.
     if all(each.num_samples == 1 for each in averages):
         exported = replace(exported, digests=tuple(digests))
     return exported, [each.values for each in averaged]
+
+
+@contextmanager
+def _reading_newest(
+    spec: RunSpec, directory: Path
+) -> Iterator[Callable[[Fragment], tuple[Position, Vector]]]:
+    """Yields a function that returns a fragment's newest anchor, and where that stands."""
+    old = OldLog.open(directory)
+    if old:
+        yield old.newest
+        return
+    replica = replica_of(spec, fragments_of(spec))
+    with Store(directory, spec.sync.num_fragments, read_only=True) as store:
+
+        def read_newest(fragment: Fragment) -> tuple[Position, Vector]:
+            state, records = _newest_state(replica, store, fragment.index)
+            return Position(state.version, state.digest, _lineage(records)), state.anchor
+
+        yield read_newest
 
 
 def newest_states(
@@ -241,20 +269,29 @@ def _best_model(spec: RunSpec, node_directory: Path) -> tuple[Exported, list[Vec
 
 def _kept_model(spec: RunSpec, directory: Path, version: int) -> tuple[Exported, list[Vector]]:
     """Returns the description and the values of a state that the bootstrap peer has kept."""
-    disk = KeptStates(kept_folder(directory), Scratch(None))
-    kept = next((state for state in disk.listed() if state.version == version), None)
-    if kept is None:
-        raise UserError(
-            f"version {version} is not kept in {directory}; on the owner's machine, "
-            "`p2pdiloco rollback` lists the versions that the bootstrap peer has kept"
-        )
+    folder, kept = _find_kept(directory, version)
     exported = Exported(
         versions=tuple(target.version for target in kept.targets),
         is_state_dict=bool(spec.model.module),
         tokens=kept.tokens,
         digests=kept.digests,
     )
-    return exported, disk.anchors(kept)
+    old = OldLog.open(folder)
+    if old:
+        return exported, [old.kept(kept, fragment) for fragment in fragments_of(spec)]
+    return exported, KeptStates(kept_folder(folder), Scratch(None)).anchors(kept)
+
+
+def _find_kept(directory: Path, version: int) -> tuple[Path, KeptState]:
+    """Returns the run's kept state of this version, or else an earlier run's, with its folder."""
+    for folder in (directory, *reversed(earlier_folders(directory))):
+        for kept in KeptStates(kept_folder(folder), Scratch(None)).listed():
+            if kept.version == version:
+                return folder, kept
+    raise UserError(
+        f"version {version} is not kept in {directory}; on the owner's machine, "
+        "`p2pdiloco rollback` lists the versions that the bootstrap peer has kept"
+    )
 
 
 def _outcome(
@@ -289,14 +326,20 @@ def _general_chats(
     return GeneralChats(losses=general.words, has_forgotten=general.warning is not None)
 
 
-def _spec_in(directory: Path) -> RunSpec:
-    """Returns the spec of the run in the directory of a node or a bootstrap peer."""
+@contextmanager
+def _run_in(directory: Path) -> Iterator[tuple[RunSpec, RunFiles]]:
+    """Yields the spec and the files of the run in the directory of a node or a bootstrap peer."""
     refuse_relay(directory)
+    old = read_old_spec(directory)
+    if old:
+        with in_todays_form(old, run_files_of(directory)) as run:
+            yield run
+        return
     of_bootstrap_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
     signed = of_bootstrap_peer or open_directory(directory, None).spec()
     if signed is None:
         raise UserError(f"{directory} has not received its run yet; let it join first")
-    return signed.spec
+    yield signed.spec, run_files_of(directory)
 
 
 def _system_message(task: Task) -> tuple[str | None, list[str]]:
@@ -525,18 +568,23 @@ def compare_with_base(directory: Path, device: str) -> tuple[float, float] | Non
 
     They are those of the standard sample, as in a trial. Returns None if they cannot be measured.
     """
-    spec = _spec_in(directory)
     try:
-        task = open_task(spec, RunFiles.in_directory(directory))
-        if _why_not_evaluated(task):
-            return None
-        model = _model_to_evaluate(task, device)
-        base = _evaluate(task, model, base_anchors(directory, spec), STANDARD_SAMPLE)
-        current = _evaluate(task, model, current_model(spec, directory)[1], STANDARD_SAMPLE)
+        with _run_in(directory) as (spec, files):
+            task = open_task(spec, files)
+            if _why_not_evaluated(task):
+                return None
+            model = _model_to_evaluate(task, device)
+            base = _evaluate(task, model, _base_model(spec, directory), STANDARD_SAMPLE)
+            current = _evaluate(task, model, current_model(spec, directory)[1], STANDARD_SAMPLE)
     except (P2PDilocoError, MemoryError, OSError, RuntimeError) as error:
         logger.warning("warning: the evaluation has failed: %s", one_line(error))
         return None
     return (base.nats_per_token, current.nats_per_token) if base and current else None
+
+
+def _base_model(spec: RunSpec, directory: Path) -> list[Vector]:
+    old = OldLog.open(directory)
+    return list(map(old.initial, fragments_of(spec))) if old else base_anchors(directory, spec)
 
 
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:

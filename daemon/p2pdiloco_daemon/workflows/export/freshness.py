@@ -19,6 +19,7 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.node_directory import how_to_confirm, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 
 def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
@@ -35,7 +36,9 @@ def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:
 def signed_spec_of(peer: LocalPeer) -> SignedSpec | None:
     """Returns the spec of the peer's run, or None if it has not received that yet."""
     directory = peer.directory
-    return open_directory(directory, None).spec() if peer.is_node else read_signed_spec(directory)
+    if not peer.is_node:
+        return read_signed_spec(directory)
+    return read_old_spec(directory) or open_directory(directory, None).spec()
 
 
 def is_beaten(source: LocalPeer, run: LocalRun) -> bool:

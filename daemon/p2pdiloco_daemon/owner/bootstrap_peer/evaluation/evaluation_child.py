@@ -32,7 +32,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import GeneralResult, Sample
 from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.storage.genesis_states import base_path
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import (
@@ -397,11 +397,12 @@ class _Evaluation:
 
 
 def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
-    """Returns the initial weights as mapped files, since another copy may not fit in memory."""
+    """Returns the untrained weights as mapped files, since another copy may not fit in memory."""
     assert spec.genesis
+    digests = spec.predecessor.base_digests if spec.predecessor else spec.genesis.state_digests
     anchors = []
-    for p, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True):
-        path = genesis_path(directory, p.index)
+    for p, digest in zip(fragments_of(spec), digests, strict=True):
+        path = base_path(directory, p.index, spec)
         with disk_access(path), path.open("rb") as file:
             data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
         anchors.append(unpack_state(data, p.index, p.size, digest).anchor)

@@ -45,8 +45,11 @@ logger = logging.getLogger(__name__)
 class MemberStages:
     """Keeps each member's newest report, and copies it into the registry."""
 
-    def __init__(self, registry: MemberRegistry, now: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, registry: MemberRegistry, now: Callable[[], float] = time.time, unit: str = "token"
+    ) -> None:
         self._registry = registry
+        self._unit = unit
         self._now = now
         self._reports: OrderedDict[str, tuple[float, StageReport]] = OrderedDict()
         self._warnings: dict[str, float] = {}
@@ -95,9 +98,16 @@ class MemberStages:
             result=report.result or entry.result,
         )
         # The owner's own node prints its problems itself.
+        label = label_of(entry.peer, entry.invite_name, entry.name)
         if obstacle and stage != SILENT and entry.invite_name != OWNER_INVITE:
-            label = label_of(entry.peer, entry.invite_name, entry.name)
             self._warn(f"member {label} is {stage}: {obstacle.words}. {obstacle.advice}")
+        if report.lead:
+            self._warn(
+                f"member {label} has kept a model that is {report.lead.words(self._unit)} ahead of "
+                "the one from which this run went on. To go on from that model instead, get the "
+                "folder that the member's `join` has named, and start this command again with "
+                "--continue-from FOLDER"
+            )
 
     def _show_without_report(self, entry: MemberEntry, is_connected: bool) -> None:
         """Handles a relay, or a member whose reports do not reach this peer."""

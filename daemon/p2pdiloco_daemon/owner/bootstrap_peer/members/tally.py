@@ -6,7 +6,7 @@ rollback can undo settled merges too, so some subtotals are kept as well.
 """
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +18,8 @@ from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Chain, Record
 from p2pdiloco.protocol.signed.orders import Target
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
 from p2pdiloco_daemon.storage.files import read_json, write_json
+
+_FILE = f"{FOLDER}/tally.json"
 
 UNSETTLED_MAX = RECORDS_KEPT * 3 // 4
 """The most merges of a fragment that stay unsettled.
@@ -63,7 +65,7 @@ class Tally:
     """Counts `tokens` and `refusals` by peer, summed over the fragments. All calls block."""
 
     def __init__(self, directory: Path) -> None:
-        self._path = directory / FOLDER / "tally.json"
+        self._path = directory / _FILE
         self._settled = read_json(self._path, _Settled) or _Settled()
         self._recent: dict[int, dict[int, _Merge]] = {}
         """The unsettled merges, by fragment and version."""
@@ -161,6 +163,11 @@ class Tally:
         self._settled.marks[fragment] = kept
         self._settled.versions[fragment] = version
         self._is_saved = False
+
+
+def begin_tally(directory: Path, tokens: Mapping[str, int]) -> None:
+    """Writes the tally of a run whose members have earned these tokens in an earlier run."""
+    write_json(directory / _FILE, _Settled(tokens=_largest(Counter(tokens))))
 
 
 def _shares(record: Record, known: Collection[str]) -> dict[str, int]:

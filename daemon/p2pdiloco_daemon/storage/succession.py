@@ -1,0 +1,137 @@
+"""Changes a peer's directory from one run to the next run of the same members.
+
+Keys, certificates, limits and run files stay. What belongs to the earlier run alone moves to the
+folder `before`, from which `export` can still write its model.
+
+The next run's files are first written to a folder of their own, so a full disk changes nothing. One
+rename then commits the change. The remaining steps are renames too, and after a crash the next
+start completes them. All calls block, and need the directory's lock.
+"""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.storage.files import disk_access, sync_folder, write_whole
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, NODE_FILE, SPEC_FILE
+from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, load_revocations, write_orders
+
+BEFORE = "before"
+
+_NEXT = ".p2pdiloco-next"
+"""The folder of the next run's files, once they are complete."""
+_UNFINISHED = ".p2pdiloco-next.tmp"
+_DESTINATION = "destination"
+"""The file among them that names the folder for the earlier run."""
+
+_OF_ONE_RUN = (
+    "fragments",
+    "genesis/*.state",
+    NODE_FILE,
+    ORDERS_FILE,
+    "inner.safetensors",
+    "seal.json",
+    "first-peer/best.model",
+    "first-peer/issued.log",
+    "first-peer/kept",
+    "first-peer/scores.json",
+    "first-peer/tally.json",
+)
+"""The patterns of the files that hold versions of a run's model, or are signed for its id."""
+
+
+@contextmanager
+def staging(directory: Path) -> Iterator[Path]:
+    """Yields an empty folder for the next run's files, and commits them if the block succeeds.
+
+    They have the same paths as in the directory, and must include the spec.
+    """
+    folder = directory / _UNFINISHED
+    shutil.rmtree(folder, ignore_errors=True)
+    try:
+        with disk_access(directory):
+            folder.mkdir()
+            yield folder
+            write_whole(folder / _DESTINATION, _unused_name(directory).encode(), ())
+            folder.rename(directory / _NEXT)
+            sync_folder(directory)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def stage_spec(directory: Path, signed: SignedSpec) -> None:
+    """Commits a member's directory to the next run. Of the orders, only the revocations stay."""
+    revocations = load_revocations(directory, signed.membership_id, signed.owner)
+    with staging(directory) as folder:
+        write_orders(folder / ORDERS_FILE, revocations.orders)
+        write_whole(folder / SPEC_FILE, signed.pack(), ())
+
+
+def has_staged_run(directory: Path) -> bool:
+    return (directory / _NEXT).is_dir()
+
+
+def enter_staged_run(directory: Path) -> Path | None:
+    """Completes a committed change, and returns the earlier run's folder. Raises StoreError.
+
+    Returns None if no change is under way.
+    """
+    staged = directory / _NEXT
+    before = None
+    with disk_access(directory):
+        if (staged / SPEC_FILE).exists():
+            before = directory / (staged / _DESTINATION).read_text()
+            if not (before / SPEC_FILE).exists():
+                _set_aside(directory, before)
+            _move_in(staged, directory)
+        if staged.exists():
+            shutil.rmtree(staged)
+    return before
+
+
+def run_files_of(directory: Path) -> RunFiles:
+    """Returns the run files of a peer's directory, which its earlier runs share."""
+    own = RunFiles.in_directory(directory)
+    is_set_aside = directory.resolve().name.startswith(BEFORE) and not own.root.exists()
+    return RunFiles.in_directory(directory.resolve().parent) if is_set_aside else own
+
+
+def earlier_folders(directory: Path) -> list[Path]:
+    """Returns the folders of the directory's earlier runs."""
+    return sorted(path.parent for path in directory.glob(f"{BEFORE}*/{SPEC_FILE}"))
+
+
+def _unused_name(directory: Path) -> str:
+    names = (BEFORE if number == 1 else f"{BEFORE}-{number}" for number in count(1))
+    return next(name for name in names if not (directory / name).exists())
+
+
+def _set_aside(directory: Path, before: Path) -> None:
+    """Moves the earlier run's files. Its spec is copied last, and so says that all have moved."""
+    before.mkdir(exist_ok=True)
+    for pattern in _OF_ONE_RUN:
+        for path in sorted(directory.glob(pattern)):
+            _move(path, before / path.relative_to(directory))
+    sync_folder(directory)
+    for name in (JOIN_FILE, SPEC_FILE):
+        if (directory / name).exists():
+            write_whole(before / name, (directory / name).read_bytes(), ())
+
+
+def _move_in(staged: Path, directory: Path) -> None:
+    """Moves the next run's files into place. The directory keeps its old spec until the last."""
+    last = (staged / SPEC_FILE, staged / _DESTINATION)
+    for path in sorted(staged.rglob("*")):
+        if path not in last and (path.is_symlink() or not path.is_dir()):
+            _move(path, directory / path.relative_to(staged))
+    _move(staged / SPEC_FILE, directory / SPEC_FILE)
+
+
+def _move(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    source.replace(target)
+    sync_folder(target.parent)

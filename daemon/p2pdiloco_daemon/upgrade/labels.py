@@ -1,0 +1,102 @@
+"""Carries the owner's results over to a successor: scores, the best model, credits and the export.
+
+They name a model by its versions and digests. In the successor, all earlier models count as version
+0, and the one from which it goes on has the digests of its genesis.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
+    ScoredModel,
+    best_path,
+    read_best,
+    write_best,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members, write_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
+from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import begin_tally
+from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json
+
+_START = (0, 0)
+"""The epoch and the number of merges of a run's genesis."""
+
+
+class _ExportNote(BaseModel, frozen=True, extra="allow"):
+    """The note of `train`. Its other fields, such as the tokens, still tell models apart."""
+
+    merges: tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Relabelling:
+    """Gives earlier models the labels that they have in the successor `spec`."""
+
+    spec: RunSpec
+    epoch: int
+    """The number of the owner's last rollback in the earlier run."""
+    digests: tuple[str, ...]
+    """The earlier digests of the model from which the successor goes on."""
+
+    def write(self, directory: Path, staged: Path) -> None:
+        """Writes the directory's results, relabelled, into the successor's staged files."""
+        write_json(staged / SCORES_FILE, self._scores(read_scores(directory)))
+        self._write_best(directory, staged)
+        self._write_members(directory, staged)
+        note = read_json(directory / EXPORTED_FILE, _ExportNote)
+        if note:
+            write_json(staged / EXPORTED_FILE, note.model_copy(update={"merges": _START}))
+
+    def _model(self, scored: ScoredModel) -> ScoredModel:
+        """Relabels a model. One from before the last rollback gets an epoch below 0."""
+        assert self.spec.genesis
+        is_continued = scored.digests == self.digests
+        fields = {
+            "versions": (0,) * len(scored.versions),
+            "digests": self.spec.genesis.state_digests if is_continued else scored.digests,
+            "epoch": scored.epoch - self.epoch,
+        }
+        return scored.model_copy(update=fields)
+
+    def _scores(self, scores: Scores) -> Scores:
+        fields: dict[str, object] = {"beaten": None}
+        if scores.newest:
+            fields["newest"] = self._model(scores.newest)
+            if scores.beaten and scores.newest.digests == self.digests:
+                fields["beaten"] = _START
+        if scores.earlier:
+            model = self._model(scores.earlier.model)
+            fields["earlier"] = scores.earlier.model_copy(update={"model": model})
+        if scores.result:
+            best = self._model(scores.result.best) if scores.result.best else None
+            models = {"final": self._model(scores.result.final), "best": best}
+            fields["result"] = scores.result.model_copy(update=models)
+        return scores.model_copy(update=fields)
+
+    def _write_best(self, directory: Path, staged: Path) -> None:
+        best = None
+        if best_path(directory).exists():
+            with logging_store_errors():  # A damaged best model must not hold up the run.
+                best = read_best(directory, [each.size for each in fragments_of(self.spec)])
+        if best:
+            scored, anchors = best
+            write_best(staged, self._model(scored), anchors)
+
+    def _write_members(self, directory: Path, staged: Path) -> None:
+        """Keeps each member's credit. A run stays finished only if it keeps its model."""
+        known = read_members(directory)
+        if known is None:
+            return
+        num_fragments = self.spec.sync.num_fragments
+        credits = {each.peer: each.tokens_merged * num_fragments for each in known.members}
+        begin_tally(staged, credits)
+        tokens = self.spec.initial_tokens
+        fields: dict[str, object] = {"tokens_merged": tokens, "versions": (0,) * num_fragments}
+        if known.tokens_merged != tokens:
+            fields |= {"is_ending": False, "is_finished": False, "is_confirmed": False}
+        write_members(staged, known.model_copy(update=fields))

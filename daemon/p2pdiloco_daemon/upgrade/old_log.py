@@ -1,0 +1,262 @@
+"""Reads the models in a directory of an earlier release: the newest, the initial and the kept ones.
+
+The newest state of a fragment is its last intact snapshot with the later merges applied, each
+checked against the digest in its record. Nothing is written here. All calls block.
+"""
+
+import hashlib
+import json
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple, Self
+
+import msgpack
+import numpy as np
+from blake3 import blake3
+
+from p2pdiloco.errors import PayloadError, StoreError, UserError
+from p2pdiloco.optim.averaging import Position
+from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.protocol.signed.lineage import Weight
+from p2pdiloco.spec.genesis import Predecessor
+from p2pdiloco_daemon.storage.files import (
+    Entry,
+    disk_access,
+    logging_store_errors,
+    read_body,
+    read_head,
+    versioned,
+    versions_in,
+)
+from p2pdiloco_daemon.storage.kept_states import KeptState
+from p2pdiloco_daemon.storage.local_runs import DAMAGE
+from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
+from p2pdiloco_daemon.storage.replay import SavedHead
+from p2pdiloco_daemon.upgrade.old_spec import OldSpec, Values, read_old_spec
+from p2pdiloco_daemon.upgrade.old_step import after_merge
+
+_STATE_HEAD = struct.Struct("<4sIQQ")
+"""The magic, fragment, version and number of values. The anchor and any momentum follow."""
+_MAGICS_OF_BLAKE3 = (b"PDS3", b"PDS4")
+_RECORD_HEAD = struct.Struct("<QI")
+"""Precedes each record in the file `records`, with its version and its length."""
+
+
+@dataclass(frozen=True, slots=True)
+class OldState:
+    """A fragment at one version."""
+
+    fragment: int
+    version: int
+    anchor: Vector
+    momentum: Vector
+    uses_blake3: bool
+
+    @property
+    def digest(self) -> str:
+        head = b"state" + struct.pack("<IQ", self.fragment, self.version)
+        arrays = [self.anchor.view(np.uint8).data, self.momentum.view(np.uint8).data]
+        if self.uses_blake3:
+            return blake3(head + b"".join(blake3(each).digest() for each in arrays)).hexdigest()
+        hasher = (
+            hashlib.blake2b(head, digest_size=32) if self.momentum.size else hashlib.sha256(head)
+        )
+        for each in arrays:
+            hasher.update(each)
+        return hasher.hexdigest()
+
+
+class OldMerge(NamedTuple):
+    """What an average needs to know of a merge record."""
+
+    version: int
+    state_digest: str
+    tokens_total: int
+
+
+class Standing(NamedTuple):
+    """How far a model is trained. Of two models of one run, the greater one is further."""
+
+    epoch: int = 0
+    tokens: int = 0
+    num_merges: int = 0
+
+    @classmethod
+    def of(cls, predecessor: Predecessor) -> Self:
+        return cls(predecessor.epoch, predecessor.tokens, predecessor.num_merges)
+
+
+@dataclass(frozen=True)
+class OldLog:
+    """The stored models of the run `signed`, in a peer's directory or in its folder `before`."""
+
+    directory: Path
+    signed: OldSpec
+
+    @classmethod
+    def open(cls, directory: Path) -> Self | None:
+        """Returns the directory's log, or None unless an earlier release has made its run."""
+        signed = read_old_spec(directory)
+        return cls(directory, signed) if signed else None
+
+    def heads(self) -> list[SavedHead]:
+        """Returns the newest readable head of each fragment that has one, without any replay."""
+        fragments = range(self.signed.values["sync"]["num_fragments"])
+        return list(filter(None, map(self._head, fragments)))
+
+    @property
+    def has_model(self) -> bool:
+        """Whether every fragment is stored. A bootstrap peer need not have followed the merges."""
+        return len(self.heads()) == self.signed.values["sync"]["num_fragments"]
+
+    def standing(self) -> Standing:
+        """Returns how far the newest model is trained."""
+        if not self.has_model:
+            return Standing()
+        heads = self.heads()
+        tokens = min(head.weight.tokens_total for head in heads)
+        with suppress(*DAMAGE):  # Only gossip has a tally, which counts a token in each fragment.
+            tokens += sum(int(count) for _, count in self._saved_core()["tally"]) // len(heads)
+        epoch = min(head.weight.epoch for head in heads)
+        return Standing(epoch, tokens, sum(head.version for head in heads))
+
+    def blocks_read(self) -> tuple[int, ...]:
+        """Returns the flattened spans of the data that this peer knows to have been read."""
+        with suppress(*DAMAGE):
+            return tuple(max(0, int(number)) for number in self._saved_core()["read"])
+        return ()
+
+    def newest(self, fragment: Fragment) -> tuple[Position, Vector]:
+        """Returns a fragment's newest anchor, and where that stands. Raises a P2PDilocoError."""
+        folder = self._folder(fragment.index)
+        state, record = self._last_snapshot(fragment)
+        records = [record]
+        for entry, payload in _merges_after(folder, fragment.index, state.version):
+            record = msgpack.unpackb(entry.record)
+            state = self._follow(fragment, state, record, payload)
+            if state.digest != record["state_digest"]:
+                raise StoreError(f"{entry.path} does not give the state that its record names")
+            records.append(record)
+        lineage = _with_ancestors(list(filter(None, records)), _earlier_records(folder, fragment))
+        merges = [OldMerge(*(each[key] for key in OldMerge._fields)) for each in lineage]
+        return Position(state.version, state.digest, merges), state.anchor
+
+    def initial(self, fragment: Fragment) -> Vector:
+        """Returns a fragment's weights before any training, which only a bootstrap peer has."""
+        path = self.directory / "genesis" / f"{fragment.index}.state"
+        digest = self.signed.values["genesis"]["state_digests"][fragment.index]
+        with disk_access(path):
+            return _checked_state(path, path.read_bytes(), fragment, digest).anchor
+
+    def kept(self, kept: KeptState, fragment: Fragment) -> Vector:
+        """Returns a fragment's weights in a state that the bootstrap peer has kept."""
+        p = fragment.index
+        path = self.directory / "first-peer" / "kept" / str(kept.version) / f"{p:04d}.snapshot"
+        entry = read_head(path, p, kept.targets[p].version)
+        return _state_in(entry, fragment).anchor
+
+    def _folder(self, fragment: int) -> Path:
+        """Returns the folder of a fragment's log. A restart took the fallback if there was one."""
+        own = Path("fragments", f"{fragment:04d}")
+        fallback = self.directory / "fragments" / "fallback" / own
+        return fallback if fallback.exists() else self.directory / own
+
+    def _head(self, fragment: int) -> SavedHead | None:
+        folder = self._folder(fragment)
+        files = [(v, kind) for kind in ("snapshot", "merge") for v in versions_in(folder, kind)]
+        for version, kind in sorted(files, reverse=True):
+            with suppress(StoreError, *DAMAGE):
+                entry = read_head(versioned(folder, version, kind), fragment, version)
+                if not entry.record:
+                    return SavedHead(version, Weight(), entry.digest)
+                record = msgpack.unpackb(entry.record)
+                weight = Weight(epoch=record.get("epoch", 0), tokens_total=record["tokens_total"])
+                return SavedHead(version, weight, _digest_of(record))
+        return None
+
+    def _last_snapshot(self, fragment: Fragment) -> tuple[OldState, Values | None]:
+        """Returns the newest intact snapshot, and its record. Version 0 and gossip have none."""
+        folder = self._folder(fragment.index)
+        for version in reversed(versions_in(folder, "snapshot")):
+            with logging_store_errors():
+                entry = read_head(versioned(folder, version, "snapshot"), fragment.index, version)
+                record = msgpack.unpackb(entry.record) if entry.record else None
+                return _state_in(entry, fragment), record
+        raise UserError(f"{self.directory} has no intact state of fragment {fragment.index}")
+
+    def _follow(
+        self, fragment: Fragment, base: OldState, record: Values, payload: bytes
+    ) -> OldState:
+        try:
+            arrays = after_merge(self.signed, fragment, base.anchor, base.momentum, record, payload)
+        except (PayloadError, KeyError, TypeError) as error:
+            raise StoreError(
+                f"merge {base.version + 1} of fragment {fragment.index} in {self.directory} is "
+                f"damaged: {error}"
+            ) from error
+        return OldState(fragment.index, base.version + 1, *arrays, base.uses_blake3)
+
+    def _saved_core(self) -> Values:
+        core: Values = json.loads((self.directory / NODE_FILE).read_bytes())["core"]
+        return core
+
+
+def _state_in(entry: Entry, fragment: Fragment) -> OldState:
+    return _checked_state(entry.path, read_body(entry) or b"", fragment, entry.digest)
+
+
+def _checked_state(path: Path, packed: bytes, fragment: Fragment, digest: str) -> OldState:
+    """Unpacks a state. Raises StoreError unless it has the fragment's size and this digest."""
+    if len(packed) - _STATE_HEAD.size in (4 * fragment.size, 8 * fragment.size):
+        magic, _, version, _ = _STATE_HEAD.unpack_from(packed)
+        values = np.frombuffer(packed, np.float32, offset=_STATE_HEAD.size)
+        anchor, momentum = np.split(values, [fragment.size])
+        state = OldState(fragment.index, version, anchor, momentum, magic in _MAGICS_OF_BLAKE3)
+        if state.digest == digest:
+            return state
+    raise StoreError(f"{path} is damaged: its digest does not match")
+
+
+def _merges_after(folder: Path, fragment: int, version: int) -> Iterator[tuple[Entry, bytes]]:
+    """Yields the merges after `version` with their payloads, until one is missing or damaged."""
+    with logging_store_errors():
+        while (path := versioned(folder, version + 1, "merge")).exists():
+            version += 1
+            entry = read_head(path, fragment, version)
+            payload = read_body(entry) or b""
+            if hashlib.blake2b(payload, digest_size=32).hexdigest() != entry.digest:
+                raise StoreError(f"{path} is damaged: its digest does not match; it is skipped")
+            yield entry, payload
+
+
+def _earlier_records(folder: Path, fragment: Fragment) -> list[Values]:
+    """Returns the readable records of the stored and the pruned merges, of whatever lineage."""
+    records = []
+    with suppress(StoreError, struct.error, *DAMAGE):
+        body = read_body(read_head(folder / "records", fragment.index, 0)) or b""
+        offset = 0
+        while offset < len(body):
+            _, size = _RECORD_HEAD.unpack_from(body, offset)
+            offset += _RECORD_HEAD.size + size
+            records.append(msgpack.unpackb(body[offset - size : offset]))
+    for version in versions_in(folder, "merge"):
+        with suppress(StoreError, *DAMAGE):
+            entry = read_head(versioned(folder, version, "merge"), fragment.index, version)
+            records.append(msgpack.unpackb(entry.record))
+    return records
+
+
+def _with_ancestors(lineage: list[Values], others: list[Values]) -> list[Values]:
+    """Prepends those of `others` that lead to the first record of the lineage."""
+    by_digest = {_digest_of(record): record for record in others}
+    while lineage and lineage[0]["parent"] in by_digest:
+        lineage = [by_digest[lineage[0]["parent"]], *lineage]
+    return lineage
+
+
+def _digest_of(record: Values) -> str:
+    return hashlib.blake2b(msgpack.packb(record | {"signature": b""}), digest_size=32).hexdigest()

@@ -1,0 +1,197 @@
+"""Signs the successor of an earlier release's run, in the directory of its bootstrap peer.
+
+The successor is the next run of the same members. It has today's rules and recipe, the earlier
+run's files, and the newest model as its version 0. Its progress, the owner's orders, the scores and
+the members' credits go on. The outer momentum, the error buffers and the optimizers' states do not.
+
+All calls block.
+"""
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from p2pdiloco.errors import UserError
+from p2pdiloco.optim.averaging import Average, Position
+from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.vector_pieces import check_finite
+from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderLog, Rollback
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.genesis import Predecessor
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, sign_spec
+from p2pdiloco_daemon.owner.tries import changes_to
+from p2pdiloco_daemon.storage.average_files import AverageFiles, Label, digest_of, with_newest
+from p2pdiloco_daemon.storage.directories import owners_node
+from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.storage.genesis_states import write_base, write_genesis
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
+from p2pdiloco_daemon.storage.scratch import Scratch
+from p2pdiloco_daemon.storage.succession import enter_staged_run, has_staged_run, staging
+from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.upgrade.input_record import record_inputs
+from p2pdiloco_daemon.upgrade.labels import Relabelling
+from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
+from p2pdiloco_daemon.upgrade.old_log import OldLog, Standing
+from p2pdiloco_daemon.upgrade.old_spec import OldSpec, read_old_spec, todays_form
+from p2pdiloco_daemon.upgrade.origin import Origin, members_origin, owners_origin
+from p2pdiloco_daemon.upgrade.run_files import upgrade_run_files
+
+_TUNED_TABLES = ("inner", "outer", "sync", "security")
+"""The tables that a successor takes from the run file and today's recipe. The others describe the
+model and the data, and stay as they were signed."""
+
+
+def continue_run(
+    file: Path, draft: RunSpec, owner: Identity, directory: Path, members_model: Path | None
+) -> None:
+    """Replaces a run of an earlier release by its successor. Any other run stays as it is.
+
+    `members_model` is the value of `--continue-from`. Raises a P2PDilocoError, and then leaves the
+    earlier run in place, if the draft is of another run or the disk fails.
+    """
+    if not (read_old_spec(directory) or has_staged_run(directory) or members_model):
+        return
+    if not (directory / SPEC_FILE).exists():
+        raise UserError(f"--continue-from needs a run that has started, and {directory} has none")
+    with lock_after_commands(directory):
+        enter_staged_run(directory)  # A crash may have interrupted the last change.
+        signed = read_signed_spec(directory)
+        assert signed
+        if not (isinstance(signed, OldSpec) or members_model):
+            return
+        _require_same_run(draft, owner, directory)
+        orders = OwnerFiles(directory, signed).orders()
+        origin = _origin(directory, signed, orders, members_model)
+        if origin is None:
+            return
+        if isinstance(signed, OldSpec):
+            upgrade_local_files(directory)
+            record_inputs(draft, file.absolute().parent, directory)
+        with staging(directory) as staged:
+            if isinstance(signed, OldSpec):
+                spec, base_digests = _upgraded(OldLog(directory, signed), draft, staged)
+            else:
+                assert signed.spec.predecessor
+                spec, base_digests = signed.spec, signed.spec.predecessor.base_digests
+            spec, earlier_digests = _with_genesis(spec, signed, origin, base_digests, staged)
+            successor = sign_spec(spec, owner)
+            write_orders(staged / ORDERS_FILE, _signed_again(orders, successor, owner))
+            Relabelling(spec, orders.epoch, earlier_digests).write(directory, staged)
+            write_whole(staged / SPEC_FILE, successor.pack(), ())
+        before = enter_staged_run(directory)
+    what = f"from {members_model}" if members_model else "under this release's rules"
+    say(
+        f"the run goes on {what}, at {spec.initial_tokens:,} {spec.traits.unit}s; members must "
+        f"have this release and `join` again, and the earlier state stays in {before}",
+        file=sys.stderr,
+    )
+
+
+def _require_same_run(draft: RunSpec, owner: Identity, directory: Path) -> None:
+    changes = changes_to(draft, owner, directory)
+    if changes:
+        raise UserError(
+            f"{directory} holds a run that the file no longer describes; undo the change, or start "
+            "a new run with `p2pdiloco train`, or with another --dir:\n  " + "\n  ".join(changes)
+        )
+
+
+def _origin(
+    directory: Path, signed: SignedSpec, orders: OrderLog, members_model: Path | None
+) -> Origin | None:
+    """Returns the model to go on from, or None if the run has gone on from that one already."""
+    if members_model is None:
+        assert isinstance(signed, OldSpec)
+        node = None
+        with suppress(UserError):  # The user has no home directory.
+            node = owners_node(signed.membership_id)
+        return owners_origin(OldLog(directory, signed), node and OldLog.open(node), orders)
+    origin = members_origin(members_model, signed)
+    predecessor = signed.spec.predecessor
+    return None if predecessor and Standing.of(predecessor) == origin.standing else origin
+
+
+def _upgraded(old: OldLog, draft: RunSpec, staged: Path) -> tuple[RunSpec, tuple[str, ...]]:
+    """Stages the base and the run files that today's runs have.
+
+    Returns the successor's settings, and the digests of the base.
+    """
+    new_files = RunFiles.in_directory(staged).root
+    new_files.mkdir()
+    old_files = RunFiles.in_directory(old.directory).root
+    stored = todays_form(
+        upgrade_run_files(old.signed.values, old_files, new_files, for_training=True)
+    )
+    kept = {"num_fragments": stored.sync.num_fragments, "wait_for": stored.sync.wait_for}
+    tuned = with_defaults(draft.model_copy(update={"sync": draft.sync.model_copy(update=kept)}))
+    spec = stored.model_copy(update={name: getattr(tuned, name) for name in _TUNED_TABLES})
+    digests = (write_base(staged, each.index, old.initial(each)) for each in fragments_of(spec))
+    return spec, tuple(digests)
+
+
+def _with_genesis(
+    spec: RunSpec, replaced: SignedSpec, origin: Origin, base_digests: tuple[str, ...], staged: Path
+) -> tuple[RunSpec, tuple[str, ...]]:
+    """Stages the origin as version 0. Returns the successor, and the origin's earlier digests."""
+    digests = []
+    earlier_digests = []
+    for fragment in fragments_of(spec):
+        position, anchor = origin.anchor(fragment)
+        check_finite(anchor)
+        digest = write_genesis(staged, fragment.index, anchor, spec)
+        digests.append(digest)
+        if position:
+            earlier_digests.append(position.digest)
+            _stage_average(origin, fragment.index, position, anchor, digest, staged)
+    predecessor = Predecessor(
+        **origin.standing._asdict(),
+        blocks_read=() if origin.kept else origin.log.blocks_read(),
+        base_digests=base_digests,
+    )
+    assert spec.genesis
+    genesis = {
+        "state_digests": tuple(digests),
+        "membership_id": replaced.membership_id,
+        "generation": replaced.generation + 1,
+        "continues": predecessor,
+    }
+    return spec.with_genesis(spec.genesis.model_copy(update=genesis)), tuple(earlier_digests)
+
+
+def _stage_average(
+    origin: Origin, fragment: int, position: Position, anchor: Vector, digest: str, staged: Path
+) -> None:
+    """Keeps the average of recent models, which an export writes until the successor has merged."""
+    scratch = Scratch(None)
+    before = AverageFiles(origin.log.directory, scratch).read(fragment)
+    if before is None:
+        return
+    averaged = with_newest(before, position, anchor, scratch)
+    average = Average(0, digest, 0, averaged.average.num_samples, averaged.average.weight)
+    label = Label(average, origin.standing.tokens)
+    files = AverageFiles(staged, scratch)
+    files.path(fragment).parent.mkdir(parents=True)
+    files.write(fragment, label, averaged.values, digest_of(averaged.values))
+
+
+def _signed_again(orders: OrderLog, successor: SignedSpec, owner: Identity) -> Iterator[Order]:
+    """Yields the orders that hold in the successor, under their numbers.
+
+    A rollback has done its work, and each amendment applies from the successor's first merge.
+    """
+    for order in orders.orders:
+        if order.is_revocation:
+            yield order
+        elif not isinstance(order.body, Rollback):
+            if isinstance(order.body, Amendment):
+                order = replace(order, body=replace(order.body, from_version=0))
+            yield replace(order, signature=owner.sign(order.bytes_to_sign(successor.run_id)))
