@@ -13,8 +13,6 @@ from typing import Self, TypeVar
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from p2pdiloco.features import Features, features_of
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, Predecessor, RunFile
@@ -351,11 +349,6 @@ class RunSpec(Section):
         return self.end.tokens
 
     # ---------------------------------------------------------------- the run's behaviour
-
-    @property
-    def features(self) -> Features:
-        """The behaviours that `features.py` lists, all of which every run has."""
-        return features_of(PROTOCOL_VERSION, "0.7", self.rounds.are_planned)
 
     @property
     def rounds(self) -> Rounds:

@@ -1,13 +1,11 @@
 """Every registered name works, and any other is refused with the known ones."""
 
 import re
-from pkgutil import resolve_name
 
 import pytest
 
 from p2pdiloco import UserError, parse_spec, registry
 from p2pdiloco.spec.task import data_task_names, task_definition
-from p2pdiloco.spec.traits import TRAITS, task_traits
 from p2pdiloco.tasks.base import Task
 
 
@@ -56,21 +54,3 @@ def test_header_codes_are_distinct_and_the_released_ones_stay() -> None:
 @pytest.mark.parametrize("name", registry.TASK_DEFINITIONS)
 def test_a_task_definition_names_a_task(name: str) -> None:
     assert issubclass(registry.load(task_definition(name).task_class), Task)
-
-
-def test_the_released_tables_of_tasks_keep_their_entries() -> None:
-    tasks, entry, data_tasks = (
-        resolve_name(f"p2pdiloco.registry:{name}") for name in ("TASKS", "TaskEntry", "DATA_TASKS")
-    )
-    released = {
-        "text": entry("tasks.text:TextTask", "text"),
-        "chat": entry("tasks.chat:ChatTask", "chat"),
-        "dpo": entry("tasks.dpo:DpoTask", "pairs"),
-        "vision": entry("tasks.vision:VisionTask", "images"),
-        "rl": entry("tasks.rl.task:RlTask", None),
-        "script": entry("tasks.script:ScriptTask", None),
-    }
-    assert tasks.items() >= released.items()
-    assert set(data_tasks) >= {"text", "chat", "dpo", "vision"}
-    for name, (_, data_format) in released.items():
-        assert dict(TRAITS)[data_format or name] is task_traits(name)

@@ -161,8 +161,8 @@ def new_run(**tables: Any) -> RunSpec:
     return with_defaults(RunSpec(name="tiny", model=ModelSpec(preset="tiny"), **tables))
 
 
-def old_run(end_tokens: int | None = None, **sync: Any) -> RunSpec:
-    """Returns settings as in 0.1.0: dense, fixed rounds that overwrite the steps in flight."""
+def fixed_run(end_tokens: int | None = None, **sync: Any) -> RunSpec:
+    """Returns the settings of dense, fixed rounds that overwrite the steps in flight."""
     sync = {"inner_steps": 6, "num_fragments": 3, "term_merges": 2, "wire": "float32", **sync}
     tables = {"sync": sync, "outer": {"learning_rate": 0.7}, "end": {"tokens": end_tokens}}
     return RunSpec(name="tiny", model=ModelSpec(preset="tiny"), **tables)

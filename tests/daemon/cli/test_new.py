@@ -61,7 +61,7 @@ KINDS = {
     "text": [],
     "chat": ["--model", MODEL, "--adapter", "lora", "--data", __file__, "--task", "chat"],
     "vision": ["--task", "vision", "--data", str(Path(__file__).parent)],
-    "rl": ["--model", MODEL, "--a", "lora", "--code", __file__, "--prompts", __file__],
+    "rl": ["--model", MODEL, "--adapter", "lora", "--code", __file__, "--prompts", __file__],
 }
 
 

@@ -15,8 +15,8 @@ from tiny_run import (
     B,
     C,
     Swarm,
+    fixed_run,
     new_run,
-    old_run,
     open_storage,
     play_swarm,
     rot,
@@ -38,9 +38,9 @@ from p2pdiloco_daemon.training.shell.running_average import RunningAverage
 from p2pdiloco_daemon.workflows.export.checkpoint import current_model, newest_states
 
 HISTORY = make_history(21, is_robust=True)
-GOSSIP = old_run(strategy="gossip")
+GOSSIP = fixed_run(strategy="gossip")
 RUNS = pytest.mark.parametrize(
-    "draft", [new_run(), exhaustive(old_run())], ids=["new run", "0.1.0"]
+    "draft", [new_run(), exhaustive(fixed_run())], ids=["new run", "fixed rounds"]
 )
 
 

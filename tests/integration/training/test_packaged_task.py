@@ -57,7 +57,7 @@ def project(site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path
 
 
 def signed_bytes(spec_file: Path) -> bytes:
-    draft = read_spec_file(spec_file)
+    draft = with_defaults(read_spec_file(spec_file))
     manifest = Manifest(task=TASK, files=(), footprint=None, versions={"p2pdiloco": "0.6.0"})
     genesis = GenesisSpec(
         num_parameters=10,

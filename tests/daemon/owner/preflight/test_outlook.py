@@ -12,7 +12,6 @@ from p2pdiloco.spec import (
     Manifest,
     ModelSpec,
     RunSpec,
-    SyncSpec,
     TensorLayout,
 )
 from p2pdiloco.spec.section import AWAITS_RECIPE
@@ -69,9 +68,8 @@ def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch(
 def adapter_run(steps: int, **sync: object) -> RunSpec:
     """Rank 8 on a model of 8 B, for so many steps of each of four members."""
     model, end = ModelSpec(checkpoint="base"), EndSpec(tokens=4 * steps * STEP_TOKENS)
-    draft = RunSpec(name="a", model=model, adapter=AdapterSpec(), end=end)
-    given = SyncSpec.model_validate(sync, context=AWAITS_RECIPE)
-    spec = with_defaults(draft.model_copy(update={"sync": given}))
+    tables = {"name": "a", "model": model, "adapter": AdapterSpec(), "sync": sync, "end": end}
+    spec = with_defaults(RunSpec.model_validate(tables, context=AWAITS_RECIPE))
     tensors = tuple(TensorLayout(name=f"t{i}", shape=(1_750_000,)) for i in range(12))
     digests = ("0" * 64,) * spec.sync.num_fragments
     return spec.with_genesis(

@@ -168,7 +168,8 @@ def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
     assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, group))
     slow, _, fast = merge_costs(NEW_RUN, group)
     assert slow.payload_bytes < fast.payload_bytes
-    assert slow.inner_steps_min > fast.inner_steps_min >= NEW_RUN.sync.inner_steps
+    # The processor time of such large merges sets the period, whatever the link.
+    assert slow.inner_steps_min == fast.inner_steps_min > NEW_RUN.sync.inner_steps
 
 
 def test_sharding_fits_a_model_that_no_single_gpu_holds(

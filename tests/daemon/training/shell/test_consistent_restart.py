@@ -17,7 +17,7 @@ from typing import IO, Any
 import pytest
 from cases import exhaustive
 from seeds import seeds
-from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm
+from tiny_run import A, B, C, Swarm, fixed_run, new_run, play_swarm
 
 from benchmarks.harness.virtual_network import VirtualExchange
 from p2pdiloco.protocol import wire
@@ -159,7 +159,7 @@ def keeps(chain: Chain | None, head: wire.Head) -> bool:
 
 
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
-@pytest.mark.parametrize("run", [new_run, exhaustive(old_run)], ids=["new run", "0.1.0"])
+@pytest.mark.parametrize("run", [new_run, exhaustive(fixed_run)], ids=["new run", "fixed rounds"])
 def test_what_a_node_told_others_of_is_on_its_disk(
     tmp_path: Path, fuse: Fuse, told: Told, run: Callable[[], RunSpec], seed: int
 ) -> None:

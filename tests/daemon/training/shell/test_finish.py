@@ -8,7 +8,7 @@ import pytest
 from cases import exhaustive
 from full_disk import FullDisk
 from protocol_builders import A, B
-from tiny_run import Swarm, new_run, old_run, play_swarm
+from tiny_run import Swarm, fixed_run, new_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
@@ -23,7 +23,7 @@ END_TOKENS = 100 * TOKENS_PER_STEP
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("draft", [new_run(end={"tokens": END_TOKENS}), old_run(END_TOKENS)])
+@pytest.mark.parametrize("draft", [new_run(end={"tokens": END_TOKENS}), fixed_run(END_TOKENS)])
 def test_a_node_leaves_once_the_last_steps_are_merged(tmp_path: Path, draft: RunSpec) -> None:
     async def scenario(swarm: Swarm) -> None:
         swarm.start(A, B)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from cases import exhaustive
-from tiny_run import A, B, C, Swarm, new_run, old_run, play_swarm, rot
+from tiny_run import A, B, C, Swarm, fixed_run, new_run, play_swarm, rot
 
 from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.optim.fragment_state import pack_state
@@ -16,7 +16,7 @@ from p2pdiloco_daemon.storage.lineage_log import PERIODS_PER_STATE, snapshot_per
 MINUTE = 60.0
 
 
-@pytest.fixture(params=[new_run, exhaustive(old_run)], ids=["new run", "0.1.0"])
+@pytest.fixture(params=[new_run, exhaustive(fixed_run)], ids=["new run", "fixed rounds"])
 def draft(request: pytest.FixtureRequest) -> RunSpec:
     return request.param()
 

@@ -7,7 +7,7 @@ from statistics import fmean
 
 import pytest
 from cases import exhaustive
-from tiny_run import TIMES, A, B, Swarm, old_run, play_swarm
+from tiny_run import TIMES, A, B, Swarm, fixed_run, play_swarm
 
 from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.pacing.policies import Pressure
@@ -17,7 +17,7 @@ from tests.daemon.training.reporting.test_status import report_of
 H, SLACK = TIMES.inner_steps, 4
 LAG = 2
 """Steps that pass between a learner's word and the snapshot that answers it."""
-PACED = old_run(pacing="pressure-gate", slack_steps=SLACK)
+PACED = fixed_run(pacing="pressure-gate", slack_steps=SLACK)
 
 
 async def press(living: VirtualNode, *spells: tuple[float, float]) -> None:

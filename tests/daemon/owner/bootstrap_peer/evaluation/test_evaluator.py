@@ -17,7 +17,6 @@ from inline_disk import InlineDisk
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.features import features_of
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco.optim.fragment_state import NO_MOMENTUM, make_state
 from p2pdiloco.optim.merge import Vector
@@ -72,7 +71,7 @@ class Run:
         fragment = SimpleNamespace(index=0, chain=Chain(0, ""), is_catching_up=False)
         self.node: Any = SimpleNamespace(
             condition=Condition.FOLLOWING,
-            config=SimpleNamespace(features=features_of(9, "0.5")),
+            config=SimpleNamespace(initial_tokens=0),
             read=SimpleNamespace(
                 progress=lambda: copy(self.progress),
                 defences=lambda: SimpleNamespace(flagged=self.flagged),

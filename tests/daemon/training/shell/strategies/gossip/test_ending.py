@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tiny_run import A, B, C, Swarm, old_run, play_swarm
+from tiny_run import A, B, C, Swarm, fixed_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from p2pdiloco.protocol.state import Condition
@@ -28,4 +28,4 @@ def test_all_end_with_the_same_model_and_keep_it_after_a_restart(
             assert swarm.nodes[peer].digests == final and swarm.nodes[peer].node.state.is_confirmed
             await swarm.kill(peer)
 
-    play_swarm(tmp_path, scenario, old_run(100 * TOKENS_PER_STEP, strategy=strategy))
+    play_swarm(tmp_path, scenario, fixed_run(100 * TOKENS_PER_STEP, strategy=strategy))

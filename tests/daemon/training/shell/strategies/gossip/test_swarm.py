@@ -6,18 +6,18 @@ from typing import Any
 import numpy as np
 import pytest
 from cases import exhaustive
-from tiny_run import FRAGMENTS, OUTER_TENSORS, TARGET, A, B, C, Swarm, old_run, play_swarm, rot
+from tiny_run import FRAGMENTS, OUTER_TENSORS, TARGET, A, B, C, Swarm, fixed_run, play_swarm, rot
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from p2pdiloco.spec import RunSpec
 
 MINUTE = 60.0
-GOSSIP = old_run(strategy="gossip")
+GOSSIP = fixed_run(strategy="gossip")
 
 
 def blocking(strategy: str, **sync: Any) -> RunSpec:
     """Returns a run whose learners wait for the outer gradients of `OUTER_TENSORS`."""
-    return old_run(strategy=strategy, mix2_tensors="ends", **sync)
+    return fixed_run(strategy=strategy, mix2_tensors="ends", **sync)
 
 
 def anchors(swarm: Swarm) -> list[np.ndarray]:
@@ -47,7 +47,7 @@ def test_three_nodes_train_towards_the_same(tmp_path: Path, mix1: str) -> None:
         assert sum(swarm.network.mixed.values()) > 100
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, old_run(strategy="gossip", mix=mix1))
+    play_swarm(tmp_path, scenario, fixed_run(strategy="gossip", mix=mix1))
 
 
 def test_no_token_is_overwritten_and_no_learner_waits(tmp_path: Path) -> None:
@@ -214,7 +214,7 @@ def test_too_few_for_a_merge_mix_their_values_and_lose_no_token(tmp_path: Path) 
         assert min(merged[:2]) > 0.5 * 2 * MINUTE / 0.5 * TOKENS_PER_STEP * len(FRAGMENTS)
         assert_ledgers_add_up(swarm)
 
-    play_swarm(tmp_path, scenario, old_run(quorum=3, gossip_below_quorum=True))
+    play_swarm(tmp_path, scenario, fixed_run(quorum=3, gossip_below_quorum=True))
 
 
 def test_without_leave_too_few_train_apart(tmp_path: Path) -> None:
@@ -223,4 +223,4 @@ def test_without_leave_too_few_train_apart(tmp_path: Path) -> None:
         await swarm.train(MINUTE)
         assert not swarm.network.mixed and max(swarm.versions()) == 0
 
-    play_swarm(tmp_path, scenario, old_run(quorum=3))
+    play_swarm(tmp_path, scenario, fixed_run(quorum=3))

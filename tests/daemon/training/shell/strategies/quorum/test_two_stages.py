@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from tiny_run import A, B, C, Swarm, old_run, play_swarm
+from tiny_run import A, B, C, Swarm, fixed_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import SCALED_RUN, drifting_swarm, member
 from p2pdiloco.planning import scaling
@@ -27,7 +27,7 @@ def test_two_stages_train_one_model_and_account_for_every_token(tmp_path: Path) 
         assert merged == sum(chain.tokens_total for chain in chains)
 
     limits = LimitsSpec(max_contributors=3)
-    play_swarm(tmp_path, scenario, old_run(adaptive=True).model_copy(update={"limits": limits}))
+    play_swarm(tmp_path, scenario, fixed_run(adaptive=True).model_copy(update={"limits": limits}))
 
 
 def test_two_stages_are_scaled_by_members_and_not_by_groups(
@@ -63,4 +63,4 @@ def test_a_late_joiner_takes_up_the_schedule_where_the_run_is(tmp_path: Path) ->
         trainer = swarm.nodes[C].learner.trainer
         assert trainer.num_steps < 10 < 45 < trainer.progress
 
-    play_swarm(tmp_path, scenario, old_run(adaptive=True))
+    play_swarm(tmp_path, scenario, fixed_run(adaptive=True))
