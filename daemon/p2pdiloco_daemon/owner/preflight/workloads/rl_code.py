@@ -69,7 +69,7 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
     files.task.mkdir(parents=True, exist_ok=True)
     files.code.write_bytes(_source(str(rl.code), inputs))
     code_with_limits = limited(rl, files, sha256_of(files.code))
-    contents = _inspect_code(code_with_limits, inputs)
+    contents = inspect_code(code_with_limits, inputs)
     if rl.prompts:
         if locate(rl.prompts, inputs.base) is None:
             raise UserError(f"rl.prompts: {rl.prompts!r:.100} is not a file in {inputs.base}")
@@ -144,7 +144,7 @@ def _source(name: str, inputs: DraftInputs) -> bytes:
     return source
 
 
-def _inspect_code(code: Code, inputs: DraftInputs) -> Contents:
+def inspect_code(code: Code, inputs: DraftInputs) -> Contents:
     """Loads the code in a process of its own, and returns the rewards and tools that it has.
 
     Adds warnings about the parts that the run does not use. Raises UserError if the code cannot be
