@@ -33,7 +33,7 @@ def common_parser(description: str | None, seconds: float | None) -> argparse.Ar
 
 
 def new_run(draft: RunSpec, settings: Sequence[str]) -> RunSpec:
-    """Fills in the defaults that the draft names, then applies what was given with --set."""
+    """Fills in the draft's defaults, then applies what was given with --set."""
     tables = with_defaults(draft).model_dump(mode="json")
     for setting in settings:
         path, _, value = setting.partition("=")

@@ -44,13 +44,24 @@ tie_word_embeddings = true
 sequence_length = 32
 [inner]
 batch_size = 2
+optimizer = "adamw"
+learning_rate = 0.003
+autoscale = false
+[outer]
+learning_rate = 0.5
+momentum = 0.3
 [sync]
+adaptive = false
+wire = "int8"
+merge = "rda"
+keep_in_flight = 0.0
 inner_steps = 9
 num_fragments = 3
 overlap_steps = 2
 quorum = 2
 term_merges = 2
 """
+"""Fixed, dense rounds with a momentum, whose bytes and merges the tests can count."""
 
 
 class LabSwarm(Swarm):
