@@ -2,7 +2,7 @@
 
 All are compared with a name as `cells.column_name` gives it. `marks.py` has the names of marks.
 
-The first three parts decide which data a spec means, so they cannot change. The last part only
+The first three parts decide which columns are read where the spec names none. The last part only
 helps `tables/` to choose the columns of a new run.
 """
 

@@ -6,12 +6,12 @@
     origin.zip, before 0.3.0                      an archive of the base's config
     the record of its conventions                 one from what its shards show
     end tokens of RL, before protocol 5           those of its tokenizer
+    the memory of passes, before protocol 9       a measurement, as for a new run
     the size of an epoch                          a count of its shards
     TRL's reading of an RL script, before 0.4.0   a new description of the code
 
 Everything else opens as it is. Today's reader knows every format of shards that was ever written.
-A footprint without passes is read like that of a model whose passes could not be measured. An
-adapter is built from the signed layout, so experts keep the doubled rank and the adapted routers
+An adapter is built from the signed layout, so experts keep the doubled rank and the adapted routers
 that peft gave them before the rules "0.5", and their scale.
 """
 
@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
+import torch
 from pydantic import BaseModel
 from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
 
@@ -58,9 +59,20 @@ from p2pdiloco.export.conventions import (
 )
 from p2pdiloco.export.origin import ARCHIVE_FILE, keep_origin
 from p2pdiloco.learn.text import open_tokenizer, read_text, split_text
+from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import build_as_checkpoint, build_model
+from p2pdiloco.models.skeleton import load_skeleton
 from p2pdiloco.rollout.prompting import end_tokens_of
-from p2pdiloco.spec import DataSpec, GenesisSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
+from p2pdiloco.spec import (
+    AdapterSpec,
+    DataSpec,
+    Footprint,
+    GenesisSpec,
+    ModelSpec,
+    RlSpec,
+    RunSpec,
+    SyncSpec,
+)
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, sha256_of, shard_name, shards_in
 from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
 from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files
@@ -101,7 +113,7 @@ def upgrade_run_files(
     if values["genesis"].get("manifest"):
         _complete_files(values, old, new, for_training)
     else:
-        _make_files(values, new, for_training)
+        _make_files(values, old, new, for_training)
     manifest = values["genesis"]["manifest"]
     private = new.root / OWN_CONVENTIONS_FILE
     paths = [path for path in sorted(new.root.rglob("*")) if path.is_file() and path != private]
@@ -124,10 +136,30 @@ def _draft_of(values: Values) -> RunSpec:
     return RunSpec(
         name=values["name"],
         model=_known(ModelSpec, values["model"]),
+        adapter=_known(AdapterSpec, values["adapter"]) if values.get("adapter") else None,
         data=DataSpec(sequence_length=values["data"]["sequence_length"]),
         sync=SyncSpec(num_fragments=1),
         rl=_known(RlSpec, values["rl"]) if values.get("rl") else None,
     )
+
+
+def _probe_of(values: Values, old: RunFiles) -> FootprintProbe:
+    """Returns a probe of the run's model. The values of its weights do not matter for memory."""
+    draft = _draft_of(values)
+    genesis = _known(GenesisSpec, values["genesis"])
+    model: torch.nn.Module
+    if draft.adapter:
+        model = load_skeleton(str(old.base), lambda _: None, genesis)
+        trained = {tensor.name: tensor.shape for tensor in genesis.tensors}
+        add_adapter(model, draft.adapter, draft.seed, trained=trained)
+    elif genesis.config:
+        model = build_as_checkpoint(genesis.config, draft.seed, genesis.tensor_names)
+    else:
+        model = build_model(draft.model, draft.seed, draft.data.sequence_length)
+    assert isinstance(model, PreTrainedModel)
+    footprint = genesis.manifest.footprint
+    is_4bit = footprint is not None and footprint.base_is_4bit
+    return FootprintProbe(Inputs(draft, Path()), LanguageModel(), model, is_4bit, genesis)
 
 
 # ---------------------------------------------------------------- a run with a manifest
@@ -159,7 +191,13 @@ def _complete_files(values: Values, old: RunFiles, new: RunFiles, for_training: 
         return
     if task == "rl" and values["rl"].get("code"):
         _describe_code_again(values, old, new)
-    if task not in _TASKS_WITHOUT_TOKENS and not is_own and not genesis.get("epoch_tokens"):
+    if task in _TASKS_WITHOUT_TOKENS:
+        return
+    if not manifest["footprint"].get("passes"):
+        footprint = _known(Footprint, manifest["footprint"])
+        completed = _probe_of(values, old).completed(footprint, task)
+        manifest["footprint"] = completed.model_dump(mode="json")
+    if not is_own and not genesis.get("epoch_tokens"):
         shards = (Shard(old.data / shard_name(index)) for index in shards_in(old.data))
         genesis["epoch_tokens"] = sum(row.num_targets for shard in shards for row in shard) or None
 
@@ -235,7 +273,7 @@ def _thinking_shown_by(chats: Sequence[str], tokenizer: PreTrainedTokenizerBase)
 # ---------------------------------------------------------------- a run without a manifest
 
 
-def _make_files(values: Values, new: RunFiles, for_training: bool) -> None:
+def _make_files(values: Values, old: RunFiles, new: RunFiles, for_training: bool) -> None:
     """Writes the files that each node of the run found by itself, and adds the manifest."""
     data = values["data"]
     genesis = values["genesis"]
@@ -258,7 +296,7 @@ def _make_files(values: Values, new: RunFiles, for_training: bool) -> None:
     elif task == "text" and data["source"] == "kjv":
         _write_held_out(data, tokenizer, new)  # The export's card states the loss on it.
     if for_training:
-        manifest["footprint"] = _measure_footprint(values)
+        manifest["footprint"] = _measure_footprint(values, old)
 
 
 def _write_text(data: Values, tokenizer: PreTrainedTokenizerBase, new: RunFiles) -> int:
@@ -328,19 +366,11 @@ def _read_dataset(data: Values) -> bytes:
     return "\n\n".join(map(str, column)).encode()
 
 
-def _measure_footprint(values: Values) -> Values:
-    """Measures the model's memory as for a new run. Its weights do not matter for that."""
-    draft = _draft_of(values)
-    genesis = _known(GenesisSpec, values["genesis"])
+def _measure_footprint(values: Values, old: RunFiles) -> Values:
+    """Measures a model whose run has no manifest yet."""
+    probe = _probe_of(values, old)
+    draft = probe.inputs.draft
     length = draft.data.sequence_length
-    if genesis.config:
-        model = build_as_checkpoint(genesis.config, draft.seed, genesis.tensor_names)
-    else:
-        model = build_model(draft.model, draft.seed, length)
-    assert isinstance(model, PreTrainedModel)
-    probe = FootprintProbe(
-        Inputs(draft, Path()), LanguageModel(), model, is_checkpoint_4bit=False, genesis=genesis
-    )
     # A window of text has one token more than it has targets.
     example_tokens_max = length if draft.rl else length + 1
     return probe.measure(draft.task_name, example_tokens_max).model_dump(mode="json")

@@ -103,7 +103,7 @@ def test_rl_on_a_new_model_gets_a_tokenizer_and_a_footprint(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("release", ["0.4.0", "0.8.0"])
-def test_files_that_lack_nothing_stay_and_an_epoch_is_counted_in_them(
+def test_whole_files_stay_and_the_epoch_and_the_passes_are_measured(
     release: str, tmp_path: Path
 ) -> None:
     values = signed_values(f"{release}/boot/run.spec")
@@ -115,6 +115,7 @@ def test_files_that_lack_nothing_stay_and_an_epoch_is_counted_in_them(
         genesis.manifest.model_dump(mode="json")["files"] == values["genesis"]["manifest"]["files"]
     )
     assert genesis.epoch_tokens == epoch_tokens
+    assert genesis.manifest.footprint.passes
 
 
 def test_an_export_has_the_config_of_a_base_without_an_archive(tmp_path: Path) -> None:

@@ -250,11 +250,17 @@ def test_the_pieces_of_a_chat_are_held_out_together(tmp_path: Path) -> None:
     assert len(set(chats_of(held_out[:4]))) == 4
 
 
-def test_a_chat_that_continues_a_held_out_one_is_left_out_whole(tmp_path: Path) -> None:
+@pytest.mark.parametrize("are_grouped", [True, False])
+def test_a_chat_that_continues_a_held_out_one_is_held_out_with_it_or_left_out_whole(
+    tmp_path: Path, are_grouped: bool
+) -> None:
     chats = [dialogue(size, 100 * number) for number in range(101) for size in (1, 3)]
-    summary = write_shards(split(chats, 96)[0], "chat", TOKENIZER, 96, tmp_path)
+    examples, _ = split(chats, 96)
+    if not are_grouped:
+        examples = [replace(each, group_keys=b"") for each in examples]
+    summary = write_shards(examples, "chat", TOKENIZER, 96, tmp_path)
     trained, held_out = shards_in(tmp_path)
-    assert summary.num_copies
+    assert bool(summary.num_copies) != are_grouped
     assert set(chats_of(held_out)).isdisjoint(chats_of(trained))
 
 
