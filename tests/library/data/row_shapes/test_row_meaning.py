@@ -438,7 +438,6 @@ def test_an_unused_long_text_picture_or_mark_gets_a_warning(name: str, value: ob
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("choices", ["x", "y"]),
         ("option_b", "x"),
         ("sql_context", "CREATE TABLE"),
         ("complex_cot", "hm"),

@@ -3,8 +3,8 @@
 import json
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
-from typing import Literal
 
 import pytest
 from token_builders import each, small_tokenizer
@@ -37,14 +37,17 @@ def write(folder: Path, columns: Columns, num_rows: int = 250) -> None:
     (folder / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
 
 
-def split(folder: Path, rules: Literal["0.6", "0.7"], *, warns: bool = False) -> list[list[str]]:
+def split(folder: Path, *, are_grouped: bool = True, warns: bool = False) -> list[list[str]]:
     """Returns the group of each held-out example, and of each training example."""
-    data = DataSpec(source="files", paths=("a.jsonl",), sequence_length=512, rules=rules)
+    data = DataSpec(source="files", paths=("a.jsonl",), sequence_length=512)
     job = preparation.Preparation(data, "chat", TOKENIZER, folder, DataReport(), folder / "saved")
     task, examples = job.examples()
-    written = write_shards(examples, task, TOKENIZER, 512, folder / rules)
+    if not are_grouped:
+        examples = (replace(example, group_keys=b"") for example in examples)
+    target = folder / ("grouped" if are_grouped else "ungrouped")
+    written = write_shards(examples, task, TOKENIZER, 512, target)
     assert any(written.warnings()) == warns
-    shards = map(Shard, sorted((folder / rules).glob("*.shard")))
+    shards = map(Shard, sorted(target.glob("*.shard")))
     texts = (str([TOKENIZER.decode(example.tokens) for example in shard]) for shard in shards)
     return [re.findall(r"group \d+", text) for text in texts]
 
@@ -56,20 +59,20 @@ def test_a_group_is_held_out_whole_also_after_resuming(
 ) -> None:
     monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 10_000)
     write(tmp_path, SHARED[kind])
-    held_out, trained = split(tmp_path, "0.7")
+    held_out, trained = split(tmp_path)
     assert held_out and set(held_out).isdisjoint(trained)
     assert len(held_out) + len(trained) == 250
-    assert split(tmp_path, "0.7") == [held_out, trained]
+    assert split(tmp_path) == [held_out, trained]
 
 
 def test_an_instruction_that_all_rows_share_makes_no_group(tmp_path: Path) -> None:
     write(tmp_path, lambda _: {"system": LONG})
-    assert split(tmp_path, "0.7") == split(tmp_path, "0.6")
+    assert split(tmp_path) == split(tmp_path, are_grouped=False)
 
 
 def test_no_persona_is_kept_from_training(tmp_path: Path) -> None:
     write(tmp_path, lambda group: {"system": f"{LONG}{group % 10}"}, num_rows=350)
-    assert split(tmp_path, "0.7") == split(tmp_path, "0.6")
+    assert split(tmp_path) == split(tmp_path, are_grouped=False)
 
 
 def test_a_greeting_that_all_chats_share_takes_none_of_them_along(tmp_path: Path) -> None:
@@ -82,7 +85,7 @@ def test_a_greeting_that_all_chats_share_takes_none_of_them_along(tmp_path: Path
         rows += [{"question": f"Boat {boat}?", **shared} for boat in range(6)]
         rows.append({"chat_id": chat, "question": "Thanks.", "answer": "group 99"})
     (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    held_out, trained = split(tmp_path, "0.7")
+    held_out, trained = split(tmp_path)
     assert "group 3" in held_out and set(held_out).isdisjoint(trained)
     assert len(held_out) + len(trained) == 350
 
@@ -101,13 +104,13 @@ def test_rows_that_are_linked_through_others_are_one_group(tmp_path: Path) -> No
         return {"context": f"Bay {link // 2}", "chat_id": chat, "answer": f"group {group}"}
 
     write(tmp_path, chain_of_four, num_rows=300)
-    held_out, trained = split(tmp_path, "0.7")
+    held_out, trained = split(tmp_path)
     assert held_out and set(held_out).isdisjoint(trained)
 
 
 def test_a_group_that_is_too_large_stays_in_training(tmp_path: Path) -> None:
     write(tmp_path, lambda group: dict.fromkeys(["context", "answer"], f"group {max(group, 15)}"))
-    held_out, trained = split(tmp_path, "0.7")
+    held_out, trained = split(tmp_path)
     assert held_out and set(held_out).isdisjoint(trained)
 
 
@@ -121,4 +124,4 @@ def test_a_group_that_is_too_large_stays_in_training(tmp_path: Path) -> None:
 )
 def test_an_overlap_that_cannot_be_avoided_is_warned_of(tmp_path: Path, columns: Columns) -> None:
     write(tmp_path, columns)
-    assert split(tmp_path, "0.7", warns=True) == split(tmp_path, "0.6")
+    assert split(tmp_path, warns=True) == split(tmp_path, are_grouped=False)

@@ -80,7 +80,7 @@ def test_each_change_of_the_fit_and_each_remark_is_told_once(scene: Scene) -> No
         scene.rows_max = rows_max
         loop.step()
         reporter.report()
-    remark, *fits = scene.heard()
+    remark, *fits = (each for each in scene.heard() if not isinstance(each, messages.ShardOpened))
     assert "logits are computed whole" in remark.text
     assert [(each.micro_batch_size, each.reason) for each in fits] == [
         (2, "planned"),
