@@ -58,7 +58,7 @@ def wait_for_own_merges(
         return any(status["peer_id"] in each["contributors"] for each in merges)
 
     first = member.until(process, "a merge of its work", has_contributed)
-    assert first["membership_id"] == sample.run_id
+    assert first["run"]["membership_id"] == sample.run_id
     return member.until(
         process,
         "merges of each fragment",
@@ -72,7 +72,7 @@ def test_an_unfinished_run_goes_on_merging(name: str, person: People) -> None:
     sample, owner, anna = SAMPLES[name], person("owner"), person("anna")
     with owner.running(sample.commands["owner"]) as owners:
         resumed = owner.until(owners, "its progress", tokens_merged)
-        assert resumed["membership_id"] == sample.run_id
+        assert resumed["run"]["membership_id"] == sample.run_id
         with anna.running(sample.commands["anna"]) as annas:
             status = wait_for_own_merges(anna, annas, sample)
             assert status["tokens"]["adds_up"] and status["run"]["id"] == resumed["run"]["id"]
@@ -109,7 +109,8 @@ def test_train_keeps_the_model_of_a_finished_run_and_starts_no_other(
     owner = person("owner")
     model, before = owner.project / "run-model", sorted(owner.project.iterdir())
     delivered = weight_digests(model)
-    assert "run-model" in owner.run(BARE_TRAIN if is_bare else SAMPLES[name].commands["owner"])
+    printed = owner.run(BARE_TRAIN if is_bare else SAMPLES[name].commands["owner"])
+    assert "run-model" in printed and "only nodes on this machine" not in printed
     assert delivered and weight_digests(model) == delivered
     assert sorted(owner.project.iterdir()) == before
 

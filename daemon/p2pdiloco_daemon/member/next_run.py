@@ -80,13 +80,18 @@ def awaits_successor(directory: Path) -> bool:
 
 
 def tell_of_wait(directory: Path) -> None:
-    if awaits_successor(directory):
-        logger.info(
-            "this run goes on once its owner has started it with this release of p2pdiloco. Until "
-            "then the node's model stays as it is, and `%s` writes it",
-            export_command(directory),
-            extra=ESSENTIAL,
-        )
+    if not awaits_successor(directory):
+        return
+    prospect = "this run goes on"
+    if node_progress(directory).is_at_end:
+        prospect = "this run has ended, and the node can meet its members again"
+    logger.info(
+        "%s once its owner has started it with this release of p2pdiloco. Until then the node's "
+        "model stays as it is, and `%s` writes it",
+        prospect,
+        export_command(directory),
+        extra=ESSENTIAL,
+    )
 
 
 def lead_to_report(directory: Path, signed: SignedSpec) -> Lead | None:

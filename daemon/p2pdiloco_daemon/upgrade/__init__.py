@@ -9,6 +9,7 @@ run of the same members, whose version 0 is the earlier run's newest model.
     old_files     lets `export` use an old directory as it is
     successor     signs the successor; `origin` chooses its model, and `labels` keeps the results
     run_files, local_files, input_record    convert the directory's other files
+    tilde         finds a directory whose name 0.1.0 took literally
     lead          finds a member's model that was ahead of the owner's
 
 The change of a directory to the next run is `storage/succession.py`, which knows no releases.

@@ -4,12 +4,14 @@ They name a model by its versions and digests. In the successor, all earlier mod
 0, and the one from which it goes on has the digests of its genesis.
 """
 
+import json
 from dataclasses import dataclass
 from pathlib import Path
 
 from pydantic import BaseModel
 
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.protocol.accounting.ledger import Ledger
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     ScoredModel,
@@ -21,7 +23,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE,
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members, write_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import begin_tally
-from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json
+from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json, write_whole
+from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 
 _START = (0, 0)
 """The epoch and the number of merges of a run's genesis."""
@@ -99,4 +102,18 @@ class Relabelling:
         fields: dict[str, object] = {"tokens_merged": tokens, "versions": (0,) * num_fragments}
         if known.tokens_merged != tokens:
             fields |= {"is_ending": False, "is_finished": False, "is_confirmed": False}
+        elif known.is_confirmed:
+            self._write_confirmation(staged)
         write_members(staged, known.model_copy(update=fields))
+
+    def _write_confirmation(self, staged: Path) -> None:
+        """Saves a core that knows its genesis to be final, and so waits for no member."""
+        assert self.spec.genesis
+        digests = self.spec.genesis.state_digests
+        core = {
+            "ledger": Ledger(len(digests)).save(),
+            "installed": [None] * len(digests),
+            "agreed": digests,
+            "confirmed": digests,
+        }
+        write_whole(staged / NODE_FILE, json.dumps({"core": core}).encode(), ())

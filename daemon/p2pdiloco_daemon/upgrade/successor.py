@@ -28,6 +28,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, sign_spec
 from p2pdiloco_daemon.owner.tries import changes_to
+from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.average_files import AverageFiles, Label, digest_of, with_newest
 from p2pdiloco_daemon.storage.directories import owners_node
 from p2pdiloco_daemon.storage.files import write_whole
@@ -43,7 +44,8 @@ from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
 from p2pdiloco_daemon.upgrade.old_log import OldLog, Standing
 from p2pdiloco_daemon.upgrade.old_spec import OldSpec, read_old_spec, todays_form
 from p2pdiloco_daemon.upgrade.origin import Origin, members_origin, owners_origin
-from p2pdiloco_daemon.upgrade.run_files import upgrade_run_files
+
+_UPGRADED = "the run is upgraded to this release, which its members need too"
 
 _TUNED_TABLES = ("inner", "outer", "sync", "security")
 """The tables that a successor takes from the run file and today's recipe. The others describe the
@@ -88,12 +90,9 @@ def continue_run(
             Relabelling(spec, orders.epoch, earlier_digests).write(directory, staged)
             write_whole(staged / SPEC_FILE, successor.pack(), ())
         before = enter_staged_run(directory)
-    what = f"from {members_model}" if members_model else "under this release's rules"
-    say(
-        f"the run goes on {what}, at {spec.initial_tokens:,} {spec.traits.unit}s; members must "
-        f"have this release and `join` again, and the earlier state stays in {before}",
-        file=sys.stderr,
-    )
+    news = f"the run goes on from {members_model}" if members_model else _UPGRADED
+    progress = plural(spec.initial_tokens, spec.traits.unit)
+    say(f"{news}, at {progress}; its earlier state stays in {before}", file=sys.stderr)
 
 
 def _require_same_run(draft: RunSpec, owner: Identity, directory: Path) -> None:
@@ -125,6 +124,9 @@ def _upgraded(old: OldLog, draft: RunSpec, staged: Path) -> tuple[RunSpec, tuple
 
     Returns the successor's settings, and the digests of the base.
     """
+    # Imported late, because transformers takes seconds, and every start passes this module.
+    from p2pdiloco_daemon.upgrade.run_files import upgrade_run_files
+
     new_files = RunFiles.in_directory(staged).root
     new_files.mkdir()
     old_files = RunFiles.in_directory(old.directory).root

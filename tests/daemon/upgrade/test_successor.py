@@ -135,8 +135,8 @@ def test_the_successor_begins_with_the_newest_model_and_its_progress(
     }
     assert changes_to(read_run_file(run.file), read_owner(run.file), run.directory) == []
     assert state_of(run.directory / "before") == stored
-    assert capsys.readouterr().err.count("the run goes on") == 1
-    assert run.go_on() == signed and "the run goes on" not in capsys.readouterr().err
+    assert capsys.readouterr().err.count("the run is upgraded") == 1
+    assert run.go_on() == signed and "the run is upgraded" not in capsys.readouterr().err
 
 
 def test_the_orders_the_best_model_and_the_credits_go_on(run: Run) -> None:

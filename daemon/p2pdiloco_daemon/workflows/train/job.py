@@ -48,6 +48,7 @@ from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
 from p2pdiloco_daemon.training.compute_options import require_servable
+from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.upgrade.run_file import current_keys
 from p2pdiloco_daemon.upgrade.successor import continue_run
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
@@ -101,6 +102,8 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
             f"{path} differs from the run that has started ({'; '.join(changes[:5])}), "
             "so this is a new run with new invites; the old one resumes with its file as it was"
         )
+    if read_old_spec(directory):
+        get_forkserver()  # It must be forked before the upgrade runs torch in this process.
     continue_run(path, draft, owner, directory, options.peer.continue_from)
     export = FinalExport(
         file=path,
