@@ -48,7 +48,6 @@ def test_two_nodes_verify_each_other_and_answer_a_chat(kind: str, tmp_path: Path
     with ExitStack() as daemons:
         boot = BootstrapProcess(tmp_path, spec=SPEC.format(base=base))
         daemons.callback(boot.end)
-        assert boot.spec.manifest.needs_fallback_engine
         anna = NodeProcess(tmp_path / "anna", boot.invite)
         daemons.callback(anna.end)
         ben = NodeProcess(tmp_path / "ben", boot.invite)
