@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from releases import EARLIER
 
 from benchmarks.harness.chaos.watch import WAITING_S_MAX, WAITING_SHARE_MAX
 from benchmarks.harness.daemons import (
@@ -18,7 +17,7 @@ from benchmarks.harness.daemons import (
     free_port,
     wait_until,
 )
-from benchmarks.harness.small_run import NUM_FRAGMENTS
+from benchmarks.harness.small_run import FIXED_ROUNDS, NUM_FRAGMENTS
 from benchmarks.harness.swarm import Swarm, all_reached, settle_on_one_lineage
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
@@ -224,9 +223,9 @@ def test_all_are_killed_go_on_from_the_newest_anchors_and_agree_to_the_last_bit(
     agree_and_leave(swarm)
 
 
-@pytest.mark.parametrize("spec", EARLIER)
-def test_so_does_a_swarm_with_the_settings_of_an_earlier_release(tmp_path: Path, spec: str) -> None:
-    with Swarm(tmp_path, spec) as swarm:
+@pytest.mark.exhaustive
+def test_so_does_a_swarm_with_fixed_rounds(tmp_path: Path) -> None:
+    with Swarm(tmp_path, FIXED_ROUNDS) as swarm:
         for name in NAMES:
             swarm.join(name)
         swarm.wait_until_together()
