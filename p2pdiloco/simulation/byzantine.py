@@ -3,7 +3,8 @@
 An `InvalidSender` violates the protocol with wrong bytes, forged signatures and impossible heads.
 Other nodes refuse its messages and put it in cooldown.
 
-An `InvalidRecordSender` puts valid signatures on three kinds of false merge record. All nodes
+An `InvalidRecordSender` puts valid signatures on three kinds of false merge record. In a robust run
+each proves the sender faulty, since its contributors have not signed it. In other runs all nodes
 follow an invented merge, because the sender serves the payload and a synchronizer is trusted with
 its round. Of two records with one parent, the heavier wins. No node follows for long a record whose
 payload does not produce its state. In each case replicas stay identical, ledgers match the records,

@@ -67,12 +67,14 @@ def test_the_keys_of_another_invite_count_once_towards_the_quorum() -> None:
     assert [state.lacks_quorum for state in states] == [False, False, False, True]
 
 
-def test_one_shared_invite_trains_exactly_as_a_run_that_counts_keys() -> None:
-    def merges(is_robust: bool) -> list[tuple[int, int, str, int]]:
-        run(world := new_world(4, num_sharing=4, is_robust=is_robust, quorum=2), 20)
-        return [(r.fragment, r.version, r.synchronizer, r.tokens) for r in world.records.values()]
+def test_the_keys_of_the_only_invite_make_a_quorum_and_all_merge() -> None:
+    world = new_world(4, num_sharing=4, quorum=2)
+    states = run(world, 20)
 
-    assert merges(True) == merges(False) != []
+    later = [record for record in world.records.values() if record.version > 1]
+    assert {len(record.contributors) for record in later} == {4}
+    assert len({record.synchronizer for record in later}) > 1
+    assert not world.model_checks.num_trials and not any(state.lacks_quorum for state in states)
 
 
 def test_false_claims_of_many_keys_win_no_turns_and_leave_the_period() -> None:

@@ -6,17 +6,22 @@ import pytest
 
 from benchmarks.harness.misconduct import (
     INFLATION,
+    forging_counters,
     lineages,
     simulate_framing,
     simulate_misconduct,
 )
+from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Record
+from p2pdiloco.protocol.trust.merge_limits import STEPS_GROWTH
 from p2pdiloco.protocol.wire import Heartbeat, Message, Sighting
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.faults import Crash, Partition
-from p2pdiloco.simulation.machine import Conduct
+from p2pdiloco.simulation.machine import Conduct, Machine
 from p2pdiloco.simulation.order_runs import new_world
 from p2pdiloco.simulation.schedule import inflict
+from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish
 from p2pdiloco.simulation.world import World
 
 
@@ -53,13 +58,17 @@ def test_a_quarter_of_the_members_cannot_frame_another(seed: int) -> None:
     simulate_framing(seed)
 
 
-def test_two_members_among_themselves_cannot_claim_the_end() -> None:
+def test_two_members_among_themselves_cannot_claim_the_end_at_once() -> None:
     world = new_world(1, "adaptive", 2, end_tokens=10**8)
     for machine in world.machines.values():
         machine.conduct = Conduct(steps_factor=INFLATION, tokens_factor=INFLATION)
     world.start_all()
     world.run(until=20.0)
-    assert all(0 < world.node(m.name).strategy.tokens_merged < 10**7 for m in world.learners)
+    assert world.records and not any(world.node(m.name).state.is_ending for m in world.up)
+    for record in world.records.values():
+        parent = world.records.get(record.parent)
+        grown = STEPS_GROWTH * parent.tokens if parent else 0
+        assert record.tokens <= max(10**8 / MERGES_MIN, grown)
 
 
 def _with_inventor(is_robust: bool) -> World:
@@ -77,6 +86,11 @@ def test_members_that_hearsay_made_up_are_never_drawn() -> None:
         _with_inventor(is_robust=False)
 
 
+def made_alone(world: World, maker: Machine, held_by: Machine) -> list[Record]:
+    held = lineages(world, held_by)
+    return [r for r in held if [part.peer for part in r.contributors] == [maker.name]]
+
+
 def test_a_newcomer_does_not_bring_in_the_branch_of_a_named_member() -> None:
     world = new_world(1, "adaptive", 5, has_observer=False)
     faulty, newcomer, honest, *_ = world.machines.values()
@@ -88,9 +102,32 @@ def test_a_newcomer_does_not_bring_in_the_branch_of_a_named_member() -> None:
     inflict(world, [(60.0, Partition((faulty.name, newcomer.name), 75.0))])
     faulty.conduct = Conduct(steps_factor=20, tokens_factor=20)
     world.run(until=135.0)
-    weights = [world.node(m.name).strategy.tokens_merged for m in (newcomer, honest)]
-    assert weights[0] > weights[1]
+    assert len(made_alone(world, faulty, held_by=newcomer)) >= REVERT_DEPTH
     world.crash(faulty)
     world.run(until=165.0)
     world.checkers.one_lineage()
     assert sum(record.num_members == 1 for record in lineages(world, newcomer)) < 3
+
+
+def test_work_that_a_member_could_not_undo_gives_way_to_the_state_of_one_that_lags() -> None:
+    swarm = replace(new_world(1, "fixed", 3, has_observer=False).swarm, num_fragments=1)
+    world = World(1, swarm)
+    faulty, holder, lagging = world.machines.values()
+    world.start_all()
+    world.run(until=20.0)
+    world.leave(holder)
+    world.leave(lagging)
+    world.run(until=170.0)
+    world.start(holder)
+    world.run(until=185.0)
+    faulty.conduct, faulty.is_faulty = forging_counters(faulty), True
+    while faulty.name not in world.node(holder.name).state.proofs:
+        assert world.now < 240.0
+        world.run(until=world.now + 1)
+    world.crash(faulty)
+    world.run(until=world.now + 45)
+    assert len(made_alone(world, faulty, held_by=holder)) >= REVERT_DEPTH
+
+    world.start(lagging)
+    finish(world, ADAPTIVE_RESUME_S)
+    assert not any(made_alone(world, faulty, held_by=machine) for machine in (holder, lagging))

@@ -149,7 +149,7 @@ def test_a_convicted_member_follows_the_last_honest_one_and_its_ledger_too(seed:
     assert any(machine.is_faulty for machine in simulate_defaults(seed).learners)
 
 
-def test_a_bootstrap_peer_that_lags_follows_what_the_honest_member_could_not_undo() -> None:
+def test_a_bootstrap_peer_that_lags_agrees_with_a_member_that_could_not_undo_merges() -> None:
     assert any(machine.is_faulty for machine in simulate_defaults(700013).learners)
 
 
@@ -179,7 +179,7 @@ def test_members_agree_after_convicting_one_that_made_most_merges_alone() -> Non
 
 
 @pytest.mark.parametrize("seed", seeds(5, quick=1))
-def test_they_hold_with_the_settings_of_the_first_release(seed: int) -> None:
+def test_they_hold_in_fixed_rounds(seed: int) -> None:
     run_trial(seed)
 
 

@@ -26,6 +26,7 @@ from p2pdiloco.simulation.trial import finish
 from p2pdiloco.simulation.world import EPOCH_S, World
 from p2pdiloco.strategies.quorum import unwitnessed_work, validation
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
+from p2pdiloco.strategies.quorum.reverts import REVERT_S
 
 WITH_BOOTSTRAP_PEER, WITHOUT = 3, 1
 SECOND_INVITE = "b" * 64
@@ -377,6 +378,9 @@ def test_refused_work_does_not_hold_up_the_trial_of_other_work(seed: int) -> Non
     world.run(until=world.now + 30)
     for machine in returning:
         assert lone <= digests(world, machine)
+    # Meanwhile the work's maker has heard of a refusal, and has tried a rival's lineage in vain.
+    world.run(until=world.now + REVERT_S)
+    for machine in returning:
         assert heads_of(world, machine) <= witnessed(world, machine)
 
 
