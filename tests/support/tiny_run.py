@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from protocol_builders import credential_of
 
 from benchmarks.harness.drifting_trainer import DriftingTrainer
 from benchmarks.harness.virtual_clock import VirtualExecutor
@@ -32,7 +33,7 @@ from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.simulation.machine import KeyedSigner
+from p2pdiloco.simulation.machine import OWNER_KEY, KeyedSigner
 from p2pdiloco.simulation.owner import order_log
 from p2pdiloco.spec import GenesisSpec, Manifest, ModelSpec, RunSpec, TensorLayout
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
@@ -120,7 +121,7 @@ async def open_node(
     """Runs a core of this `kind` from its directory, without a learner. `BOOT` serves version 0."""
     network.contents.setdefault(BOOT, GenesisContent())
     signer, digests = KeyedSigner(me), tuple(state.digest for state in GENESIS)
-    async with open_storage(directory) as storage:
+    async with open_storage(directory, is_robust=True) as storage:
         now = asyncio.get_running_loop().time()
         config = NodeConfig(
             run_id=RUN,
@@ -132,7 +133,8 @@ async def open_node(
             genesis_donors=(BOOT,),
             times=TIMES,
             term_merges=2,
-            is_robust=False,
+            owner=OWNER_KEY,
+            credential=credential_of(me),
         )
         chains = storage.resume(RUN, digests, signer)
         core = kind(config, signer, random.Random(me), now, chains, orders=order_log())

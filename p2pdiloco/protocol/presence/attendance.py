@@ -146,9 +146,9 @@ class Attendance:
         """Decides whom to wait for, and tells the user when that changes."""
         node = self._node
         could_train = bool(present_invites(node)) and not node.pauses_learner
-        has_end = node.end_tokens is not None
+        may_wait = could_train and node.orders.ends_by_roster
         missed = [each for each in self.absent if not self._is_excused(each)]
-        left_s = {each.invite: self._time_for(each) for each in missed if could_train and has_end}
+        left_s = {each.invite: self._time_for(each) for each in missed if may_wait}
         node.wait.left_s = self._announced_waits(left_s)
         before = self.awaited, bool(node.wait.reason)
         self.awaited = [each for each in missed if left_s.get(each.invite)]
@@ -159,10 +159,7 @@ class Attendance:
             node.note(node.wait.reason or self._how_it_continues())
 
     def _time_for(self, entry: RosterEntry) -> int:
-        """Returns the seconds for which the run may still wait for an absent member.
-
-        Nodes of 0.7.0 wait whatever the end is, until a heartbeat tells them that no time is left.
-        """
+        """Returns the seconds for which the run may still wait for an absent member."""
         log = self._node.orders
         return math.ceil(self._left_s[entry.invite]) if log.ends_by_roster else 0
 

@@ -56,8 +56,6 @@ OTHER_VALUES: Keys = {
     "end.epochs": [2.0],
 }
 FORCED = {
-    "security.members_only": {"security.by_invite"},
-    "security.robust": {"security.by_invite"},
     "inner.optimizer": {"inner.muon_learning_rate", "inner.muon_momentum"},
     "outer.momentum": {"outer.trend_decay"},
     "inner.autoscale": {"outer.trend_decay", "inner.batch_divisor", "inner.critical_batch_size"},

@@ -231,12 +231,6 @@ def test_an_end_in_tokens_waits_for_nobody(is_amended: bool, has_come: bool) -> 
     assert len(friends.observer.node.attendance.left_behind) == 2
 
 
-def test_heartbeats_tell_older_nodes_that_an_end_in_tokens_leaves_no_time_to_wait() -> None:
-    friends = Friends(num_present=2, epochs=None)
-    first, _, absent = friends.members
-    assert first.node.state.wait.left_s == ((wire.tag_of_peer(absent.invite), 0),)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed: int) -> None:

@@ -1,4 +1,4 @@
-"""A run that counts by invite, in which one member of four has many keys or makes false claims."""
+"""A robust run, in which one member of four has many keys or makes false claims."""
 
 from collections import Counter
 from dataclasses import replace

@@ -99,12 +99,12 @@ def test_a_newcomer_does_not_bring_in_the_branch_of_a_named_member() -> None:
     inflict(world, [(2.0, Crash(newcomer.name, 130.0, wiped=True))])
     world.run(until=60.0)
     assert faulty.name in world.node(honest.name).state.faulty
-    inflict(world, [(60.0, Partition((faulty.name, newcomer.name), 75.0))])
+    inflict(world, [(60.0, Partition((faulty.name, newcomer.name), 90.0))])
     faulty.conduct = Conduct(steps_factor=20, tokens_factor=20)
-    world.run(until=135.0)
+    world.run(until=150.0)
     assert len(made_alone(world, faulty, held_by=newcomer)) >= REVERT_DEPTH
     world.crash(faulty)
-    world.run(until=165.0)
+    world.run(until=180.0)
     world.checkers.one_lineage()
     assert sum(record.num_members == 1 for record in lineages(world, newcomer)) < 3
 

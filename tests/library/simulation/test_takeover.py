@@ -1,4 +1,4 @@
-"""In a run that counts by invite, one member cannot take the run, and a lone one trains on."""
+"""In a robust run, one member cannot take the run, and a lone one trains on."""
 
 from dataclasses import replace
 from functools import partial

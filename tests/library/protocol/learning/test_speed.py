@@ -113,9 +113,9 @@ def test_only_a_dominant_newcomer_holds_the_time_left_back(
     assert script.node.read.speed().left_s == left_s
 
 
-def test_a_member_of_an_earlier_release_counts_until_it_is_silent() -> None:
+def test_a_member_counts_until_it_is_silent() -> None:
     script = learner(end_tokens=3000)
-    script.beat(B, tokens_per_s=30.0)
+    script.beat(B, speed=Speed(30.0, is_rough=False))
     assert script.node.read.speed().left_s == 100
     script.wait(60)
     assert script.node.read.speed().left_s is None
