@@ -25,7 +25,7 @@ class History:
     states: tuple[FragmentState, ...]
 
 
-def make_history(num_merges: int, is_robust: bool = False) -> History:
+def make_history(num_merges: int) -> History:
     replica, rng = new_replica(), np.random.default_rng(7)
     records: list[Record] = []
     payloads, states = [], [GENESIS[P]]
@@ -34,7 +34,7 @@ def make_history(num_merges: int, is_robust: bool = False) -> History:
         delta = rng.normal(0, 0.1, FRAGMENTS[P].size).astype(np.float32)
         payloads.append(replica.merge(P, [(delta, 1.0)]))
         states.append(replica.apply(P, version, payloads[-1]))
-        length = norm(decode(payloads[-1], delta.size, "float32")) if is_robust else 0.0
+        length = norm(decode(payloads[-1], delta.size, "float32"))
         records.append(_record(states[-1], payloads[-1], records, length))
     return History(tuple(records), tuple(payloads), tuple(states))
 

@@ -10,14 +10,14 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 
 HEAD = 26
-HISTORY = make_history(HEAD, is_robust=True)
+HISTORY = make_history(HEAD)
 
 
 def play(directory: Path, scenario: Callable[[NodeStorage], Awaitable[None]]) -> None:
     """The storage is left as by `kill -9`."""
 
     async def main() -> None:
-        async with open_storage(directory, is_robust=True) as storage:
+        async with open_storage(directory) as storage:
             await scenario(storage)
 
     run_virtual(main())

@@ -98,7 +98,7 @@ class GenesisContent:
 
 
 @asynccontextmanager
-async def open_storage(directory: Path, is_robust: bool = False) -> AsyncIterator[NodeStorage]:
+async def open_storage(directory: Path, is_robust: bool = True) -> AsyncIterator[NodeStorage]:
     replica = new_replica()
     replica.is_robust = is_robust
     with virtual_storage(directory, replica) as storage:
@@ -121,7 +121,7 @@ async def open_node(
     """Runs a core of this `kind` from its directory, without a learner. `BOOT` serves version 0."""
     network.contents.setdefault(BOOT, GenesisContent())
     signer, digests = KeyedSigner(me), tuple(state.digest for state in GENESIS)
-    async with open_storage(directory, is_robust=True) as storage:
+    async with open_storage(directory) as storage:
         now = asyncio.get_running_loop().time()
         config = NodeConfig(
             run_id=RUN,

@@ -14,9 +14,9 @@ from tiny_run import FRAGMENTS, GENESIS, RUN, A, B, open_storage, stalled_disk
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.compress.codec import encode
-from p2pdiloco.optim.fragment_state import pack_state
+from p2pdiloco.optim.fragment_state import pack_state, payload_digest
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco.protocol.signed.lineage import Chain, Contributor
+from p2pdiloco.protocol.signed.lineage import Attestation, Chain, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_bootstrap.libp2p.transport.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
@@ -24,9 +24,11 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.ownership import claim_directory
 
 HISTORY = make_history(9)
+LONG = make_history(17)
+"""It begins with `HISTORY`, and its first merges are beyond the reach of a revert."""
 ROUND = RoundId(P, 1, 0, 0)
 PAYLOAD = encode(np.full(FRAGMENTS[P].size, 0.1, np.float32), "float32")
-PARTS = (Contributor(B, 100, 10),)
+PARTS = (Contributor(B, 100, 10, Attestation(payload_digest(PAYLOAD), len(PAYLOAD), b"")),)
 GENESIS_DIGESTS = [state.digest for state in GENESIS]
 
 Scenario = Callable[[NodeStorage], Coroutine[None, None, None]]
@@ -46,7 +48,7 @@ async def load_genesis(storage: NodeStorage) -> None:
 
 async def apply_merges(storage: NodeStorage, versions: Sequence[int]) -> None:
     for version in versions:
-        await storage.apply(HISTORY.records[version - 1], HISTORY.payloads[version - 1])
+        await storage.apply(LONG.records[version - 1], LONG.payloads[version - 1])
 
 
 async def all_written(storage: NodeStorage) -> None:
@@ -64,7 +66,7 @@ def chain_on_disk(directory: Path, genesis: Sequence[str] = GENESIS_DIGESTS) -> 
         assert chains[0] is None
         assert (state and state.version) == (chain and chain.version)
         if state and state.version:
-            assert state.digest == HISTORY.states[state.version].digest
+            assert state.digest == LONG.states[state.version].digest
 
     play(directory, scenario)
     return chains[P]
@@ -120,16 +122,16 @@ def test_a_restart_stands_where_the_last_life_ended(tmp_path: Path) -> None:
 
 
 def test_a_restart_knows_the_records_of_merges_that_are_kept_no_more(tmp_path: Path) -> None:
-    write_history(tmp_path)  # snapshots at 0, 4 and 8, of which two are kept
+    write_history(tmp_path, 17)  # The oldest snapshot that is kept is of version 8.
     chain = chain_on_disk(tmp_path)
-    assert chain and (chain.base, tuple(chain.records)) == (0, HISTORY.records)
+    assert chain and (chain.base, tuple(chain.records)) == (0, LONG.records)
 
 
 def test_records_that_do_not_read_end_the_chain(tmp_path: Path) -> None:
-    write_history(tmp_path)
+    write_history(tmp_path, 17)
     (tmp_path / "fragments" / f"{P:04d}" / "records").write_bytes(b"garbage")
     chain = chain_on_disk(tmp_path)
-    assert chain and tuple(chain.records) == HISTORY.records[4:]
+    assert chain and tuple(chain.records) == LONG.records[8:]
 
 
 def test_an_empty_directory_holds_nothing(tmp_path: Path) -> None:
@@ -174,7 +176,7 @@ def test_the_log_of_a_losing_lineage_is_forgotten(tmp_path: Path) -> None:
     async def fork(storage: NodeStorage) -> None:
         storage.load(HISTORY.states[2], HISTORY.records[:2], (), HISTORY.records[1].weight)
         await all_written(storage)
-        assert [s.version for s in storage.snapshots(P)] == [8, 4], "it is no heavier yet"
+        assert [s.version for s in storage.snapshots(P)] == [8, 4, 0], "it is no heavier yet"
         await apply_merges(storage, [3])
 
     play(tmp_path, fork)

@@ -26,7 +26,7 @@ from p2pdiloco.optim.merge import Vector, norm
 from p2pdiloco.optim.outer import nesterov_step
 from p2pdiloco.optim.replica import StaleBaseError, replica_of
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.signed.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Attestation, Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import OuterSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.storage.lineage_log import snapshot_period
@@ -44,6 +44,14 @@ SPEC = RunSpec(
 )
 ZERO = np.zeros(SIZE, np.float32)
 GENESIS = genesis(0, ZERO + 0.5, stores_momentum=False)
+
+
+async def pulled(
+    storage: NodeStorage, round_id: RoundId, peer: PeerId, payload: bytes, tokens: int, steps: int
+) -> Contributor:
+    """Adds a contribution to the round, and returns the entry by which a record names it."""
+    digest = await storage.rounds.add(round_id, peer, payload)
+    return Contributor(peer, tokens, steps, Attestation(digest, len(payload), b""))
 
 
 class Pair:
@@ -87,12 +95,11 @@ class Pair:
             self.error = error_after(self._candidates[offer.payload], sent, merged)
 
     async def commit(self, maker: NodeStorage, offer: Prepared | None) -> tuple[Record, bytes]:
-        round_id, parts = offer.round if offer else self.round(), [Contributor(B, 10, 1)]
+        round_id = offer.round if offer else self.round()
         maker.rounds.open(round_id)
-        await maker.rounds.add(round_id, B, encode(self.noise(), "sparse"))
+        parts = [await pulled(maker, round_id, B, encode(self.noise(), "sparse"), 10, 1)]
         if offer:
-            await maker.rounds.add(round_id, A, offer.payload)
-            parts.append(Contributor(A, offer.tokens, offer.steps))
+            parts.append(await pulled(maker, round_id, A, offer.payload, offer.tokens, offer.steps))
         merge = await maker.rounds.merge(round_id, parts)
         record = Record(
             run_id=RUN,
@@ -109,6 +116,7 @@ class Pair:
             tokens_total=sum(r.tokens for r in self.records) + sum(p.tokens for p in parts),
             reason="all have answered",
             synchronizer=maker.me,
+            norm=merge.norm,
         ).signed(KeyedSigner(maker.me))
         self.records.append(record)
         maker.commit(record)
@@ -171,8 +179,8 @@ def test_a_round_that_is_given_up_after_its_merge_changes_nothing(tmp_path: Path
     async def scenario(pair: Pair) -> None:
         offer = await pair.offer()
         pair.ours.rounds.open(offer.round)
-        await pair.ours.rounds.add(offer.round, A, offer.payload)
-        await pair.ours.rounds.merge(offer.round, [Contributor(A, offer.tokens, offer.steps)])
+        part = await pulled(pair.ours, offer.round, A, offer.payload, offer.tokens, offer.steps)
+        await pair.ours.rounds.merge(offer.round, [part])
         pair.ours.rounds.drop(offer.round)
         await pair.merge(await pair.offer(attempt=1))
         await pair.offer()
@@ -271,13 +279,13 @@ def test_a_huge_gradient_is_clipped_together_with_its_error(scale: float) -> Non
 def test_merges_of_the_longest_honest_contributions_are_accepted(tmp_path: Path) -> None:
     async def scenario(pair: Pair) -> None:
         storage, round_id = pair.ours, pair.round()
-        parts = [Contributor(PeerId(f"p{index}"), 10, 2) for index in range(64)]
+        parts = []
         storage.rounds.open(round_id)
-        for index, part in enumerate(parts):
+        for index in range(64):
             local = pair.state.anchor.copy()
             local[index] = 1e9
             payload = storage.replica.encode_with_error(0, 1, local, None).payload
-            await storage.rounds.add(round_id, part.peer, payload)
+            parts.append(await pulled(storage, round_id, PeerId(f"p{index}"), payload, 10, 2))
         pair.theirs.replica.apply(0, 2, (await storage.rounds.merge(round_id, parts)).payload)
         group = await storage.rounds.aggregate(round_id, parts)
         assert (group.steps, group.tokens, storage.rounds.aggregated(round_id)) == (128, 640, group)

@@ -37,7 +37,7 @@ from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, DAY_S, LINEAGE_
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
 from p2pdiloco_daemon.workflows.export.checkpoint import current_model, newest_states
 
-HISTORY = make_history(21, is_robust=True)
+HISTORY = make_history(21)
 GOSSIP = fixed_run(strategy="gossip")
 RUNS = pytest.mark.parametrize(
     "draft", [new_run(), exhaustive(fixed_run())], ids=["new run", "fixed rounds"]
@@ -220,7 +220,7 @@ def after_merges(directory: Path, head: int, then: Callable[[NodeStorage], objec
     """Returns the version that a restart reaches afterwards."""
 
     async def main() -> int:
-        async with open_storage(directory, is_robust=True) as storage:
+        async with open_storage(directory) as storage:
             storage.load(GENESIS[P], (), (), None)
             for record, payload in zip(HISTORY.records[:head], HISTORY.payloads, strict=False):
                 await storage.apply(record, payload)
@@ -228,7 +228,7 @@ def after_merges(directory: Path, head: int, then: Callable[[NodeStorage], objec
             if asyncio.iscoroutine(work := then(storage)):
                 await work
             await storage.disk.run(lambda: None)
-        async with open_storage(directory, is_robust=True) as storage:
+        async with open_storage(directory) as storage:
             return storage.resume(RUN, [s.digest for s in GENESIS], KeyedSigner(A))[P].version
 
     return run_virtual(main())

@@ -16,6 +16,7 @@ from protocol_builders import (
     FakeSigner,
     Script,
     make_chain,
+    make_config,
     make_node,
     make_records,
 )
@@ -48,7 +49,7 @@ class Reported(Script):
     """The core of A, at version 5 and 1,000 tokens of a robust run, and its reporter."""
 
     def __init__(self, saved: Any = None, **changes: Any) -> None:
-        config = replace(make_node().state.config, is_robust=True, **changes)
+        config = make_config(**changes)
         chains = [make_chain(make_records(5, fragment=p), p) for p in range(2)]
         self.log = OrderLog(RUN, RUN, BOOT, FakeSigner(A).verify)
         super().__init__(
@@ -201,10 +202,8 @@ def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
     assert "unlikely" not in watched(run, 40, B, **slow)
     assert "unlikely" not in watched(run, 20, B, C, **slow)
     told = watched(run, 20, B, C, **slow)
-    assert (
-        "has about 10 merges per fragment;" in told
-        and "could make the run longer, use faster" in told
-    )
+    assert "has about 10 merges per fragment" in told
+    assert "could make the run longer, use faster" in told
     assert run.metrics()['cause{cause="little_gain"}'] == 1
     run.order(Amendment(end_tokens=10**6))
     assert "unlikely" not in watched(run, 40, B, C)

@@ -21,10 +21,10 @@ from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.compress.codec import encode
 from p2pdiloco.errors import PeerError
 from p2pdiloco.node import Node
-from p2pdiloco.optim.fragment_state import make_state, pack_state, verify_digest
+from p2pdiloco.optim.fragment_state import make_state, pack_state, payload_digest, verify_digest
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.signed.lineage import Chain, Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Attestation, Chain, Contributor, Record
 from p2pdiloco.strategies.quorum.records import line_of
 from p2pdiloco_bootstrap.http import download
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
@@ -41,6 +41,8 @@ ROUND = RoundId(P, 1, 0, 0)
 LEFT = wire.Left(incarnation=1)
 DELTA = np.full(FRAGMENTS[P].size, 0.1, np.float32)
 SAME = encode(DELTA, "float32")
+SIGNED = Attestation(payload_digest(SAME), len(SAME), b"")
+PARTS = (Contributor(B, 100, 10, SIGNED),)
 
 
 class ScriptedCore(Node):
@@ -55,7 +57,7 @@ class ScriptedCore(Node):
         self.state.now = now
         if event == events.LeaveAsked():
             self.state.gone = True
-        elif event != events.Woke():
+        elif not isinstance(event, events.Woke | events.ClockRead):
             self.told.put_nowait(event)
         wanted, self.wanted = self.wanted, []
         return wanted
@@ -282,7 +284,7 @@ def test_a_contribution_is_pulled_with_its_counters(tmp_path: Path) -> None:
         hold(bench)
         offer(bench, SAME)
         pulled = await bench.answer(actions.PullContribution(ROUND, B), events.ContributionPulled)
-        assert pulled == events.ContributionPulled(ROUND, B, 10, 100)
+        assert pulled == events.ContributionPulled(ROUND, B, 10, 100, *SIGNED[:2])
 
     play(tmp_path, scenario)
 
@@ -338,12 +340,12 @@ def test_a_round_is_merged_committed_and_served(tmp_path: Path) -> None:
         hold(bench)
         offer(bench, SAME)
         await bench.answer(actions.PullContribution(ROUND, B), events.ContributionPulled)
-        parts = (Contributor(B, 100, 10),)
-        merged = await bench.answer(actions.MergeRound(ROUND, parts), events.RoundMerged)
+        merged = await bench.answer(actions.MergeRound(ROUND, PARTS), events.RoundMerged)
         state = bench.storage.replica.state(P)
         assert state == GENESIS[P]
         record = replace(
             make_history(1).records[0],
+            contributors=PARTS,
             payload_digest=merged.payload_digest,
             state_digest=merged.state_digest,
         )
@@ -364,7 +366,7 @@ def test_a_merge_whose_base_is_gone_fails(tmp_path: Path) -> None:
         offer(bench, SAME)
         await bench.answer(actions.PullContribution(ROUND, B), events.ContributionPulled)
         hold(bench, 1, history)
-        wanted = actions.MergeRound(ROUND, (Contributor(B, 100, 10),))
+        wanted = actions.MergeRound(ROUND, PARTS)
         failed = await bench.answer(wanted, events.MergeFailed)
         assert "version 1, not 0" in failed.reason
 
@@ -658,7 +660,7 @@ def test_no_merge_is_made_from_a_damaged_state(tmp_path: Path) -> None:
         hold_rotten(bench)
         offer(bench, SAME)
         await bench.answer(actions.PullContribution(ROUND, B), events.ContributionPulled)
-        bench.want(actions.MergeRound(ROUND, (Contributor(B, 100, 10),)))
+        bench.want(actions.MergeRound(ROUND, PARTS))
         assert await bench.told(events.StateDamaged) == events.StateDamaged(P, 0)
         assert "damaged in memory" in (await bench.told(events.MergeFailed)).reason
 

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import tiny_run
 from cases import exhaustive
+from protocol_builders import credential_of, found
 from rollout_swarm import (
     GROUP_SIZE,
     INNER_STEPS,
@@ -35,7 +36,6 @@ from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.pacing.schedule import SyncTimes
-from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
@@ -203,7 +203,8 @@ class RlSwarm:
             node = self.nodes[me] = RlNode(me, living, self)
             self.dead.discard(me)
             node.start()
-            living.shell.post(events.PeersFound(tuple(PeerId(p) for p in self.network.contents)))
+            living.shell.credential_of = credential_of
+            living.shell.post(found(*map(PeerId, self.network.contents)))
             await asyncio.Event().wait()
 
 

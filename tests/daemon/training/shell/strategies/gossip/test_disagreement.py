@@ -35,7 +35,7 @@ class Partner:
 
 def test_the_curve_has_a_point_for_each_comparison_that_says_something_new(tmp_path: Path) -> None:
     async def main() -> None:
-        async with open_storage(tmp_path) as storage:
+        async with open_storage(tmp_path, is_robust=False) as storage:
             partner, vectors = Partner(), Vectors(storage, mix_settings(A))
             outer = GossipOuterStep(storage.replica, vectors, mix_settings(A))
             monitor = DisagreementMonitor(cast("Any", partner), vectors, outer)

@@ -44,7 +44,10 @@ def outer_step(vectors: Vectors) -> GossipOuterStep:
 
 def play(tmp_path: Path, scenario: Callable[[Vectors, Vectors], Awaitable[None]]) -> None:
     async def main() -> None:
-        async with open_storage(tmp_path / A) as ours, open_storage(tmp_path / B) as theirs:
+        async with (
+            open_storage(tmp_path / A, is_robust=False) as ours,
+            open_storage(tmp_path / B, is_robust=False) as theirs,
+        ):
             pair = [Vectors(ours, mix_settings(A)), Vectors(theirs, mix_settings(B))]
             for mixing in pair:
                 mixing._settings = replace(mixing._settings, start_wire="int4")
