@@ -45,6 +45,7 @@ PAPER_SWARM = Swarm(
     num_fragments=NUM_FRAGMENTS,
     inner_steps=INNER_STEPS,
     overlap_steps=OVERLAP_STEPS,
+    is_robust=False,  # The paper's rounds wait for no second member.
 )
 
 

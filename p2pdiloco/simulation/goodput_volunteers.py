@@ -87,6 +87,7 @@ def run_volunteers(
         links=HOME_LINKS,
         payload_bytes=PARAMETERS // NUM_FRAGMENTS,
         state_bytes=8 * PARAMETERS // NUM_FRAGMENTS,
+        is_robust=adaptive,  # A new run is robust, and the paper's is not.
     )
     if adaptive:
         swarm = replace(swarm.with_defaults(PARAMETERS), state_bytes=swarm.state_bytes // 2)
