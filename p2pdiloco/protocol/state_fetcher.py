@@ -17,10 +17,10 @@ from p2pdiloco.protocol.state import RETRY_MAX_S, RETRY_S, CoreState
 CATCH_UPS_MAX = 4
 """The most concurrent requests and catch-ups, which bounds a joining node's memory and downlink.
 
-An adaptive run allows this many for snapshots, and as many again for merges.
+This many are allowed for snapshots, and as many again for merges.
 """
 REPLAY_TRIES = 3
-"""In an adaptive run, a replay of merges is tried this often before a snapshot is fetched.
+"""A replay of merges is tried this often before a snapshot is fetched.
 
 A snapshot is as large as sixty sparse merges.
 """
@@ -60,19 +60,19 @@ class StateFetcher:
 
     def may_replay(self, register: FragmentProgress) -> bool:
         """Returns whether to try replaying the missing merges, which donors may no longer have."""
-        return register.failures < (REPLAY_TRIES if self.node.config.adaptive else 1)
+        return register.failures < REPLAY_TRIES
 
     def _is_full(self, register: FragmentProgress | None = None) -> bool:
         """Returns whether the limit on concurrent downloads is reached.
 
-        An adaptive run limits snapshots and merges separately. A snapshot may take minutes, during
+        Snapshots and merges have limits of their own. A snapshot may take minutes, during
         which the merges of our other fragments would drop out of the donors' logs. The answer is
         for the kind of download that `register` needs, or for merges if it is None.
 
         A download that is skipped is not lost, because later heartbeats announce it again.
         """
         busy = [r for r in self.node.registers if r.busy]
-        if self.node.config.adaptive and len(busy) < 2 * CATCH_UPS_MAX:
+        if len(busy) < 2 * CATCH_UPS_MAX:
             needs_state = register is not None and self._needs_state(register)
             busy = [r for r in busy if self._needs_state(r) == needs_state]
         return len(busy) >= CATCH_UPS_MAX

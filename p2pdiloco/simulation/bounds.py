@@ -28,7 +28,7 @@ def out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | N
     kept = (
         ("open rounds", num_open, open_max),
         ("merged groups", len(machine.aggregated), num_open),
-        ("pending catch-ups", num_busy, CATCH_UPS_MAX * (2 if world.swarm.adaptive else 1)),
+        ("pending catch-ups", num_busy, 2 * CATCH_UPS_MAX),
         ("rounds remembered", len(state.rounds), ROUNDS_KEPT),
         ("members", len(state.membership.members), len(world.machines) - 1),
         ("strikes", len(state.strikes), PAUSES_MAX),

@@ -65,7 +65,7 @@ def test_a_merge_does_not_queue_behind_the_chunks_of_states(
 
 @pytest.mark.parametrize("held", [0, 1])
 @pytest.mark.parametrize("adaptive", [ADAPTIVE, None])
-def test_in_an_adaptive_run_states_and_merges_leave_each_other_room(
+def test_states_and_merges_leave_each_other_room(
     monkeypatch: pytest.MonkeyPatch, adaptive: Payloads | None, held: int
 ) -> None:
     monkeypatch.setattr(state_fetcher, "CATCH_UPS_MAX", 1)
@@ -73,14 +73,14 @@ def test_in_an_adaptive_run_states_and_merges_leave_each_other_room(
     node.state.registers[held].chain = Chain(0, node.state.config.genesis_digests[held])
     heads = tuple(head_of(make_record(make_record(fragment=p), fragment=p)) for p in range(2))
     Script(node).beat(B, heads=heads)
-    assert [register.busy for register in node.state.registers] == [True, bool(adaptive)]
+    assert [register.busy for register in node.state.registers] == [True, True]
 
 
 @pytest.mark.parametrize("adaptive", [ADAPTIVE, None])
-def test_in_an_adaptive_run_one_failed_replay_costs_no_snapshot(adaptive: Payloads | None) -> None:
+def test_one_failed_replay_costs_no_snapshot(adaptive: Payloads | None) -> None:
     node = joiner(adaptive)
     register, fetcher = node.state.registers[0], node.strategy.fetcher
     register.failures = 1
-    assert fetcher.may_replay(register) == bool(adaptive)
+    assert fetcher.may_replay(register)
     register.failures = state_fetcher.REPLAY_TRIES
     assert not fetcher.may_replay(register)

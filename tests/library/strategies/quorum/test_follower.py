@@ -279,10 +279,11 @@ def test_a_lighter_lineage_is_not_followed() -> None:
 
 def test_a_merge_that_cannot_be_had_is_replaced_by_a_snapshot() -> None:
     script, lineage = training(B, version=2), make_records(6)
-    announce(script, B, lineage)
-    answer(script, B, lineage, ZERO)
-    script.do(events.CatchUpFailed(0, "nobody has the merge of v3"))
-    script.now += 1.0
+    for _ in range(REPLAY_TRIES):
+        announce(script, B, lineage)
+        assert catch_up(answer(script, B, lineage, snapshot_of(lineage[4]))).snapshot is None
+        script.do(events.CatchUpFailed(0, "nobody has the merge of v3"))
+        script.now += RETRY_MAX_S
     announce(script, C, lineage)
     plan = catch_up(answer(script, C, lineage, snapshot_of(lineage[4])))
     assert (plan.snapshot, plan.records) == (snapshot_of(lineage[4]), (lineage[5],))
@@ -458,7 +459,7 @@ def test_a_lineage_over_a_disbelieved_record_needs_a_snapshot_behind_it() -> Non
     register(script).disbelieved = lineage[0].digest
     announce(script, C, lineage)
     assert answer(script, C, lineage, ZERO) == []
-    register(script).failures = 1
+    register(script).failures = REPLAY_TRIES
     script.now += 1.0
     announce(script, C, lineage)
     assert catch_up(answer(script, C, lineage, snapshot_of(lineage[2]))).records == (lineage[3],)
