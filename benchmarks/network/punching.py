@@ -44,6 +44,7 @@ import psutil
 from aiohttp import ClientError, web
 
 from benchmarks.harness.network import lab
+from benchmarks.harness.network.gates import member_gate
 from benchmarks.harness.reporting import RESULTS, Settings, machine, read_json, table, write
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p import interfaces
@@ -204,7 +205,12 @@ async def _running(place: lab.Host, **options: Any) -> AsyncIterator[Host]:
     app = new_application(1000)
     app.router.add_get("/{megabytes}", _serve)
     with tempfile.TemporaryDirectory() as folder:
-        chosen = HostOptions(identity_path=Path(folder, "key"), listen=("0.0.0.0", 8600), **options)
+        chosen = HostOptions(
+            identity_path=Path(folder, "key"),
+            gate=member_gate(Path(folder, "key")),
+            listen=("0.0.0.0", 8600),
+            **options,
+        )
         async with open_host(chosen) as host, host.serving(app):
             host.consult(discovery := Discovery(host, "run"))
             announcing = asyncio.create_task(discovery.keep_announced())

@@ -67,6 +67,7 @@ def _start_host(host: Host, folder: Path, *arguments: str) -> "subprocess.Popen[
 
 async def _run_host(key: str, url: str, address: str = "", sender_pid: str = "") -> None:
     # These are imported late, after `leave_out_torch`.
+    from benchmarks.harness.network.gates import member_gate
     from p2pdiloco_bootstrap.libp2p.host import open_host
     from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
     from p2pdiloco_bootstrap.libp2p.transport.serving import new_application
@@ -75,6 +76,7 @@ async def _run_host(key: str, url: str, address: str = "", sender_pid: str = "")
 
     options = HostOptions(
         identity_path=Path(key),
+        gate=member_gate(Path(key)),
         listen=("0.0.0.0", 8601 if address else 8600),
         bootstraps=(address,) if address else (),
         tunnel_relays=(url,) if url else (),

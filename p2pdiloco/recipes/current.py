@@ -17,9 +17,7 @@ from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
 
 Recipe: TypeAlias = dict[str, Any]
 
-DEFENCES: Recipe = {
-    "security.members_only": True,
-}
+DEFENCES: Recipe = {}
 
 
 SCALED_ROUNDS: Recipe = {

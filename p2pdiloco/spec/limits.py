@@ -21,8 +21,6 @@ class LimitsSpec(Section):
 class SecuritySpec(Section):
     """The run's defences; see docs/explanation/security.md."""
 
-    members_only: bool = True
-    """Peers serve only those who show a certificate made from an invite."""
     robust: bool = True
     """Contributions are bounded and screened, merges are witnessed and audited, and what one member
     has merged alone is checked. A member is an invite, however many keys it has. All this needs a

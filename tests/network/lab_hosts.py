@@ -16,6 +16,7 @@ from aiohttp import ClientError, web
 from aiohttp.typedefs import Handler
 
 from benchmarks.harness.network import lab
+from benchmarks.harness.network.gates import member_gate
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
@@ -80,8 +81,10 @@ async def opened(
 ) -> AsyncIterator[Host]:
     """A host that says "hello", announces itself, and looks others up; `first` is its bootstrap."""
     run_on(machine)
+    key = more_options.get("identity_path", directory / f"{machine.name}.key")
     options = HostOptions(
-        identity_path=directory / f"{machine.name}.key",
+        identity_path=key,
+        gate=member_gate(key),
         listen=("0.0.0.0", PORT),
         bootstraps=tuple(await first.addresses()) if first else (),
         reachability=reachability,

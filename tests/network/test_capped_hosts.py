@@ -15,6 +15,7 @@ from aiohttp import web
 from lab_hosts import PATIENCE_S, PORT, is_direct, opened, put_p2pd_into_namespaces, run_on, until
 from required_lab import required_lab
 
+from benchmarks.harness.network.gates import member_gate
 from benchmarks.harness.network.interface_watch import watching_interface
 from benchmarks.harness.network.lab import Host as Machine
 from benchmarks.harness.network.lab import Lab
@@ -88,6 +89,7 @@ async def peer_on(
     machine.send_single_packets()
     options = HostOptions(
         identity_path=directory / f"{machine.name}.key",
+        gate=member_gate(directory / f"{machine.name}.key"),
         listen=("0.0.0.0", PORT),
         bootstraps=tuple(await first.addresses()) if first else (),
     )

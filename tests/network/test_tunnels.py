@@ -9,6 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ from p2pdiloco_bootstrap.libp2p.discovery import RELAY_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.nat.meeting_points import MEETING_PROTOCOL
 from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
-from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
+from p2pdiloco_bootstrap.libp2p.transport.streams import new_session, open_http, peer_url
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, RELAYS_VARIABLE, server_of
 from p2pdiloco_bootstrap.tunnel import supervisor
@@ -225,9 +226,12 @@ def test_strangers_get_nothing_and_cannot_crowd_out_a_newcomer(homes: Homes) -> 
     async def main() -> None:
         async with homes.running():
             owner = await homes.behind_nat("owner")
-            eve = await homes.behind_nat("eve", owner, gate=None)
+            eve = await homes.behind_nat("eve", owner, is_member=False)
             await eve.connect(owner.peer_id)
-            async with eve.session().get(peer_url(owner.peer_id, "/body")) as response:
+            async with (
+                new_session(partial(open_http, eve._control)) as session,
+                session.get(peer_url(owner.peer_id, "/body")) as response,
+            ):
                 assert response.status == 403
 
             script = Path(__file__).with_name("stranger_flood.py")

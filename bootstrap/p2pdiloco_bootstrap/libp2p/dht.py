@@ -94,12 +94,12 @@ class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
 
 @asynccontextmanager
 async def p2p_client(
-    sockets: str, handshakes: Handshakes | None = None, throttle: Throttle | None = None
+    sockets: str, handshakes: Handshakes, throttle: Throttle | None = None
 ) -> AsyncIterator[Any]:
     """Yields hivemind's client of our p2pd, which has its own socket beside p2pd's.
 
-    With `handshakes`, calls go only to and from members, so nobody else enters the DHT's routing
-    table either. `throttle` paces and counts the calls' bytes.
+    Calls go only to and from members, so nobody else enters the DHT's routing table either.
+    `throttle` paces and counts the calls' bytes.
     """
     meter = throttle or Throttle()
 
@@ -119,7 +119,7 @@ async def p2p_client(
         ) -> None:
             async def for_members(request: Any, context: Any) -> Any:
                 peer = context.remote_id.to_base58()
-                if handshakes and (refusal := await handshakes.check(peer)):
+                if refusal := await handshakes.check(peer):
                     raise PermissionError(f"members only; refused: {refusal.value}")
                 return await sent(await handler(received(request), context))
 
@@ -128,8 +128,7 @@ async def p2p_client(
         async def call_protobuf_handler(
             self, peer_id: Any, name: str, request: Any, *args: Any
         ) -> Any:
-            if handshakes:
-                await handshakes.require(peer_id.to_base58())
+            await handshakes.require(peer_id.to_base58())
             await sent(request)
             return received(await super().call_protobuf_handler(peer_id, name, request, *args))
 

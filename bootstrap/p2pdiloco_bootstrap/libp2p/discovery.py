@@ -89,7 +89,7 @@ class Announcement:
     """Seconds since 1970 by the member's own clock."""
     expires_at: float
     credential: object = None
-    """The member's proof of admission, in a members-only run; see `Gate.record_proof`."""
+    """The member's proof of admission; see `Gate.record_proof`."""
     via: tuple[str, ...] = ()
     """The relays that carry some of the member's connections."""
     uplink: float = 0.0
@@ -100,7 +100,7 @@ class Announcement:
     The record does not name the tunnel's relay, so it cannot lead a node to a foreign server.
     """
     session: Session | None = None
-    """The process that wrote the record, or None if its release names no session."""
+    """The process that wrote the record, or None if the record names none."""
 
     def depends_on(self, relay: str) -> bool:
         """Whether the member uses this relay and has no other, and so would be cut off without
@@ -203,9 +203,7 @@ class Discovery:
             fields["uplink"] = round(self._host.uplink)
         if self._host.tunnel and self._host.tunnel.is_installed:
             fields["tunnel"] = True
-        gate = self._host.gate
-        if gate:
-            fields["credential"] = gate.record_proof()
+        fields["credential"] = self._host.gate.record_proof()
         content = msgpack.packb(fields)
         peer = self._host.peer_id
         key = self._key(_shard_of(peer))
@@ -234,10 +232,9 @@ class Discovery:
     async def members(self) -> tuple[Announcement, ...]:
         """Returns everyone with an unexpired record, ourselves included, sorted by peer id.
 
-        A members-only run leaves out peers that were never invited, or are revoked. The host
-        remembers the members' addresses, so that they can be dialed from now on, and uses the
-        dedicated relays among them. The call also updates the host's `num_dependents` and
-        `relay_loads`.
+        Peers that were never invited, or are revoked, are left out. The host remembers the members'
+        addresses, so that they can be dialed from now on, and uses the dedicated relays among them.
+        The call also updates the host's `num_dependents` and `relay_loads`.
         """
         members = await self._read(range(NUM_SHARDS))
         host = self._host
@@ -267,7 +264,7 @@ class Discovery:
             found = await self._host.dht.get_many(keys, sufficient_expiration_time=float("inf"))
         gate = self._host.gate
         listed = _members_in(found.values())
-        invited = (m for m in listed if not gate or gate.accepts_record(m.peer, m.credential))
+        invited = (m for m in listed if gate.accepts_record(m.peer, m.credential))
         members = tuple(sorted(invited, key=lambda member: member.peer))
         for member in members:
             self._host.remember(member.peer, member.addresses, member.has_tunnel)
@@ -313,7 +310,7 @@ def _shard_of(peer: str) -> int:
 def credential_in(member: Announcement) -> Credential | None:
     """Returns the credential of a member from `Discovery.members`, or None if it has none.
 
-    In a members-only run, the gate has already checked it.
+    The gate has already checked it.
     """
     proof = member.credential
     return unpack_certificate(proof).credential if isinstance(proof, bytes) else None

@@ -10,8 +10,8 @@ like p2pd, carries p2pd's connections over QUIC. Tunnels meet at iroh relays, su
 that a third party runs.
 
 A host opens even if no bootstrap peer answers: it keeps trying, and `host.bootstraps()` gives the
-reason for each address. With a `Gate`, it calls and serves members only. The exception is a peer
-that holds an invite and only tests the connection; see `visits`.
+reason for each address. It calls and serves only those whom its `Gate` admits. The exception is a
+peer that holds an invite and only tests the connection; see `visits`.
 """
 
 import asyncio
@@ -67,10 +67,10 @@ from p2pdiloco_bootstrap.libp2p.transport.handshake import (
 )
 from p2pdiloco_bootstrap.libp2p.transport.http_server import http_server
 from p2pdiloco_bootstrap.libp2p.transport.streams import (
-    HTTP_PROTOCOLS,
+    HTTP_PROTOCOL,
     StreamHandler,
-    marked,
     new_session,
+    open_http,
 )
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
@@ -112,7 +112,7 @@ class Host:
         control: TunnelledControl,
         p2p: Any,
         dht: Any,
-        handshakes: Handshakes | None,
+        handshakes: Handshakes,
     ) -> None:
         self.identity = identity
         self.gate = options.gate
@@ -145,7 +145,7 @@ class Host:
         self._dialer = Dialer(
             control, options.round_trips, contacts | relays | bootstraps, self.tunnel
         )
-        self._neighbours = Neighbours(bootstraps, control, self._reach, dht, self._require_member)
+        self._neighbours = Neighbours(bootstraps, control, self._reach, dht, handshakes.require)
         self._neighbours.contacts = tuple(peer for peer in contacts if peer not in bootstraps)
         self._directory: Directory | None = None
         self._redialer = Redialer(self._find)
@@ -159,7 +159,7 @@ class Host:
                 bootstraps,
                 asks_for_dial_back,
                 options.round_trips,
-                self._admits,
+                self.gate.admits,
             )
             self._reachability.assumes_public = options.reachability == "public"
         # The DHT has named no relays yet, so this takes only the given ones.
@@ -303,7 +303,7 @@ class Host:
 
     def connected_relays(self) -> tuple[str, ...]:
         """Returns the dedicated relays that are connected and admitted."""
-        return tuple(filter(self._admits, self._neighbours.connected_relays()))
+        return tuple(filter(self.gate.admits, self._neighbours.connected_relays()))
 
     def remember(self, peer: str, addresses: Sequence[str], has_tunnel: bool | None = None) -> None:
         """Keeps addresses (with or without `/p2p/PEER`) to dial `peer` when a request needs it."""
@@ -321,8 +321,7 @@ class Host:
         The handshake carries the owner's signed orders, such as revocations. A host that receives
         no heartbeats learns of new orders in this way.
         """
-        if self._handshakes:
-            self._handshakes.greet(peer)
+        self._handshakes.greet(peer)
 
     async def call(self, peer: str, protocol: str, message: bytes, timeout_s: float) -> bytes:
         """Exchanges one short message with a peer that need not be a member, or raises OSError."""
@@ -346,14 +345,12 @@ class Host:
         """Serves `app` (from `serving.new_application`) to the peers that open a stream to us."""
         async with http_server(app, self._handshakes, self._options.throttle) as on_stream:
             try:
-                for protocol in HTTP_PROTOCOLS:
-                    await self.answer(protocol, on_stream)
+                await self.answer(HTTP_PROTOCOL, on_stream)
                 yield
             finally:
                 with suppress(OSError):  # p2pd may be gone
                     async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                        for protocol in HTTP_PROTOCOLS:
-                            await translated(self._p2p.remove_binary_stream_handler(protocol))
+                        await translated(self._p2p.remove_binary_stream_handler(HTTP_PROTOCOL))
 
     async def watch(self) -> NoReturn:
         """Raises `DaemonEnded` when p2pd exits or hangs, or the error of a background task."""
@@ -379,8 +376,7 @@ class Host:
 
     async def require_run(self, peer: str) -> None:
         """Raises ConnectionError unless a connected peer holds the spec of our run."""
-        if self._handshakes:
-            await self._handshakes.require(peer, in_run=True)
+        await self._handshakes.require(peer, in_run=True)
 
     def seek(self, peer: str) -> None:
         """Schedules a redial of a peer that did not answer, with backoff."""
@@ -397,19 +393,12 @@ class Host:
         return await self._open_to_member(peer)
 
     async def _open_to_member(self, peer: str) -> Stream:
-        await self._require_member(peer)
-        return marked(*await self._control.negotiate(peer, HTTP_PROTOCOLS))
-
-    async def _require_member(self, peer: str) -> None:
-        if self._handshakes:
-            await self._handshakes.require(peer)
-
-    def _admits(self, peer: str) -> bool:
-        return self.gate is None or self.gate.admits(peer)
+        await self._handshakes.require(peer)
+        return await open_http(self._control, peer)
 
     def _adapt_dht(self, connected: Iterable[str]) -> None:
         """Adapts the DHT's timeout to the slowest connected member."""
-        trips = (self.round_trips.to(peer) for peer in connected if self._admits(peer))
+        trips = (self.round_trips.to(peer) for peer in connected if self.gate.admits(peer))
         allow_for(self.dht, max(trips, default=0.0))
 
     async def _maintain(self) -> None:
@@ -491,8 +480,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         daemon = await stack.enter_async_context(starting)
         control = TunnelledControl(f"{sockets}p2pd.sock")
         control.tunnel = await tunnel_for(identity, options, control)
-        gate = options.gate
-        handshakes = Handshakes(gate, control, options.round_trips) if gate else None
+        handshakes = Handshakes(options.gate, control, options.round_trips)
         p2p = await stack.enter_async_context(p2p_client(sockets, handshakes, options.throttle))
         # p2pd runs a small relay service whatever its flags say; see `relay`.
         if not options.may_relay:
@@ -511,9 +499,8 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             meter = TcpMeter(daemon.pid)
             metering = options.throttle.follow(meter, host.tunnel, control.remote_ports)
             maintain(metering, "traffic meter")
-        if handshakes:
-            maintain(handshakes.run(), "handshakes")
-            await host.answer(ADMISSION_PROTOCOL, handshakes.answer)
+        maintain(handshakes.run(), "handshakes")
+        await host.answer(ADMISSION_PROTOCOL, handshakes.answer)
         maintain(options.round_trips.measure(control, host._adapt_dht), "round trips")
         if host.tunnel:  # The first dial of a bootstrap peer may need it.
             upkeep = TunnelUpkeep(
@@ -521,7 +508,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             )
             maintain(upkeep.run(), "tunnel")
         if OWN_RELAYS in options.tunnel_relays and options.reachability == "public":
-            serving = meeting_point(host._admits, host._require_member)
+            serving = meeting_point(options.gate.admits, handshakes.require)
             await host.answer(MEETING_PROTOCOL, await stack.enter_async_context(serving))
         await host._neighbours.refresh()
         maintain(host._maintain(), "host")

@@ -30,6 +30,7 @@ class HostOptions:
     """How a host listens, whom it contacts first, and whom it admits."""
 
     identity_path: Path
+    gate: Gate
     listen: tuple[str, int] = ("0.0.0.0", 0)
     """IP address and port. A wildcard address stands for both families, and port 0 for any."""
     bootstraps: tuple[str, ...] = ()
@@ -56,8 +57,6 @@ class HostOptions:
     """The relays that the run names for its tunnels; see `relay_urls`."""
     tunnel: TunnelUse = "auto"
     """Whether to start a tunnel if the run names relays; see `why_no_tunnel`."""
-    gate: Gate | None = None
-    """The admission gate, or None in a run that is open to anybody."""
     throttle: Throttle | None = None
     """Caps and counts the traffic, except what p2pd relays for others."""
     may_relay: bool = True

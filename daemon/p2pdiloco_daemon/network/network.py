@@ -377,7 +377,7 @@ class Network:
             )
             self._gate = options.gate
             async with open_host(options) as host:
-                return None if self._is_closing else await self._serve(host, options.may_relay)
+                return None if self._is_closing else await self._serve(host, options)
         except (UserError, OSError) as error:
             if self._opened.is_set():
                 return reason_of(error)
@@ -385,12 +385,12 @@ class Network:
                 raise
             raise first_start_failed(error) from error
 
-    async def _serve(self, host: Host, may_relay: bool) -> str | None:
+    async def _serve(self, host: Host, options: HostOptions) -> str | None:
         """Makes `host` the current one and runs the work on it. Returns why the host has ended."""
         async with asyncio.TaskGroup() as tasks:
-            self._current = current = _HostSession(host, tasks, may_relay)
+            self._current = current = _HostSession(host, tasks, options.may_relay)
             watching = current.run(host.watch(), "p2pd")
-            warning = self._gate and current.run(warn_of_other_protocols(self._gate), "protocols")
+            warning = current.run(warn_of_other_protocols(options.gate), "other protocols")
             if self._work:
                 self._start_work(current)
             if self._outage:

@@ -23,7 +23,13 @@ from p2pdiloco_daemon.network.capacity import measure_capacity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import Work, running_network
 from p2pdiloco_daemon.network.relay_claims import answer_claims
-from p2pdiloco_daemon.relay.directory import RelaySettings, join_run, relay_gate, served_run
+from p2pdiloco_daemon.relay.directory import (
+    RelaySettings,
+    closed_gate,
+    join_run,
+    relay_gate,
+    served_run,
+)
 from p2pdiloco_daemon.storage.admission import keeping_membership
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, NodeDirectory
 from p2pdiloco_daemon.system.awake import keeping_awake
@@ -59,6 +65,7 @@ async def _serve(directory: Path, settings: RelaySettings, say: Say) -> None:
     port = settings.port or await asyncio.to_thread(last_port, settings.listen)
     options = HostOptions(
         identity_path=directory / IDENTITY_FILE,
+        gate=await asyncio.to_thread(closed_gate, directory),
         listen=(settings.listen, port),
         announced=settings.announced,
         upnp=settings.upnp,

@@ -13,6 +13,7 @@ from typing import BinaryIO
 from pydantic import BaseModel, Field, ValidationError
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.certificate import bootstrap_peer_certificate
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
@@ -112,6 +113,13 @@ def served_run(directory: Path) -> NodeDirectory | None:
 
 def relay_identity(directory: Path) -> Identity:
     return Identity.load_or_create(directory / IDENTITY_FILE)
+
+
+def closed_gate(directory: Path) -> Gate:
+    """Returns the gate of an unclaimed relay, which is its own owner, and so admits nobody."""
+    identity = relay_identity(directory)
+    certificate = bootstrap_peer_certificate(identity, "", identity.peer_id)
+    return Gate(identity, identity.public_key, certificate, empty_log("", identity.public_key))
 
 
 def relay_gate(run: NodeDirectory, invite: str | None = None) -> Gate:

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
+from benchmarks.harness.network.gates import member_gate
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.nat.tunnelled_control import TunnelledControl
@@ -45,7 +47,7 @@ def test_whoever_watches_hears_of_the_end_of_p2pd_and_of_a_bug_in_the_tending(
 ) -> None:
     async def main() -> None:
         identity = Identity.load_or_create(tmp_path / "key")
-        options = HostOptions(identity_path=tmp_path / "key")
+        options = HostOptions(identity_path=tmp_path / "key", gate=member_gate(tmp_path / "key"))
         daemon = FakeDaemon()
         host = Host(
             identity,
@@ -54,7 +56,7 @@ def test_whoever_watches_hears_of_the_end_of_p2pd_and_of_a_bug_in_the_tending(
             TunnelledControl("none"),
             None,
             None,
-            None,
+            Mock(),
         )
         async with host.session():
             host._maintenance = [asyncio.create_task(maintain())]

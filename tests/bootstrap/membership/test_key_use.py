@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.network.gates import member_gate
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -45,7 +46,10 @@ def test_a_missing_or_malformed_session_is_none(field: object) -> None:
 def test_twins_find_each_other_in_the_dht(lifetime_s: float, tmp_path: Path) -> None:
     async def start(stack: AsyncExitStack, name: str, *bootstraps: str) -> Host:
         options = HostOptions(
-            identity_path=tmp_path / name / "key", listen=("127.0.0.1", 0), bootstraps=bootstraps
+            identity_path=tmp_path / name / "key",
+            gate=member_gate(tmp_path / name / "key"),
+            listen=("127.0.0.1", 0),
+            bootstraps=bootstraps,
         )
         return await stack.enter_async_context(open_host(options))
 

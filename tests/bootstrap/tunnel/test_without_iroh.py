@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.network.gates import member_gate
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -19,11 +20,16 @@ RELAYS = ("http://relay.invalid/",)
 
 async def connect_two_hosts(directory: Path) -> tuple[str | None, str, str]:
     """Returns the state of one host's tunnel, its path to the other, and that to an absent peer."""
-    first_options = HostOptions(identity_path=directory / "first", listen=("127.0.0.1", 0))
+    first_options = HostOptions(
+        identity_path=directory / "first",
+        gate=member_gate(directory / "first"),
+        listen=("127.0.0.1", 0),
+    )
     absent = Identity.generate().peer_id
     async with open_host(first_options) as first:
         options = HostOptions(
             identity_path=directory / "second",
+            gate=member_gate(directory / "second"),
             listen=("127.0.0.1", 0),
             bootstraps=tuple(await first.addresses()),
             tunnel_relays=RELAYS,

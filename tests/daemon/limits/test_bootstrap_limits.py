@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgpack
 import pytest
+from admission_builders import Owner
 from command_lines import bootstrap_options
 from polling import until
 
@@ -14,6 +15,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits import bootstrap_limits, controller
 from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
@@ -53,7 +55,10 @@ def started(peer: LocalPeer, **given: str) -> Limiter:
 
 
 def network_with(traffic: Traffic) -> Network:
-    return Network(lambda: HostOptions(identity_path=Path("unused")), traffic)
+    return Network(
+        lambda: HostOptions(identity_path=Path("unused"), gate=Owner().gate(Identity.generate())),
+        traffic,
+    )
 
 
 def test_bootstrap_takes_limits() -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from admission_builders import Owner
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import NetworkError, UserError
@@ -14,11 +15,12 @@ from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import DaemonEnded
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.key_use import Session
 from p2pdiloco_daemon.network import network as networks
 from p2pdiloco_daemon.network.network import DEATHS_MAX, HEALTHY_S, Network, running_network
 
-OPTIONS = HostOptions(identity_path=Path("identity.key"))
+OPTIONS = HostOptions(identity_path=Path("identity.key"), gate=Owner().gate(Identity.generate()))
 
 
 class FakeHost:

@@ -1,4 +1,4 @@
-"""Real hosts on loopback: a members-only host serves no route and no DHT call to anybody else."""
+"""Real hosts on loopback: a host serves no route and no DHT call to anybody else."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -11,13 +11,14 @@ from aiohttp import web
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Revocation
+from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p.connections.neighbours import PeerID
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport import handshake
 from p2pdiloco_bootstrap.libp2p.transport.serving import new_application
-from p2pdiloco_bootstrap.libp2p.transport.streams import HTTP_PROTOCOL, new_session, peer_url
+from p2pdiloco_bootstrap.libp2p.transport.streams import new_session, open_http, peer_url
 from p2pdiloco_bootstrap.membership.certificate import Certificate, Refusal
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -40,7 +41,7 @@ class Hosts:
         return Identity.load_or_create(self._root / f"{name}.key")
 
     @asynccontextmanager
-    async def running(self, name: str, gate: Gate | None, port: int = 0) -> AsyncIterator[Host]:
+    async def running(self, name: str, gate: Gate, port: int = 0) -> AsyncIterator[Host]:
         async def secret(request: web.Request) -> web.Response:
             return web.Response(text="secret")
 
@@ -56,7 +57,7 @@ class Hosts:
             self.addresses = self.addresses or tuple(await host.addresses())
             yield host
 
-    async def start(self, name: str, gate: Gate | None) -> Host:
+    async def start(self, name: str, gate: Gate) -> Host:
         return await self._stack.enter_async_context(self.running(name, gate))
 
     async def first(self) -> Host:
@@ -69,7 +70,7 @@ class Hosts:
 async def answers(caller: Host, server: Host) -> set[tuple[int, str]]:
     """Skips the caller's own check of the server, as a modified program would."""
     found = set()
-    async with new_session(lambda peer: caller._control.open_stream(peer, HTTP_PROTOCOL)) as http:
+    async with new_session(lambda peer: open_http(caller._control, peer)) as http:
         for method, path in REQUESTS:
             async with http.request(method, peer_url(server.peer_id, path)) as response:
                 found.add((response.status, await response.text()))
@@ -87,15 +88,13 @@ async def eventually(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.05)
 
 
-def certificate_for(refusal: Refusal, hosts: Hosts, member: Host) -> Certificate | None:
+def certificate_for(refusal: Refusal, hosts: Hosts, member: Host) -> Certificate:
     owner, peer, invite = hosts.owner, hosts.key("outsider").peer_id, Identity.generate()
     match refusal:
-        case Refusal.MISSING:
-            return None
         case Refusal.OTHER_MEMBERSHIP:
             return Owner("cd" * 16, owner.key).certificate(peer)
         case Refusal.COPIED:
-            return member.gate and member.gate.certificate
+            return member.gate.certificate
         case Refusal.FORGED:
             return Owner().certificate(peer)
         case Refusal.REVOKED_INVITE:
@@ -135,11 +134,12 @@ def test_every_route_and_the_dht_refuse_an_outsider_and_count_it(
                 certificate_for(refusal, hosts, member),
             )
             await Discovery(member, membership_id).announce(["learner"])
-            gate = certificate and hosts.owner.gate(hosts.key("outsider"), certificate)
-            if gate:  # a modified program accepts every peer and every record
-                gate.admits = gate.accepts_record = lambda *_: True
+            gate = hosts.owner.gate(hosts.key("outsider"), certificate)
+            # A modified program accepts every peer and every record.
+            gate.admits = gate.accepts_record = lambda *_: True
+            if refusal is Refusal.MISSING:  # This one answers no handshake.
+                monkeypatch.setattr(host_module, "ADMISSION_PROTOCOL", "/none")
             outsider = await hosts.start("outsider", gate)
-            assert first.gate
 
             before = first.gate.refusals.total()
             assert await answers(outsider, first) == {
@@ -211,7 +211,10 @@ def test_a_hello_that_is_too_large_is_refused_unread(tmp_path: Path) -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:
             hosts = Hosts(tmp_path, stack)
-            first, stranger = await hosts.first(), await hosts.start("stranger", None)
+            first = await hosts.first()
+            gate = Owner().gate(hosts.key("stranger"))
+            gate.admits = lambda _peer: True  # It thus begins no handshake of its own.
+            stranger = await hosts.start("stranger", gate)
             protocol = handshake.ADMISSION_PROTOCOL
             async with stranger._control.calling(first.peer_id, protocol, b"\xff" * 4, 60) as reply:
                 await reply.read()

@@ -17,6 +17,7 @@ import aiohttp
 import pytest
 from yarl import URL
 
+from benchmarks.harness.network.gates import member_gate
 from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
@@ -36,7 +37,6 @@ from p2pdiloco_bootstrap.http.peer_api import (
 )
 from p2pdiloco_bootstrap.libp2p import dht as dht_module
 from p2pdiloco_bootstrap.libp2p import discovery as discovery_module
-from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -51,7 +51,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
     Traffic,
     serving_on_tcp,
 )
-from p2pdiloco_bootstrap.libp2p.transport.streams import HTTP_PROTOCOL, PackedStream, peer_url
+from p2pdiloco_bootstrap.libp2p.transport.streams import PackedStream, peer_url
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.client import (
     Busy,
@@ -166,7 +166,10 @@ class Node:
 @asynccontextmanager
 async def open_node(directory: Path, name: str, *bootstraps: str) -> AsyncIterator[Node]:
     options = HostOptions(
-        identity_path=directory / f"{name}.key", listen=LOOPBACK, bootstraps=bootstraps
+        identity_path=directory / f"{name}.key",
+        gate=member_gate(directory / f"{name}.key"),
+        listen=LOOPBACK,
+        bootstraps=bootstraps,
     )
     async with open_host(options) as host:
         node = Node(host)
@@ -279,24 +282,16 @@ def test_a_message_arrives_with_its_authenticated_sender(swarm: Swarm, nodes: li
     assert (a.traffic.up["message"], b.traffic.down["message"]) == (before[0] + 5, before[1] + 5)
 
 
-def test_streams_are_packed_unless_one_end_is_of_an_earlier_release(
-    swarm: Swarm, nodes: list[Node], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def is_packed(caller: Node, called: Node) -> bool:
+def test_streams_are_packed(swarm: Swarm, nodes: list[Node]) -> None:
+    caller, called, *_ = nodes
+
+    async def main() -> None:
         await caller.host.connect(called.peer, await called.host.addresses())
         await caller.exchange.send(called.peer, b"hello")
         assert called.inbox[-1] == (caller.peer, b"hello")
         stream = await caller.host.open_stream(called.peer)
         stream[1].transport.abort()
-        return isinstance(stream, PackedStream)
-
-    async def main() -> None:
-        assert await is_packed(nodes[0], nodes[1])
-        monkeypatch.setattr(host_module, "HTTP_PROTOCOLS", (HTTP_PROTOCOL,))
-        async with swarm.open_node("earlier") as earlier:
-            assert not await is_packed(earlier, nodes[0])
-            monkeypatch.undo()
-            assert not await is_packed(nodes[0], earlier)
+        assert isinstance(stream, PackedStream)
 
     swarm.run(main())
 
@@ -674,7 +669,11 @@ def test_a_port_in_use_is_named(swarm: Swarm, tmp_path: Path) -> None:
     port = int(swarm.addresses[0].split("/")[4])
 
     async def main() -> None:
-        options = HostOptions(identity_path=tmp_path / "key", listen=("127.0.0.1", port))
+        options = HostOptions(
+            identity_path=tmp_path / "key",
+            gate=member_gate(tmp_path / "key"),
+            listen=("127.0.0.1", port),
+        )
         async with open_host(options):
             pass
 

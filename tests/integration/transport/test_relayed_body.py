@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
+from benchmarks.harness.network.gates import member_gate
 from p2pdiloco_bootstrap.libp2p import host as host_module
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -47,6 +48,7 @@ async def opened(
     async with open_host(
         HostOptions(
             identity_path=directory / f"{name}.key",
+            gate=member_gate(directory / f"{name}.key"),
             listen=("127.0.0.1", 0),
             bootstraps=tuple(bootstraps),
             **options,  # type: ignore[arg-type]

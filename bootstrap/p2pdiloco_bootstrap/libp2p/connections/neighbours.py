@@ -81,7 +81,7 @@ class Neighbours:
         control: P2pdClient,
         connect: Callable[[str], Awaitable[None]],
         dht: Any,
-        require_member: Callable[[str], Awaitable[None]] | None = None,
+        require_member: Callable[[str], Awaitable[None]],
     ) -> None:
         self.contacts: Sequence[str] = ()
         """The members that are dialed if no other peer can be reached."""
@@ -209,8 +209,7 @@ class Neighbours:
         """Pings a peer. The handshake is done first, since it would not fit into a DHT call's
         timeout."""
         try:
-            if self._require_member:
-                await self._require_member(peer)
+            await self._require_member(peer)
         except ConnectionError as error:
             log.debug("%s is not pinged: %s", peer, error)
         else:

@@ -55,10 +55,8 @@ class TunnelUpkeep:
                 await asyncio.sleep(MEMBERS_POLL_S)
 
     def _peers_to_trust(self) -> Iterable[str]:
-        """Returns the admitted peers and the visitors, or in an open run all connected peers."""
+        """Returns the admitted peers and the visitors."""
         connected = self._control.last_connections
-        if self._gate is None:
-            return connected
         visitors = (peer for peer in connected if peer in self._gate.visits)
         return chain(visitors, filter(self._gate.admits, self._gate.certificates))
 
@@ -68,13 +66,10 @@ class TunnelUpkeep:
         These peers are the connected dedicated relays, or else the first bootstrap peer.
         """
         first_statuses = self._neighbours.statuses()[:1]
-        bootstrap_peers = [status.peer for status in first_statuses if self._admits(status.peer)]
+        bootstrap_peers = [each.peer for each in first_statuses if self._gate.admits(each.peer)]
         return {
             peer: address
             for peer in self._connected_relays() or bootstrap_peers
             for address in self._control.last_connections.get(peer, ())
             if multiaddrs.is_plain_tcp(address)
         }
-
-    def _admits(self, peer: str) -> bool:
-        return self._gate is None or self._gate.admits(peer)

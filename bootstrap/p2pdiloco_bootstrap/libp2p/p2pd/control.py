@@ -63,17 +63,9 @@ class P2pdClient:
 
     async def open_stream(self, peer: str, protocol: str) -> Stream:
         """Opens a stream to the peer's handler of `protocol`. The caller sets the timeout."""
-        _, stream = await self.negotiate(peer, [protocol])
+        request = p2pd_pb2.StreamOpenRequest(peer=base58_decode(peer), proto=[protocol])
+        _, stream = await self._send("STREAM_OPEN", streamOpen=request)
         return stream
-
-    async def negotiate(self, peer: str, protocols: Sequence[str]) -> tuple[str, Stream]:
-        """Opens a stream for the first of `protocols` that the peer speaks.
-
-        Returns that protocol and the stream.
-        """
-        request = p2pd_pb2.StreamOpenRequest(peer=base58_decode(peer), proto=protocols)
-        response, stream = await self._send("STREAM_OPEN", streamOpen=request)
-        return response.streamInfo.proto, stream
 
     @asynccontextmanager
     async def calling(

@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
     counted,
     current_sender,
 )
-from p2pdiloco_bootstrap.libp2p.transport.streams import StreamHandler, attach, marked
+from p2pdiloco_bootstrap.libp2p.transport.streams import PackedStream, StreamHandler, attach
 from p2pdiloco_bootstrap.membership.visits import PATHS_WITHOUT_RUN, REFUSED, VISIT_HEADER
 
 SHUTDOWN_TIMEOUT_S = 2.0
@@ -36,11 +36,10 @@ _SERVER_KEEP_ALIVE_S = 30.0
 
 @asynccontextmanager
 async def http_server(
-    app: web.Application, handshakes: Handshakes | None, throttle: Throttle | None
+    app: web.Application, handshakes: Handshakes, throttle: Throttle | None
 ) -> AsyncIterator[StreamHandler]:
-    """Runs a server, and yields its handler of streams. Without `handshakes` it serves anybody."""
-    if handshakes:
-        app.middlewares.insert(0, _members_only(handshakes))
+    """Runs a server, and yields its handler of streams."""
+    app.middlewares.insert(0, _members_only(handshakes))
     runner = web.AppRunner(
         app,
         shutdown_timeout=SHUTDOWN_TIMEOUT_S,
@@ -57,7 +56,7 @@ async def http_server(
         peer = info.peer_id.to_base58()
         open_streams = of_members
         streams_max = CONNECTIONS
-        if handshakes and not handshakes.gate.admits(peer):
+        if not handshakes.gate.admits(peer):
             open_streams = of_strangers
             streams_max = STRANGERS_CONNECTIONS
         if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= streams_max:
@@ -65,7 +64,7 @@ async def http_server(
             return
         current_sender.set(peer)
         with counted(open_streams, peer):
-            await attach(server(), marked(info.proto, stream), throttle, peer).ended
+            await attach(server(), PackedStream(*stream), throttle, peer).ended
 
     try:
         yield on_stream

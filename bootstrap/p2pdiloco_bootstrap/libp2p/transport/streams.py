@@ -16,21 +16,15 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 from yarl import URL
 
-from p2pdiloco_bootstrap.libp2p.p2pd.control import Stream
+from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient, Stream
 from p2pdiloco_bootstrap.libp2p.traffic.packing import Packing
 from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
 from p2pdiloco_bootstrap.libp2p.traffic.throttled_stream import ThrottledStream
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
 from p2pdiloco_bootstrap.membership.visits import PATHS_WITHOUT_RUN
 
-HTTP_PROTOCOL = "/p2pdiloco/http/1"
-PACKED_PROTOCOL = "/p2pdiloco/packed-http/1"
-HTTP_PROTOCOLS = (PACKED_PROTOCOL, HTTP_PROTOCOL)
-"""The protocols for HTTP, with the preferred one first.
-
-The packed one compresses headers and control messages; see `packing`. The doctor uses the plain
-one, since it measures the link.
-"""
+HTTP_PROTOCOL = "/p2pdiloco/packed-http/1"
+"""HTTP with compressed headers and control messages; see `packing`."""
 
 OPEN_TIMEOUT_S = 10.0
 """The timeout for opening a stream, if the request sets no `sock_connect`.
@@ -55,7 +49,7 @@ RequireRun = Callable[[str], Awaitable[None]]
 
 
 class PackedStream(NamedTuple):
-    """A stream whose two ends have agreed on the compression in `traffic/packing.py`."""
+    """A stream with the compression of `traffic/packing.py`, as all between peers have."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
@@ -68,9 +62,9 @@ class InvalidPeerId(ValueError, ConnectionError):
     """
 
 
-def marked(protocol: str, stream: Stream) -> Stream:
-    """Marks a stream as a `PackedStream` if its protocol is the compressed one."""
-    return PackedStream(*stream) if protocol == PACKED_PROTOCOL else stream
+async def open_http(control: P2pdClient, peer: str) -> PackedStream:
+    """Opens a stream to the peer's HTTP server, without asking whether the peer is a member."""
+    return PackedStream(*await control.open_stream(peer, HTTP_PROTOCOL))
 
 
 def peer_url(peer: str, path: str) -> URL:

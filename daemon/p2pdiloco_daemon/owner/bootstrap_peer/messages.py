@@ -51,7 +51,7 @@ def welcome(
         f"data: {sharing_of(spec)}",
         *duties,
         *inviting,
-        *([commands] if spec.security.members_only else []),
+        commands,
         _TO_RESUME if options.exports else _TO_STOP,
     ]
     return "\n".join(lines)

@@ -407,9 +407,7 @@ def sharing_of(spec: RunSpec) -> str:
         return "each member brings its own (join --data FOLDER), which never leaves its machine"
     if spec.data.source == "kjv" and spec.shares_data:
         return "the King James Bible, which is public"
-    if spec.security.members_only:
-        return "the run carries it: everybody who has an invite can read it"
-    return "the run carries it: every member, and anybody who can reach a peer, can read it"
+    return "the run carries it: everybody who has an invite can read it"
 
 
 def _end_line(end: EndFacts, unit: str) -> str:

@@ -36,7 +36,7 @@ from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import running_p2pd
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import WrongPeerError
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
-from p2pdiloco_bootstrap.libp2p.transport.streams import HTTP_PROTOCOL, new_session, peer_url
+from p2pdiloco_bootstrap.libp2p.transport.streams import new_session, open_http, peer_url
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -187,8 +187,7 @@ class _Visit:
 
     async def run(self, report: VisitReport) -> VisitReport:
         """Fetches the spec, measures the upload, and tests whether this machine can be reached."""
-        open_stream = partial(self._control.open_stream, protocol=HTTP_PROTOCOL)
-        async with new_session(open_stream) as session:
+        async with new_session(partial(open_http, self._control)) as session:
             session.headers[VISIT_HEADER] = self._visitor.certificate.hex()
             try:
                 # An earlier connection may be gone: a peer drops strangers that ask for nothing.

@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.libp2p.connections.neighbours import POLL_S, RETRY_S, Neighbours
@@ -27,7 +28,7 @@ class Hosted(P2pdClient):
         self.dialed_at: list[float] = []
         table = SimpleNamespace(peer_id_to_uid=KnowsAll())
         dht: Any = SimpleNamespace(protocol=SimpleNamespace(routing_table=table))
-        self.neighbours = Neighbours({FIRST: AT}, self, self.dial, dht)
+        self.neighbours = Neighbours({FIRST: AT}, self, self.dial, dht, AsyncMock())
 
     async def connections(self) -> dict[str, tuple[str, ...]]:
         return dict.fromkeys(self.peers, AT)
@@ -111,6 +112,6 @@ def test_contacts_are_dialed_only_while_nobody_else_answers() -> None:
 
 def test_only_the_first_peer_is_called_the_bootstrap_peer() -> None:
     host = Hosted()
-    first, other = Neighbours({FIRST: AT, OTHER: AT}, host, host.dial, None).statuses()
+    first, other = Neighbours({FIRST: AT, OTHER: AT}, host, host.dial, None, AsyncMock()).statuses()
     assert first.sentence().startswith("cannot reach bootstrap peer")
     assert other.sentence().startswith("cannot reach member")

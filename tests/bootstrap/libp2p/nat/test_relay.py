@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.network.gates import member_gate
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions, p2pd_arguments
 from p2pdiloco_bootstrap.libp2p.nat import relay as relay_module
@@ -71,7 +72,9 @@ def test_the_addresses_through_the_relay_are_read() -> None:
 def start_relay(key: Path, may_relay: bool = True) -> None:
     async def main() -> None:
         peer = Identity.load_or_create(key).peer_id
-        options = HostOptions(identity_path=key, reachability="public", may_relay=may_relay)
+        options = HostOptions(
+            identity_path=key, gate=member_gate(key), reachability="public", may_relay=may_relay
+        )
         with socket_prefix(key) as sockets:
             arguments = p2pd_arguments(options, "/ip4/127.0.0.1/tcp/0", f"/unix{sockets}p2pd.sock")
             async with running_relay(arguments, peer, sockets):
@@ -103,15 +106,20 @@ def test_a_relay_that_never_starts_right_says_so(
 
 @pytest.mark.loopback
 def test_a_public_host_serves_the_dht_by_which_p2pd_finds_addresses(tmp_path: Path) -> None:
-    async def main() -> str:
+    async def main() -> None:
         listen = ("127.0.0.1", 0)
-        public = HostOptions(identity_path=tmp_path / "a", listen=listen, reachability="public")
-        other = HostOptions(identity_path=tmp_path / "b", listen=listen)
+        public = HostOptions(
+            identity_path=tmp_path / "a",
+            gate=member_gate(tmp_path / "a"),
+            listen=listen,
+            reachability="public",
+        )
+        other = HostOptions(
+            identity_path=tmp_path / "b", gate=member_gate(tmp_path / "b"), listen=listen
+        )
         async with open_host(public) as first, open_host(other) as member:
             await member.connect(first.peer_id, await first.addresses())
-            protocol, (_, writer) = await member._control.negotiate(first.peer_id, [kademlia])
+            _, writer = await member._control.open_stream(first.peer_id, "/ipfs/kad/1.0.0")
             writer.transport.abort()
-            return protocol
 
-    kademlia = "/ipfs/kad/1.0.0"
-    assert asyncio.run(main()) == kademlia
+    asyncio.run(main())  # Opening the stream raises if the host does not serve it.

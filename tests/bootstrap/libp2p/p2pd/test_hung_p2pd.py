@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
+from benchmarks.harness.network.gates import member_gate
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap import silence
 from p2pdiloco_bootstrap.libp2p.host import open_host
@@ -90,6 +91,7 @@ def test_a_stopped_p2pd_ends_its_host(
         monkeypatch.setattr(p2pd, name, 0.2)
     options = HostOptions(
         identity_path=tmp_path / "key",
+        gate=member_gate(tmp_path / "key"),
         listen=("127.0.0.1", 0),
         reachability="public" if is_relay else "auto",
     )

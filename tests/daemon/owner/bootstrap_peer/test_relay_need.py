@@ -6,12 +6,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from admission_builders import Owner
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import tunnelled
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_need import relay_when_needed
 from p2pdiloco_daemon.system.waiting import in_background
@@ -66,7 +68,12 @@ def test_it_relays_as_the_last_resort(
     monkeypatch.setattr(Network, "host", host)
 
     async def main() -> None:
-        network = Network(lambda: HostOptions(identity_path=Path("unused")), Traffic())
+        network = Network(
+            lambda: HostOptions(
+                identity_path=Path("unused"), gate=Owner().gate(Identity.generate())
+            ),
+            Traffic(),
+        )
         network.cap_upload(1e6)
         async with network.session, in_background(relay_when_needed(network), "relay"):
             await asyncio.sleep(600)
