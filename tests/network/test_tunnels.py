@@ -50,7 +50,7 @@ BODY = random.Random(0).randbytes(1 << 20)
 
 @dataclass
 class Homes:
-    """A lab with a stand-in for the public relays, and the hosts of one members-only run."""
+    """A lab with a stand-in for the public relays, and the hosts of one run."""
 
     lab: labs.Lab
     relay: StandInRelay

@@ -184,7 +184,7 @@ def _invite() -> Target:
         return invite.parse_invite(text, samples.NOW)
 
     make = partial(invite.make_invite, samples.OWNER, samples.RUN, [samples.ADDRESS])
-    texts = [make(samples.NOW + 60, key) for key in (None, samples.INVITE_KEY)]
+    texts = [make(samples.NOW + 60, samples.INVITE_KEY, invitee=name) for name in (None, "anna")]
     bare = [tokens.content_of(text.removeprefix(invite.PREFIX)) for text in texts]
     return Target(parse, [*map(str.encode, texts), *bare], UserError, is_signed=True)
 
