@@ -105,13 +105,13 @@ class OldLog:
 
     def heads(self) -> list[SavedHead]:
         """Returns the newest readable head of each fragment that has one, without any replay."""
-        fragments = range(self.signed.values["sync"]["num_fragments"])
+        fragments = range(self.signed.spec.sync.num_fragments)
         return list(filter(None, map(self._head, fragments)))
 
     @property
     def has_model(self) -> bool:
         """Whether every fragment is stored. A bootstrap peer need not have followed the merges."""
-        return len(self.heads()) == self.signed.values["sync"]["num_fragments"]
+        return len(self.heads()) == self.signed.spec.sync.num_fragments
 
     def standing(self) -> Standing:
         """Returns how far the newest model is trained."""

@@ -36,7 +36,7 @@ class OldSpec(SignedSpec):
     @cached_property
     def spec(self) -> RunSpec:
         """The run's settings in today's form. A run without a manifest gets an empty one."""
-        empty = {"task": "text", "files": [], "footprint": None, "versions": {}}
+        empty: Values = {"task": "text", "files": [], "footprint": None, "versions": {}}
         return todays_form(self.values | {"genesis": {"manifest": empty} | self.values["genesis"]})
 
 

@@ -91,7 +91,7 @@ def _effective_members(old: OldSpec, record: Values) -> float:
     weights = [part["tokens"] * part["tokens"] / part["steps"] for part in record["contributors"]]
     if sync.get("weighting") == "members":
         weights = [1.0] * len(weights)
-    groups = record.get("groups", ()) if _rules(old) >= "0.7" else ()
+    groups = record.get("groups", []) if _rules(old) >= "0.7" else []
     sizes = _group_sizes(groups) if len(groups) == len(weights) else [1.0] * len(weights)
     total = math.fsum(weights)
     variance = math.fsum(w * w / size for w, size in zip(weights, sizes, strict=True))

@@ -113,7 +113,8 @@ def _origin(
         node = None
         with suppress(UserError):  # The user has no home directory.
             node = owners_node(signed.membership_id)
-        return owners_origin(OldLog(directory, signed), node and OldLog.open(node), orders)
+        nodes_log = OldLog.open(node) if node else None
+        return owners_origin(OldLog(directory, signed), nodes_log, orders)
     origin = members_origin(members_model, signed)
     predecessor = signed.spec.predecessor
     return None if predecessor and Standing.of(predecessor) == origin.standing else origin
