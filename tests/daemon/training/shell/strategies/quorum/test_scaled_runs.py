@@ -21,6 +21,7 @@ from benchmarks.harness.drifting_trainer import (
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.planning.link_budget import DENSE
+from p2pdiloco.protocol.learning.steering import DECAY_SHARE
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
@@ -76,7 +77,9 @@ def test_the_rates_reach_zero_at_the_end_also_an_amended_one(
     swarm.play(scenario)
     rates = [rate for rate, _ in learners[0].trainer.steerings]
     assert 2 * len(rates) == pytest.approx(amended_steps or 240, rel=0.2)
-    assert rates[-1] < 0.02 and 0.45 < rates[len(rates) // 2] / max(rates) < 0.7
+    fall_per_step = max(rates) / (DECAY_SHARE * len(rates))
+    assert rates[-1] < 2 * fall_per_step, "a learner rests once it has trained its share"
+    assert 0.45 < rates[len(rates) // 2] / max(rates) < 0.7
 
 
 @pytest.mark.parametrize(
