@@ -2,7 +2,8 @@
 should.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import pytest
 from cases import exhaustive
@@ -36,6 +37,13 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 def any_lineage_wins(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Chain, "weight", property(lambda chain: Weight(tokens_total=-1)))
     patch.setattr(FragmentProgress, "gains_from_head", _differs)
+    plan = follower.plan_catch_up
+
+    def if_new(chain: Chain | None, records: Sequence[Record], *more: Any, **named: Any) -> Any:
+        is_held = chain and records and records[-1].digest == chain.digest
+        return None if is_held else plan(chain, records, *more, **named)
+
+    patch.setattr(follower, "plan_catch_up", if_new)
 
 
 def _differs(register: FragmentProgress, head: Head) -> bool:
@@ -97,6 +105,7 @@ def rounds_leave_their_bytes(patch: pytest.MonkeyPatch) -> None:
 
 def the_disk_keeps_everything(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(disk, "SNAPSHOTS_KEPT", 100)
+    patch.setattr(disk, "SNAPSHOT_EVERY", 1)
 
 
 def one_synchronizes_for_ever(patch: pytest.MonkeyPatch) -> None:
@@ -126,7 +135,10 @@ def makers_are_asked_first(patch: pytest.MonkeyPatch) -> None:
         exhaustive(fences_are_ignored, "has seen the fence"),
         (the_learner_receives_twice, "twice"),
         (rounds_never_end, "did not deal with its deadline"),
-        (nobody_looks_at_heads, "was not merged since|is still missing|another lineage"),
+        (
+            nobody_looks_at_heads,
+            "was not merged since|is still missing|another lineage|different heads",
+        ),
         (a_restart_forgets_the_ledger, "its ledger says"),
         (rounds_leave_their_bytes, "rounds with outer gradients"),
         (the_disk_keeps_everything, "are on disk"),
