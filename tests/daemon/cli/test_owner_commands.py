@@ -187,7 +187,7 @@ def new_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
 def test_an_invite_names_the_last_seen_members_also_for_those_without_a_tunnel(
     new_run: Run,
 ) -> None:
-    before = new_run.say("invite")
+    before = new_run.say("invite", "--name", "ben")
     peers = with_members(new_run, *({"has_tunnel": True, "last_seen": n} for n in range(9)))
     standing = new_run.files.default_invite(new_run.owner, [ADDRESS], 2**31, "ben")
     for text in (new_run.say("invite"), standing):
@@ -203,13 +203,6 @@ def test_an_invite_names_no_member_that_would_be_of_no_use(new_run: Run) -> None
     )
     new_run.files.issue(new_run.files.orders(), new_run.owner, Revocation((revoked,)))
     assert read_invite(new_run.say("invite")).contacts == (Contact(useful, LAN[:2]),)
-
-
-def test_an_invite_to_an_old_run_lists_members_where_old_releases_look(run: Run) -> None:
-    run.files.remember_relays(PUBLIC_RELAYS)
-    [peer] = with_members(run, {"has_tunnel": True})
-    bootstraps = read_invite(run.say("invite")).bootstraps
-    assert bootstraps[0] == ADDRESS and f"{LAN[0]}/p2p/{peer}" in bootstraps
 
 
 def test_a_member_is_online_only_once_it_sends_heartbeats(run: Run) -> None:
