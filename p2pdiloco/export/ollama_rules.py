@@ -74,8 +74,8 @@ def require_release(model_type: str, release: str) -> None:
     first = _FIRST_RELEASES.get(model_type)
     if first and _numbers_of(release) < _numbers_of(first):
         raise UserError(
-            f"Ollama {release} cannot run the architecture {model_type}, which no release before "
-            f"{first} knows; update Ollama, or leave out --ollama"
+            f"Ollama {release} cannot run the architecture {model_type}, which needs "
+            f"{first} or later; update Ollama, or leave out --ollama"
         )
 
 

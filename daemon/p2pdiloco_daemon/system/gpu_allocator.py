@@ -40,6 +40,6 @@ def expand_segments(device: str) -> str | None:
 
 
 def _configure(settings: str) -> None:
-    # torch may have read its variables already, and its older releases lack this call's successor.
+    # torch may have read its variables already, and older torch lacks this call's successor.
     with warnings.catch_warnings(action="ignore", category=FutureWarning):
         torch.cuda.memory._set_allocator_settings(settings)

@@ -5,6 +5,7 @@ The time of signing is all that tells whether a file is still the one that the r
 
 from pathlib import Path
 
+from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight.input_record import (
     RECORD_FILE,
@@ -34,7 +35,8 @@ def record_inputs(draft: RunSpec, base: Path, directory: Path) -> None:
     with disk_access(directory):
         signed_at_ns = (directory / SPEC_FILE).stat().st_mtime_ns
         path.parent.mkdir(exist_ok=True)
-    record = with_digests(begin_record(draft, base), draft, copies=(), pictures=(), base=base)
+    resolved = with_defaults(draft)
+    record = with_digests(begin_record(resolved, base), resolved, copies=(), pictures=(), base=base)
     modified = {
         name: _OTHER_CONTENT
         for name, file in record.files.items()

@@ -49,7 +49,7 @@ def test_another_part_of_a_name_means_another_model(name: str) -> None:
 
 
 def test_a_release_from_before_the_architecture_is_refused() -> None:
-    with pytest.raises(UserError, match=r"no release before 0\.6\.6"):
+    with pytest.raises(UserError, match=r"needs 0\.6\.6 or later"):
         require_release("qwen3", "0.6.5")
 
 

@@ -16,8 +16,8 @@ RELAYED_ADVICE = (
 class Reach(StrEnum):
     """How other nodes reach this one.
 
-    Each value is a part of the sentence in the status field `network.reach`. Released nodes report
-    only that sentence, so `of` recognizes the kind by these words.
+    Each value is a part of the sentence in the status field `network.reach`. The doctor reads that
+    sentence from a running node, and `of` recognizes the kind by these words.
     """
 
     TUNNELLED = "other nodes reach this one by its tunnel"

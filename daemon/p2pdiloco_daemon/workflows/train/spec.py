@@ -214,11 +214,10 @@ def _outdated(path: Path, named_directory: Path | None) -> _OutdatedRun | None:
     directory, _ = directory_for(draft, read_owner(path), named_directory)
     if not (directory / SIGNED_SPEC_FILE).exists():
         return None
-    resolved = with_defaults(draft)
     base = path.absolute().parent
     with logging_store_errors():
-        record_inputs(resolved, base, directory)
-    change = changed_input(resolved, base, directory, asks_hub=True)
+        record_inputs(draft, base, directory)
+    change = changed_input(with_defaults(draft), base, directory, asks_hub=True)
     return _OutdatedRun(path, directory, change) if change else None
 
 
