@@ -115,7 +115,7 @@ def sign(file: Path, num_merges: int = 0, wait_for: int = 0, **known: Any) -> tu
         num_parameters=8 * num_fragments,
         tensors=tuple(TensorLayout(name=f"w{i}", shape=(8,)) for i in range(num_fragments)),
         state_digests=("0" * 64,) * num_fragments,
-        manifest=RL_MANIFEST if draft.rl else Manifest(task="text"),
+        manifest=RL_MANIFEST if draft.rl else Manifest(task=draft.task or "text"),
     )
     sync = draft.sync.model_copy(update={"wait_for": wait_for})
     content = canonical_bytes(draft.model_copy(update={"sync": sync}).with_genesis(genesis))
