@@ -1,16 +1,17 @@
 """Opens what earlier releases have stored. No other package knows of those releases.
 
-The core runs one protocol. An unfinished run of an earlier one goes on as a *successor*, the next
-run of the same members, whose version 0 is the earlier run's newest model.
+The core runs one protocol. A run of an earlier one goes on as a *successor*, the next run of the
+same members, whose version 0 is the earlier run's newest model.
 
-    run_file      drops the keys of run files that have gone
-    old_spec      reads an old signed spec, for commands that only look at it
-    old_log       reads the old models; `old_step` has the arithmetic of their merges
-    old_files     lets `export` use an old directory as it is
-    successor     signs the successor; `origin` chooses its model, and `labels` keeps the results
-    run_files, local_files, input_record    convert the directory's other files
-    tilde         finds a directory whose name 0.1.0 took literally
-    lead          finds a member's model that was ahead of the owner's
+- `run_file.py` drops the keys of run files that have gone.
+- `old_spec.py` reads an old signed spec, for commands that only look at it.
+- `old_log.py` reads the old models, and `old_step.py` has the arithmetic of their merges.
+- `old_files.py` lets `export` use an old directory as it is.
+- `successor.py` signs the successor. `origin.py` chooses its model, and `labels.py` keeps the
+  owner's results.
+- `run_files.py`, `local_files.py` and `input_record.py` convert the directory's other files.
+- `lead.py` finds a member's model that was ahead of the owner's.
+- `tilde.py` finds a directory whose name 0.1.0 took literally.
 
-The change of a directory to the next run is `storage/succession.py`, which knows no releases.
+The change of a directory to the next run is in `storage.succession`, which knows no releases.
 """
