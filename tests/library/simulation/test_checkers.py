@@ -156,14 +156,8 @@ def test_a_planted_bug_is_caught(
 
 
 @pytest.mark.exhaustive
-def test_records_that_are_not_passed_on_spread_too_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
-    announce = Announcer.announce
-
-    def only_our_own(announcer: Announcer, record, source) -> None:
-        if source == announcer.node.me:
-            announce(announcer, record, source)
-
-    monkeypatch.setattr(Announcer, "announce", only_our_own)
+def test_records_that_are_not_announced_spread_too_slowly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Announcer, "announce", lambda *_: None)
     world = World(1, Swarm(num_machines=24, network=Quality(), step_spread=0.1))
     world.start_all()
     world.run(until=12.0)
