@@ -124,8 +124,11 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
     """Returns the donor's snapshots, except for one that rests on the donor's word alone.
 
     Witnesses sign only the parent of a merge. The snapshot of the last witnessed merge is therefore
-    unproven, if the donor has made that merge and we do not hold it.
+    unproven, if the donor has made that merge and we do not hold it. A node that is itself proven
+    faulty takes any snapshot, because it can never vouch for what it follows.
     """
+    if node.proof_against(node.me):
+        return page.snapshots
     last = next((record for record in reversed(page.records) if record.witnesses), None)
     donor = node.invite_of(page.peer)
     if last is None or donor != last.invite or donor == node.invite_of(node.me):

@@ -153,6 +153,10 @@ def test_a_bootstrap_peer_that_lags_agrees_with_a_member_that_could_not_undo_mer
     assert any(machine.is_faulty for machine in simulate_defaults(700013).learners)
 
 
+def test_a_convicted_member_takes_the_only_snapshot_of_the_last_honest_one() -> None:
+    assert any(machine.is_faulty for machine in simulate_defaults(1280595).learners)
+
+
 def test_a_member_that_the_last_merges_hardly_include_does_not_rest() -> None:
     simulate_defaults(236)
 
