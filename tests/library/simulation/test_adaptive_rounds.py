@@ -15,7 +15,7 @@ from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.trial import simulate_adaptive_rounds
 from p2pdiloco.simulation.world import World
 
-UNSCALED = {"autoscales": False, "keep_in_flight": 0.75}
+UNSCALED = {"autoscales": False}
 
 
 def trained(
