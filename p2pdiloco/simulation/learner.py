@@ -21,6 +21,7 @@ class Training:
         self.world = world
 
     def start(self, machine: Machine) -> None:
+        self._fail_endings(machine)
         machine.learner.start()
         self.world.handle(machine, events.LearnerStarted())
 
@@ -32,13 +33,17 @@ class Training:
             return
         learner.stop()
         asked = [learner.asked[p] for p in sorted(learner.asked)]
-        ending = [learner.ending[p] for p in sorted(learner.ending)]
         world.handle(machine, events.LearnerStopped("killed"))
         for round_id in asked:
             world.handle(machine, events.ContributionFailed(round_id, DeclineReason.DIED))
-        for action in ending:
-            world.mixings.fail(machine, action)
+        self._fail_endings(machine)
         world.soon(machine, LEARNER_RESTART_S, lambda: self.start(machine))
+
+    def _fail_endings(self, machine: Machine) -> None:
+        """Fails the rounds of gossip that a dead learner was to end."""
+        ending = machine.learner.ending
+        for p in sorted(ending):
+            self.world.mixings.fail(machine, ending.pop(p))
 
     def go_on(self, machine: Machine) -> None:
         """Resumes the learner after a stall."""

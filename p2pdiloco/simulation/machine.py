@@ -372,6 +372,7 @@ class Machine:
 
     def forget(self) -> None:
         """Clears the state that is lost when the process ends."""
+        self.learner.ending = {}
         self.shelf = {}
         self.pulled = {}
         self.merged = {}

@@ -120,9 +120,10 @@ class Mixings:
         p = action.fragment
         if isinstance(action, actions.FinishRound) and action.is_last:
             self._average(machine, action)
-        elif isinstance(action, actions.FinishRound) and p in learner.cut:
+        elif isinstance(action, actions.FinishRound) and p in learner.cut and learner.alive:
             self._finish_cut(machine, action)
-        elif learner.alive:
+        elif learner.alive or machine.has_unheard_death:
+            # As in the daemon, a round fails only after the node has heard of its learner's death.
             learner.ending[p] = action
         else:
             self.fail(machine, action)

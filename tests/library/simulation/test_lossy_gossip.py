@@ -45,3 +45,7 @@ def test_a_ledger_that_credits_the_wrong_end_is_caught(monkeypatch: pytest.Monke
     monkeypatch.setattr(PairExchanges, "delivered", lambda self: list(self.received().partners))
     with pytest.raises(PromiseBroken, match="nobody has received"):
         pair_with_a_one_way_link().checkers.merged_only_what_arrived()
+
+
+def test_a_round_fails_only_after_the_node_has_heard_that_its_learner_died_in_a_stall() -> None:
+    assert simulate_lossy_gossip(1280572).num_events
