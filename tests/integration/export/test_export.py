@@ -13,15 +13,18 @@ import torch
 from safetensors import SafetensorError
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 
+from p2pdiloco import decode
 from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer, save_tokenizer
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.models.presets import build_model
 from p2pdiloco.optim.fragment_state import FragmentState, payload_digest, unpack_state
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.merge import norm
 from p2pdiloco.optim.replica import replica_of
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.spec import RunSpec, SyncSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
@@ -77,6 +80,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Node:
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
     invite = make_invite(owner, signed.run_id, [address], time.time() + 60, Identity.generate())
     open_directory(directory, invite).keep_spec(signed)
+    built = RunFiles.in_directory(tmp_path_factory.getbasetemp())
+    shutil.copytree(built.root, RunFiles.in_directory(directory).root)
     states = genesis_states(spec, tmp_path_factory.getbasetemp())
     payload, merged = merge_once(spec, states[MERGED])
     record = record_of(signed.run_id, payload, merged, states[MERGED])
@@ -120,6 +125,7 @@ def record_of(run_id: str, payload: bytes, after: FragmentState, before: Fragmen
         tokens_total=100,
         reason="all have answered",
         synchronizer=peer,
+        norm=norm(decode(payload, before.anchor.size, SyncSpec().wire)),
     )
 
 

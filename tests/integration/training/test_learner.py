@@ -405,11 +405,14 @@ def test_a_control_socket_that_closes_or_talks_garbage_ends_it(
     bytes_sent: bytes, tmp_path: Path
 ) -> None:
     daemon, child = socket.socketpair()
-    memory_fd = open_memory_file(8)
+    memory_fd, threads_fd = open_memory_file(8), open_memory_file(8)
     log = tmp_path / "stderr"
     with child, log.open("wb") as stderr:
-        process = Forked().fork(Learner.module, [stderr.fileno(), child.fileno(), memory_fd])
+        process = Forked().fork(
+            Learner.module, [stderr.fileno(), child.fileno(), memory_fd, threads_fd]
+        )
     os.close(memory_fd)
+    os.close(threads_fd)
     with daemon:
         daemon.sendall(bytes_sent)
         daemon.shutdown(socket.SHUT_WR)
