@@ -18,7 +18,7 @@ from p2pdiloco.data.sharding.shards import shard_writer_for
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.conventions import conventions_of, examples_in
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, examples_in
 from p2pdiloco.export.prompt_check import prompt_warnings
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
@@ -65,8 +65,11 @@ def update_shards(
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         is_same = receipt["inputs"] == inputs and receipt["kept"] == kept
-        if is_same and _has_shards(files):
-            done = "read" if TRAITS[kind].classifies_images else "tokenized"
+        are_images = TRAITS[kind].classifies_images
+        # Only tokenizing can make the record by which the node prompts the model.
+        has_record = are_images or (files.root / OWN_CONVENTIONS_FILE).exists()
+        if is_same and has_record and _has_shards(files):
+            done = "read" if are_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]
     data, notes = own_data_spec(data, definition_of_format(kind), settings)
     report = DataReport()
