@@ -2,9 +2,11 @@
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
+from p2pdiloco.data.chat.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
@@ -91,6 +93,15 @@ def shown(path: PurePath | str) -> str:
     return escaped(str(path))
 
 
+def first_bytes(file: Path, size: int) -> bytes:
+    """Returns the start of a regular file, or nothing if there is no such file to read."""
+    with suppress(OSError):
+        if file.is_file():
+            with file.open("rb") as stream:
+                return stream.read(size)
+    return b""
+
+
 def skipped_lines(report: DataReport) -> str:
     """Returns lines that list what was skipped, to append to an error that says no data is left."""
     return "".join(f"\n  {line}" for line in DataReport(skipped=report.skipped).lines())
@@ -146,11 +157,13 @@ def _data_files_among(
     left_out: dict[PurePath, tuple[str, PurePath]] = {
         file: (metadata[file.name], file) for file in found if file.name in metadata
     }
+    for file in sorted(beside_conversations(found, first_bytes)):
+        left_out[file] = (BESIDE_CONVERSATIONS, file)
     if sifts:
         remaining = [file for file in found if file not in left_out]
         left_out |= by_products(remaining, os.listdir)
     for cause, place in dict.fromkeys(left_out.values()):
-        report.skip(cause, shown(place))
+        report.skip_file(cause, shown(place))
     files = [file for file in found if file not in left_out]
     doubtful = [file for file, (cause, _) in left_out.items() if cause in MAY_BE_DATA]
     if files and doubtful and _total_bytes(doubtful) > _total_bytes(files):

@@ -12,18 +12,21 @@ What belongs to another split than `data.split` is passed over, unless the data 
 """
 
 import io
+import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy, deepcopy
 from dataclasses import replace
+from functools import partial
 from itertools import chain, islice, repeat
 from pathlib import Path, PurePath
 from typing import IO, Generic, TypeVar
 
 from p2pdiloco.data.cells import Row, column_name, json_size
 from p2pdiloco.data.chat.conversations import holds_messages
-from p2pdiloco.data.chat.exports import conversion_advice
+from p2pdiloco.data.chat.export_files import RATINGS_FILE, conversion_advice, rejected_ids
+from p2pdiloco.data.chat.exports import with_exports_read
 from p2pdiloco.data.checks.split_doubts import FILE
 from p2pdiloco.data.formats import unpacking
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
@@ -43,7 +46,7 @@ from p2pdiloco.data.formats.sheets import sheets
 from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows
 from p2pdiloco.data.limits import NotDataError
-from p2pdiloco.data.paths import shown, skipped_lines
+from p2pdiloco.data.paths import first_bytes, shown, skipped_lines
 from p2pdiloco.data.records import Conversation, DataReport, Document, Progress, Record
 from p2pdiloco.data.row_shapes.lost_fields import content_of
 from p2pdiloco.data.row_shapes.nested_rows import flat_rows
@@ -147,6 +150,8 @@ class FileReader(ABC, Generic[R]):
         self._selected = selected_splits(data.split)
         self._split: str | None = None
         """The split of the current file, file of an archive, or sheet."""
+        self._rejected_ids = frozenset[str]()
+        """The answers that are rated down in the file beside an export's conversations."""
 
     def read(self, sources: Sequence[Source]) -> Iterator[R]:
         """Yields the results of all sources."""
@@ -194,7 +199,9 @@ class FileReader(ABC, Generic[R]):
             self._report.note_split(split, str(row[0]))
             return False
 
-        selected = filter(is_selected, rows)
+        selected: Iterator[Row] = filter(is_selected, rows)
+        if not self._shapes.named:
+            selected = with_exports_read(selected, self._rejected_ids, self._report.exports)
         first = list(islice(selected, 1))
         if first or not has_others:
             yield from convert(chain(first, selected))
@@ -202,6 +209,9 @@ class FileReader(ABC, Generic[R]):
     def _read(self, source: Source) -> Iterator[R]:
         self._quota = source.quota
         self._split = source.split
+        folder, name = os.path.split(source.name)
+        ratings = partial(first_bytes, Path(folder, RATINGS_FILE))
+        self._rejected_ids = rejected_ids(name, ratings, shown(source.name))
         try:
             with _open(source) as file:
                 yield from self._file(file, shown(source.name), source.num_bytes, source.is_named)
@@ -303,13 +313,17 @@ class FileReader(ABC, Generic[R]):
             packed_bytes = 0
             member = f"{place}/{shown(name)}"
             if isinstance(content, str):  # The string is the cause for skipping this file.
-                self._report.skip(content, member)
+                self._report.skip_file(content, member)
                 if content in MAY_BE_DATA:
                     self._count_file(num_bytes)
                     self._report.files.lose(content, num_bytes)
                 continue
             self._count_file(num_bytes)
             self._report.note_part(FILE, member, split)
+            own_name = PurePath(name).name
+            beside = name.removesuffix(own_name) + RATINGS_FILE
+            ratings = partial(unpacking.member_start, file, layers[-1], beside, place)
+            self._rejected_ids = rejected_ids(own_name, ratings, member)
             with content:
                 unpacked = metered(content, member, size.add_content)
                 records = self._content(unpacked, member, size, layers)

@@ -334,6 +334,27 @@ class LongChats:
 
 
 @dataclass(slots=True)
+class ExportedAnswers:
+    """The answers in chat apps' exports, and how many of them are not learnt for each reason."""
+
+    total: int = 0
+    num_unfinished: int = 0
+    num_rejected: int = 0
+    num_unreadable: int = 0
+
+    def summary(self) -> str:
+        """Says what is left out of the exported chats."""
+        counts = {
+            "unfinished": self.num_unfinished,
+            "rated down": self.num_rejected,
+            "from a picture, a file or an unreadable message on": self.num_unreadable,
+        }
+        lost = ", ".join(f"{count:,} {reason}" for reason, count in counts.items() if count)
+        always = "earlier edits and retries, tools, reasoning and citation marks of exported chats"
+        return f"{always}; of their {self.total:,} answers, {lost or 'none'}"
+
+
+@dataclass(slots=True)
 class DataReport:
     """A report of what was read, left out or changed. Its notes are bounded."""
 
@@ -360,6 +381,7 @@ class DataReport:
     answers: Answers = field(default_factory=Answers)
     """The answers of the conversations that are learnt."""
     long_chats: LongChats = field(default_factory=LongChats)
+    exports: ExportedAnswers = field(default_factory=ExportedAnswers)
     left_out: dict[str, Note] = field(default_factory=dict)
     """Parts of rows that are left out by design, by reason."""
     changed: dict[str, Note] = field(default_factory=dict)
@@ -404,6 +426,10 @@ class DataReport:
 
     def skip(self, cause: str, place: str) -> None:
         _add_note(self.skipped, cause, place)
+
+    def skip_file(self, cause: str, place: str) -> None:
+        """Notes a file as skipped, or as left out on purpose if the cause is an `Omission`."""
+        _add_note(self.left_out if isinstance(cause, Omission) else self.skipped, str(cause), place)
 
     def skip_bad_row(self, cause: str, place: str) -> None:
         self.skip(cause, place)
@@ -482,6 +508,8 @@ class DataReport:
             for kind, notes in kinds.items()
             for what, note in notes.items()
         ]
+        if self.exports.total:
+            lines.append(f"left out: {self.exports.summary()}")
         if self.unused_fields:
             counts = (f"{path} ({note.count:,})" for path, note in self.unused_fields.items())
             lines.append(f"left out: nested fields, with their number of rows: {', '.join(counts)}")

@@ -23,7 +23,6 @@ _METADATA = re.compile(
 _DESCRIPTION = re.compile(
     r"(read ?me|meta(data)?|manifest|settings|config|about|info|notes|legend)(\..*)?"
 )
-_BESIDE_CHATGPT = {"chat.html", "model_comparisons.json", "message_feedback.json"}
 TABLE_ENDINGS = {".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".arrow", ".zip"}
 IMAGE_ENDINGS = {
     *(".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".bmp", ".gif"),
@@ -64,8 +63,6 @@ def metadata_names(names: Iterable[str]) -> dict[str, str]:
     """
     names = set(names)
     found = {name for name in names if _METADATA.fullmatch(name.lower())}
-    if any(re.fullmatch(r"conversations(-\d+)?\.json", name) for name in names):
-        found |= names & _BESIDE_CHATGPT
     endings = {ending for name in names - found for ending in PurePath(name.lower()).suffixes}
     if ".md" in endings and not endings & TABLE_ENDINGS:
         found = {name for name in found if not name.lower().startswith("readme")}

@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import PurePath, PurePosixPath
 from typing import IO, Any, cast
 
+from p2pdiloco.data.chat.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, private_in_archive
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
 from p2pdiloco.errors import UserError
@@ -185,6 +186,26 @@ def members(file: IO[bytes], kind: str, place: str, size: UnpackedSize) -> Itera
         raise damaged(place, error) from error
 
 
+def member_start(file: IO[bytes], kind: str, name: str, place: str, size: int) -> bytes:
+    """Returns the first bytes of a file in an archive that `members` has accepted, if it has it."""
+    try:
+        if kind == "zip":
+            with zipfile.ZipFile(file) as zipped:
+                return _start_of(zipped.open(name), size)
+        file.seek(0)
+        with tarfile.open(fileobj=file, mode="r:") as archive:
+            return _start_of(archive.extractfile(name), size)
+    except KeyError:
+        return b""
+    except _DAMAGE as error:
+        raise damaged(place, error) from error
+
+
+def _start_of(member: IO[bytes] | None, size: int) -> bytes:
+    with member or io.BytesIO() as content:
+        return content.read(size)
+
+
 def damaged(place: str, error: Exception) -> UserError:
     return UserError(
         f"{place}: cannot be read ({str(error)[:200].strip()}); "
@@ -256,7 +277,7 @@ def _excluded(names: list[str], open_file: Callable[[str], IO[bytes] | None]) ->
     paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
     peer_folders = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
     metadata = exclusions.metadata_names(path.name for path in paths.values())
-    causes = {}
+    causes: dict[str, str] = {}
     for name, path in paths.items():
         if any(exclusions.is_hidden(part) for part in path.parts if part != ".."):
             causes[name] = exclusions.HIDDEN
@@ -267,6 +288,11 @@ def _excluded(names: list[str], open_file: Callable[[str], IO[bytes] | None]) ->
             if cause:
                 causes[name] = cause
     causes |= dict.fromkeys(_private_names(paths, causes, open_file), PRIVATE)
+    name_by_path = {path: name for name, path in paths.items()}
+    beside = beside_conversations(
+        name_by_path, lambda path, size: _start_of(open_file(name_by_path[path]), size)
+    )
+    causes |= {name: BESIDE_CONVERSATIONS for name, path in paths.items() if path in beside}
     return causes | _by_product_causes(paths, causes)
 
 
@@ -279,10 +305,9 @@ def _private_names(
     secrets."""
     ignore_files = {}
     for name, path in paths.items():
-        file = open_file(name) if path.name == IGNORE_FILE else None
-        if file:
-            with file:
-                ignore_files["/" / path] = file.read(CHUNK_BYTES).decode("utf-8-sig", "replace")
+        if path.name == IGNORE_FILE:
+            rules = _start_of(open_file(name), CHUNK_BYTES)
+            ignore_files["/" / path] = rules.decode("utf-8-sig", "replace")
     remaining = {name: "/" / path for name, path in paths.items() if name not in skipped}
     private = private_in_archive(remaining.values(), ignore_files)
     return [name for name, path in remaining.items() if path in private]

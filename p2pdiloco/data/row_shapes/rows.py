@@ -34,7 +34,6 @@ from p2pdiloco.data.chat.conversations import (
     read_conversation,
     with_other_answer,
 )
-from p2pdiloco.data.chat.exports import read_export
 from p2pdiloco.data.chat.null_fields import without_filled_nulls
 from p2pdiloco.data.column_names import (
     CHOSEN,
@@ -504,11 +503,6 @@ class RowConverter:
             return {self._shapes.text: row}
         if not isinstance(row, dict):
             raise RowError("a row must be an object, a string or a list of messages")
-        export = None if self._shapes.named else read_export(row)
-        if export:
-            self._report.note(export.remarks, origin)
-            self._report.note_unused(lost_fields(row, export.messages), origin)
-            return {self._shapes.messages: export.messages}
         cells = {column_name(name): value for name, value in row.items()}
         if len(cells) < len(row):
             raise RowError("two columns have names that differ only in letter case or blanks")

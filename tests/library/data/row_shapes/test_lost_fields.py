@@ -131,7 +131,9 @@ def test_a_text_planted_anywhere_in_any_format_is_seen_or_reported(
         for changed in with_planted_text(row) if seen_before else ():
             seen, told = read(tmp_path, changed, f"a.{ending}")
             is_refused = not seen
-            assert is_refused or PLANTED in seen or told != told_before, changed
+            # Of an export, only the dialogue is read, and one line stands for all the rest.
+            is_told = told != told_before or "of exported chats" in told
+            assert is_refused or PLANTED in seen or is_told, changed
     assert num_readable > 0.6 * len(rows)
 
 
