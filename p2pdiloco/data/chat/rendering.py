@@ -48,6 +48,8 @@ NO_REASONING = "the chat template leaves out the reasoning of an answer"
 
 THINKING_IS_OFF = Omission("reasoning, because no row that is trained on has any")
 
+_OPENING = Omission("the messages before a chat's first question, which its template refuses")
+
 _STEM = "7305918264"
 """The start and end of every marker. Markers are digits, which neither escaping nor a change of
 case alters."""
@@ -128,6 +130,26 @@ def is_empty(message: Message) -> bool:
     return not _content(message).strip() and not _calls(message)
 
 
+def from_first_question(chat: Conversation) -> Conversation:
+    """Returns the chat with only system messages before its first question.
+
+    The same object is returned if it has nothing else there, or has no question.
+    """
+    roles = [message["role"] for message in chat.messages]
+    first = roles.index("user") if "user" in roles else 0
+    kept = [index for index, role in enumerate(roles) if index >= first or role == "system"]
+    if len(kept) == len(roles):
+        return chat
+    shift = len(roles) - len(kept)
+    return replace(
+        chat,
+        messages=[chat.messages[index] for index in kept],
+        context_turns=frozenset(i - shift for i in chat.context_turns if i >= first),
+        context_parts={i - shift: parts for i, parts in chat.context_parts.items() if i >= first},
+        marked_turns=frozenset(i - shift for i in chat.marked_turns if i >= first),
+    )
+
+
 class ChatTemplate:
     """Renders chats with a tokenizer's template or named templates, and finds the answers."""
 
@@ -156,17 +178,18 @@ class ChatTemplate:
     def render(self, conversation: Conversation) -> RenderedChat:
         """Renders a chat. Raises UnusableChatError if the template refuses it or omits a part.
 
-        A chat with tool calls that fails gets a second attempt, with the calls in OpenAI's form.
+        A chat that the assistant opens gets a second attempt, from its first question.
         """
         conversation = self._with_reasoning_in_place(conversation)
         try:
-            return self._locate(conversation)
+            return self._with_calls_in_any_form(conversation)
         except UnusableChatError:
-            if any(map(_calls, conversation.messages)):
-                with suppress(UnusableChatError):
-                    messages = list(map(_in_openai_form, conversation.messages))
-                    return self._locate(replace(conversation, messages=messages))
-            raise
+            asked = from_first_question(conversation)
+            if asked is conversation:
+                raise
+        chat = self._with_calls_in_any_form(asked)
+        self._report.note([_OPENING], conversation.origin)
+        return chat
 
     def render_whole(self, conversation: Conversation) -> RenderedChat:
         """Renders a chat that is learnt as one text, which must then show its system messages."""
@@ -277,6 +300,17 @@ class ChatTemplate:
             what = "a think block that is unclosed, or not first in its answer, stays in the text"
             self._report.warn(what, conversation.origin)
         return replace(conversation, messages=messages)
+
+    def _with_calls_in_any_form(self, conversation: Conversation) -> RenderedChat:
+        """Renders a chat. If one with tool calls fails, they are tried in OpenAI's form."""
+        try:
+            return self._locate(conversation)
+        except UnusableChatError:
+            if any(map(_calls, conversation.messages)):
+                with suppress(UnusableChatError):
+                    messages = list(map(_in_openai_form, conversation.messages))
+                    return self._locate(replace(conversation, messages=messages))
+            raise
 
     def _locate(self, conversation: Conversation) -> RenderedChat:
         """Renders the chat with and without markers, and checks that nothing is left out."""

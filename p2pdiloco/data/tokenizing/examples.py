@@ -32,6 +32,7 @@ from p2pdiloco.data.chat.rendering import (
     LeftOutChatError,
     RenderedChat,
     UnusableChatError,
+    from_first_question,
 )
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.classes import count_answer
@@ -254,12 +255,19 @@ class ChatEncoder:
                 self._report.warn(_CHOSEN_ONLY, record.origin)
             if isinstance(record, Conversation):
                 try:
-                    yield record, self._template.render(self._shortened(record))
+                    yield self._with_rendering(record)
                 except UnusableChatError as error:
                     self._skip(error, record)
             else:
                 cause = 'plain text in a chat task (task = "text" learns text and conversations)'
                 self._skip(LeftOutChatError(cause), record)
+
+    def _with_rendering(self, whole: Conversation) -> tuple[Conversation, RenderedChat]:
+        """Returns the chat without an opening that the template refuses, and its rendering."""
+        start = self._shortened(whole)
+        chat = self._template.render(start)
+        lacks_opening = len(chat.conversation.messages) < len(start.messages)
+        return from_first_question(whole) if lacks_opening else whole, chat
 
     def _shortened(self, whole: Conversation) -> Conversation:
         return shortened(whole, self._num_tokens_needed, self._character_limits[-1])

@@ -130,6 +130,32 @@ def test_an_answer_with_another_prompt_gets_a_sequence_of_its_own(case: str) -> 
     assert {tokenizer.decode(each.tokens[~each.is_target]) for each in sequences} == prompts
 
 
+USER_FIRST = (
+    "{{ raise_exception('no') if (messages | rejectattr('role', 'eq', 'system') | first).role "
+    "!= 'user' }}" + chatml()
+)
+
+
+@pytest.mark.parametrize("template", [USER_FIRST, chatml("{{ m.content if m.content[0] != 'H' }}")])
+@pytest.mark.parametrize("system", [[], [SYSTEM]])
+@pytest.mark.parametrize("length", [60, 1000])
+def test_a_chat_whose_opening_is_refused_is_learnt_from_its_first_question(
+    template: str, system: list[Message], length: int
+) -> None:
+    tokenizer = small_tokenizer(template)
+    data = DataSpec(sequence_length=length, long_rows="split")
+    greeting: Message = {"role": "assistant", "content": "Hello. " * 9}
+    results = []
+    for opening in (system, [*system, greeting, greeting]):
+        chat = Conversation(opening + TWO * 4, "", context_turns=frozenset({len(opening) + 1}))
+        report = DataReport()
+        examples = to_examples(iter([chat]), data, "chat", tokenizer, report)[1]
+        results.append([(each.tokens.tolist(), each.is_target.tolist()) for each in examples])
+    assert results[0] == results[1]
+    assert not report.problems()
+    assert [note.count for note in report.left_out.values()] == [1]
+
+
 def test_a_space_that_the_tokenizer_prepends_belongs_to_the_answer() -> None:
     tokenizer = small_tokenizer(each("<go>{{ m.content }}<end>\n"), leading_space=True)
     assert learnt(tokenizer, Conversation(TWO, ""))[0] == [" A<end>", " B<end>"]
