@@ -39,7 +39,7 @@ from p2pdiloco.data.formats.csv_layout import (
 )
 from p2pdiloco.data.formats.csv_rows import csv_rows
 from p2pdiloco.data.formats.decoding import TextDecoder, check_encoding
-from p2pdiloco.data.formats.excerpts import Quota, excerpt
+from p2pdiloco.data.formats.excerpts import Quota, excerpt, sampled_rows
 from p2pdiloco.data.formats.json_rows import JsonRows, json_format
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.formats.sheets import sheets
@@ -367,7 +367,8 @@ class FileReader(ABC, Generic[R]):
         json_kind = json_format(head, ending)
         if json_kind:
             parser = JsonRows(self._shapes, self._report, place)
-            rows = parser.from_values(chunks) if json_kind == "JSON" else parser.from_lines(chunks)
+            parse = parser.from_values if json_kind == "JSON" else parser.from_lines
+            rows = self._rows(parse, chunks)
             if not self._shapes.has_header:
                 rows = map(_by_position, rows)
             return self._from_rows(rows, place, f"{json_kind} {how}")
@@ -378,8 +379,16 @@ class FileReader(ABC, Generic[R]):
         self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
     ) -> Iterator[R]:
         kind = "TSV" if layout.delimiter == "\t" else "CSV"
-        rows = csv_rows(chunks, layout, self._shapes, self._report, place)
+        rows = self._rows(
+            lambda text: csv_rows(text, layout, self._shapes, self._report, place), chunks
+        )
         return self._from_rows(rows, place, f"{kind} {how}")
+
+    def _rows(
+        self, parse: Callable[[Iterable[str]], Iterable[Row]], chunks: Iterable[str]
+    ) -> Iterable[Row]:
+        """Returns all rows that `parse` finds, or a sample of them if the file has a quota."""
+        return sampled_rows(parse, chunks, self._quota) if self._quota else parse(chunks)
 
     def _from_likely_table(
         self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str

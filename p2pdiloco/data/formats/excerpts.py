@@ -1,39 +1,34 @@
-"""Takes rows from all over a large text file, without parsing what lies between them.
+"""Takes a sample of a large text file's rows, in bounded time and memory.
 
-The file is read in evenly spaced windows, and the whole rows in those make a smaller file of the
-same format. Latin-1 stands in for any encoding that extends ASCII, since it keeps all bytes.
+Only the reader's parsers tell where a row begins. A file with one row in each line is first cut
+down to lines from all over it. Any other file is parsed from its start, as far as its quota allows.
 """
 
+import csv
 import io
-import json
-import re
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import count
 
+from p2pdiloco.data.cells import Row, json_size
+from p2pdiloco.data.formats.csv_layout import table_delimiter
+from p2pdiloco.data.formats.json_rows import json_format
 from p2pdiloco.data.formats.reservoir import evenly_spaced, reservoir
-from p2pdiloco.data.limits import ROW_CHARACTERS_MAX
+from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX
+from p2pdiloco.errors import UserError
 
 NUM_WINDOWS = 128
 WINDOW_BYTES = 1 << 17
 """The places at which the data is read, and their size. Any hundredth of the data includes one."""
 
-WINDOW_BYTES_MAX = 1 << 20
-"""The size to which a window of JSON may grow. It then holds any chat of 128,000 tokens."""
-
 WINDOWS_MIN = 3
 """Even one of very many files is read at its start, its middle and its end."""
 
 EXCERPT_ROWS = 10_000
-"""The most rows in the excerpts of all files, which take a fraction of a second to parse."""
+"""The most rows in the samples of all files."""
 
+PARSED_ROWS_MAX = 500_000
 SKIPPED_BYTES_MAX = 1 << 28
-"""The most bytes that are unpacked to get past them. That takes gzip about two seconds."""
-
-_ARRAY_START = re.compile(r'[\xef\xbb\xbf\s]*(\{[^\[\]{}]*"data"\s*:\s*)?\[\s*(?=\{)')
-_NEXT_OBJECT = re.compile(r',\s*(?=\{\s*")')
-_DECODER = json.JSONDecoder(strict=False)
+"""The most rows and bytes that are parsed or unpacked to draw those from, which takes seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,152 +55,92 @@ class Quota:
         return max(num_bytes, num_rows * NUM_WINDOWS * WINDOW_BYTES / EXCERPT_ROWS)
 
 
-def excerpt(stream: io.BufferedReader, ending: str, quota: Quota) -> bytes | None:
-    """Returns the first row and a sample of the others.
+def sampled_rows(
+    parse: Callable[[Iterable[str]], Iterable[Row]], chunks: Iterable[str], quota: Quota
+) -> Iterator[Row]:
+    """Yields the first row that `parse` finds in the chunks of text, and a sample of the others.
 
-    Returns None, and consumes nothing, if the file is small or its rows cannot be told apart.
+    If the parser raises UserError, the sample of the rows before the fault comes first.
     """
-    head = stream.peek().decode("latin-1")
-    syntax = _syntax_of(head, ending) if len(head) >= WINDOW_BYTES else None
-    if syntax is None:
+    num_left = CHUNK_BYTES + quota.num_skipped_bytes
+    faults: list[UserError] = []
+
+    def counted() -> Iterator[str]:
+        nonlocal num_left
+        for chunk in chunks:
+            num_left -= len(chunk)
+            yield chunk
+
+    def parsed() -> Iterator[Row]:
+        try:
+            for number, row in enumerate(parse(counted())):
+                yield row
+                if num_left < 0 or number > quota.share * PARSED_ROWS_MAX:
+                    return
+        except UserError as error:
+            faults.append(error)
+
+    yield from reservoir(parsed(), _with_cost, quota.num_bytes)
+    if faults:
+        raise faults[0]
+
+
+def _with_cost(row: Row) -> tuple[Row, float]:
+    try:
+        return row, Quota.cost(json_size(row[1]))
+    except RecursionError:  # The row is refused later, as nested too deeply.
+        return row, WINDOW_BYTES
+
+
+def excerpt(stream: io.BufferedReader, ending: str, quota: Quota) -> bytes | None:
+    """Returns the first line and a sample of the others, if each line is a row.
+
+    Otherwise, or if the file is small or packed, it returns None and consumes nothing.
+    """
+    head = stream.peek()
+    is_row = _test_of_lines(head, ending) if stream.seekable() else None
+    if is_row is None:
         return None
-    read = _windows_by_seeking if stream.seekable() else _windows_by_skipping
-    windows = (window.decode("latin-1") for window in read(stream, syntax, quota))
-    rows = (row for index, text in enumerate(windows) for row in syntax.rows(text, index == 0))
-    kept = reservoir(rows, lambda row: (row, quota.cost(len(row))), quota.num_bytes)
-    return syntax.joined(kept).encode("latin-1")
+    lines = _lines_in_windows(stream, quota)
+    kept = reservoir(lines, lambda line: (line, quota.cost(len(line))), quota.num_bytes)
+    return b"".join(line + b"\n" for line in filter(is_row, kept))
 
 
-class _Lines:
-    """The syntax of a file that has one row in each line."""
-
-    def window(self, stream: io.BufferedReader, is_first: bool) -> bytes:
-        return stream.read(WINDOW_BYTES) + self.finish_line(stream)
-
-    def finish_line(self, stream: io.BufferedReader) -> bytes:
-        return stream.readline(ROW_CHARACTERS_MAX)
-
-    def rows(self, window: str, is_first: bool) -> list[str]:
-        return [f"{line}\n" for line in window.split("\n") if line]
-
-    def joined(self, rows: list[str]) -> str:
-        return "".join(rows)
-
-
-class _Table(_Lines):
-    """The syntax of a table, whose quoted cells may have several lines."""
-
-    def __init__(self, header: str) -> None:
-        delimiter = max(",;\t|", key=header.count)
-        unquoted = r"[^\t\n]*+" if delimiter == "\t" else rf'[^"\n{delimiter}]*+'
-        cell = rf'(?>"(?:[^"]++|"")*+"|{unquoted})'
-        num_delimiters = re.sub('"[^"]*"', "", header).count(delimiter)
-        self._row = re.compile(rf"(?m)^{cell}(?:[{delimiter}]{cell}){{{num_delimiters}}}\r?\n")
-
-    def rows(self, window: str, is_first: bool) -> list[str]:
-        """Returns one unbroken run of rows. A line within a cell can look like a row by chance."""
-        runs: list[list[str]] = [[]]
-        end = 0
-        for row in self._row.finditer(window):
-            if row.start() > end:
-                runs.append([])
-            runs[-1].append(row[0])
-            end = row.end()
-        return runs[0] if is_first else max(runs, key=lambda run: sum(map(len, run)))
-
-
-class _Array(_Lines):
-    """The syntax of a JSON array. Unlike a nested object, a row has most keys of the first row."""
-
-    def __init__(self, head: str, opening: str) -> None:
-        first, _ = _DECODER.raw_decode(head, len(opening))
-        self._opening = opening
-        self._keys = set(first)
-
-    def window(self, stream: io.BufferedReader, is_first: bool) -> bytes:
-        """Reads on until the window has a whole row, so that long chats are sampled too."""
-        window = stream.read(WINDOW_BYTES)
-        while len(window) < WINDOW_BYTES_MAX and stream.peek():
-            if self.rows(window.decode("latin-1"), is_first):
-                break
-            window += stream.read(len(window))
-        return window
-
-    def finish_line(self, stream: io.BufferedReader) -> bytes:
-        return b""  # The whole file may be one line.
-
-    def rows(self, window: str, is_first: bool) -> list[str]:
-        if is_first:
-            window = "," + window.removeprefix(self._opening)
-        rows: list[str] = []
-        end = 0
-        with suppress(ValueError, RecursionError):  # The window ends within an object.
-            while comma := _NEXT_OBJECT.search(window, end):
-                value, end = _DECODER.raw_decode(window, comma.end())
-                if rows or 2 * len(self._keys.intersection(value)) > len(self._keys):
-                    rows.append(window[comma.end() : end])
-                if rows and not _NEXT_OBJECT.match(window, end):
-                    break
-        return rows
-
-    def joined(self, rows: list[str]) -> str:
-        closing = "]}" if "{" in self._opening else "]"
-        return self._opening + ",".join(rows) + closing
-
-
-def _syntax_of(head: str, ending: str) -> _Lines | None:
-    if "\0" in head:  # UTF-16 does not extend ASCII.
+def _test_of_lines(head: bytes, ending: str) -> Callable[[bytes], bool] | None:
+    """Returns a test of whether a line is a row, if the file is large and begins with such."""
+    lines = [line for line in head.split(b"\n")[:-1] if line.strip()]
+    # UTF-16 has NUL bytes, and cannot be cut at the byte of a line end.
+    if len(head) < WINDOW_BYTES or len(lines) < 2 or b"\0" in head:
         return None
-    lines = head.split("\n")[:-1]
-    if ending in (".csv", ".tsv") and lines:
-        table = _Table(lines[0])
-        return table if 2 * len(table.joined(table.rows(head, True))) > len(head) else None
-    if ending not in (".json", ".jsonl", ".ndjson"):
+    text = head.decode("utf-8-sig", "replace")
+    if ending in (".json", ".jsonl", ".ndjson"):
+        return bool if json_format(text, ending) == "JSON Lines" else None
+    delimiter = table_delimiter(text) if ending in (".csv", ".tsv") else None
+    if delimiter is None:
         return None
-    are_whole = all(line.rstrip().endswith(("}", "]")) for line in lines if line.strip())
-    if lines and are_whole:
-        return _Lines()
-    opening = _ARRAY_START.match(head)
-    if opening is None:
-        return None if lines or ending == ".json" else _Lines()
-    with suppress(ValueError, RecursionError):
-        return _Array(head, opening[0])
-    return None
+    width = _num_cells(lines[0], delimiter)
+
+    def is_row(line: bytes) -> bool:
+        return _num_cells(line, delimiter) == width
+
+    return is_row if width and all(map(is_row, lines)) else None
 
 
-def _windows_by_seeking(stream: io.BufferedReader, syntax: _Lines, quota: Quota) -> Iterator[bytes]:
+def _num_cells(line: bytes, delimiter: str) -> int:
+    """Returns the number of cells in a line of a table, or 0 if it leaves a quote open."""
+    text = line.decode("utf-8-sig", "replace")
+    try:
+        return len(next(csv.reader([text], delimiter=delimiter, strict=True)))
+    except csv.Error:
+        return 0
+
+
+def _lines_in_windows(stream: io.BufferedReader, quota: Quota) -> Iterator[bytes]:
     last_start = max(0, stream.seek(0, io.SEEK_END) - WINDOW_BYTES)
     stream.seek(0)
     for start in evenly_spaced(last_start + 1, quota.num_windows):
         if start > stream.tell():
             stream.seek(start)
-            syntax.finish_line(stream)
-        yield syntax.window(stream, is_first=start == 0)
-
-
-def _windows_by_skipping(
-    stream: io.BufferedReader, syntax: _Lines, quota: Quota
-) -> Iterator[bytes]:
-    """Reads a stream of unknown size, and drops every other window whenever there are too many."""
-    kept: list[bytes] = []
-    last = b""
-    stride = 1
-    num_left = quota.num_skipped_bytes
-    for index in count():
-        is_kept = index % stride == 0
-        if is_kept:
-            window = syntax.window(stream, is_first=index == 0)
-        else:
-            window = stream.read(WINDOW_BYTES) + syntax.finish_line(stream)
-        if not window or num_left < 0:
-            break
-        num_left -= len(window)
-        last = window
-        if is_kept:
-            kept.append(window)
-        if len(kept) > WINDOWS_MIN and sum(map(len, kept)) > quota.num_bytes:
-            kept = kept[::2]
-            stride *= 2
-    yield from kept
-    if last is not kept[-1]:
-        yield last
+            stream.readline(ROW_CHARACTERS_MAX)
+        window = stream.read(WINDOW_BYTES) + stream.readline(ROW_CHARACTERS_MAX)
+        yield from filter(bytes.strip, window.split(b"\n"))

@@ -3,6 +3,7 @@
 import gzip
 import json
 import zipfile
+from itertools import chain, repeat
 from pathlib import Path
 
 import pyarrow.csv
@@ -10,13 +11,16 @@ import pyarrow.parquet
 import pytest
 
 from p2pdiloco.data.formats import excerpts
+from p2pdiloco.data.formats.json_rows import JsonRows
 from p2pdiloco.data.image_chat.detection import find_pictures
 from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.sources import as_sample
 from p2pdiloco.data.tables import file_sample
 from p2pdiloco.data.tables.columns import choose_columns
 from p2pdiloco.data.tables.survey import DataSurvey
+from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
 
@@ -40,7 +44,7 @@ def write(path: Path, rows: list[dict[str, str]]) -> None:
         case "a.arrow":
             with pyarrow.ipc.new_stream(str(path), table.schema) as writer:
                 writer.write_table(table, 1000)
-        case "a.csv":
+        case "a.csv" | "lines.csv":
             pyarrow.csv.write_csv(table, path)
         case "a.json":
             path.write_text(json.dumps([{**row, "notes": [{"text": ""}] * 2} for row in rows]))
@@ -57,12 +61,13 @@ def write(path: Path, rows: list[dict[str, str]]) -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        *("a.jsonl", "a.jsonl.gz", "a.csv", "a.json", "wrapped.json", "a.zip"),
+        *("a.jsonl", "a.jsonl.gz", "a.csv", "lines.csv", "a.json", "wrapped.json", "a.zip"),
         *("a.parquet", "groups.parquet", "a.arrow"),
     ],
 )
 def test_a_sorted_file_shows_all_its_classes(tmp_path: Path, name: str) -> None:
     text = 'Ticket {}\nHello, caf\u00e9\n"Now", please.' + " It is urgent." * 15
+    text = text.replace("\n", " ") if name == "lines.csv" else text
     labels = {text.format(number): "abcde"[number // 3000] for number in range(15_000)}
     write(tmp_path / name, [{"text": key, "team": label} for key, label in labels.items()])
     survey = survey_of(tmp_path)
@@ -73,6 +78,39 @@ def test_a_sorted_file_shows_all_its_classes(tmp_path: Path, name: str) -> None:
     records = list(read_sources(as_sample(survey.all_sources), survey.data, DataReport()))
     assert len(records) <= 1000
     assert {labels[str(getattr(record, "text", ""))] for _, record in records} == set("abcde")
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "lines.csv"])
+def test_lines_are_sampled_beyond_what_can_be_parsed(
+    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(excerpts, "PARSED_ROWS_MAX", 1000)
+    rows = [{"text": "My card, " * 9, "team": "abc"[number // 2000]} for number in range(6000)]
+    write(tmp_path / name, rows)
+    assert {row["team"] for row in survey_of(tmp_path).table().rows} == set("abc")
+
+
+@pytest.mark.parametrize("indent", [None, 1])
+def test_nested_objects_are_never_taken_for_rows(tmp_path: Path, indent: int | None) -> None:
+    note = {"id": "inner", "text": "The tide turns. " * 20}
+    rows = [{"id": "outer", "text": "Notes", "notes": [note] * 40}] * 60
+    (tmp_path / "a.json").write_text(json.dumps(rows, indent=indent))
+    assert {row["id"] for row in survey_of(tmp_path).table().rows} == {"outer"}
+
+
+@pytest.mark.parametrize("depth", [900, 100_000])
+@pytest.mark.parametrize("form", ["[{0},{1}]", "{0}\n{1}\n"])
+def test_a_deep_row_spares_the_sample_before_it(tmp_path: Path, depth: int, form: str) -> None:
+    row = {"text": "My card", "team": "cards"}
+    (tmp_path / "a.json").write_text(form.format(json.dumps(row), "[" * depth + "]" * depth))
+    assert survey_of(tmp_path).with_columns(["team"]).rows == [row]
+
+
+def test_an_endless_row_is_refused_once_it_is_too_long() -> None:
+    parser = JsonRows(Shapes(DataSpec()), DataReport(), "a.json")
+    chunks = chain(['[{"text": "'], repeat("a" * 100_000))
+    with pytest.raises(UserError, match="a row has more than"):
+        list(excerpts.sampled_rows(parser.from_values, chunks, excerpts.Quota(1)))
 
 
 def test_each_of_many_files_is_sampled(tmp_path: Path) -> None:
