@@ -6,7 +6,7 @@ from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
-from p2pdiloco.data.chat.export_files import BESIDE_CONVERSATIONS, beside_conversations
+from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped

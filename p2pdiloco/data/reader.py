@@ -25,9 +25,9 @@ from typing import IO, Generic, TypeVar
 
 from p2pdiloco.data.cells import Row, column_name, json_size
 from p2pdiloco.data.chat.conversations import holds_messages
-from p2pdiloco.data.chat.export_files import RATINGS_FILE, conversion_advice, rejected_ids
 from p2pdiloco.data.chat.exports import with_exports_read
 from p2pdiloco.data.checks.split_doubts import FILE
+from p2pdiloco.data.export_files import RATINGS_FILE, conversion_advice, rejected_ids
 from p2pdiloco.data.formats import unpacking
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
 from p2pdiloco.data.formats.csv_layout import (

@@ -17,7 +17,7 @@ from typing import Any
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row
-from p2pdiloco.data.chat.export_files import is_rated_down
+from p2pdiloco.data.export_files import is_rated_down
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import ExportedAnswers
 

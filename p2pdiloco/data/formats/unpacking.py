@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import PurePath, PurePosixPath
 from typing import IO, Any, cast
 
-from p2pdiloco.data.chat.export_files import BESIDE_CONVERSATIONS, beside_conversations
+from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, private_in_archive
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
 from p2pdiloco.errors import UserError

@@ -17,9 +17,9 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, check_value, column_name, json_size
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
-from p2pdiloco.data.chat.export_files import conversion_advice
 from p2pdiloco.data.chat.exports import is_export
 from p2pdiloco.data.column_names import CHOSEN
+from p2pdiloco.data.export_files import conversion_advice
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import reservoir, until_full
 from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError

@@ -1,6 +1,6 @@
 """Recognizes the files that chat apps export.
 
-`exports.py` reads the conversations of assistants such as ChatGPT, which have clear roles. Exports
+`chat/exports.py` reads those of assistants such as ChatGPT, which have clear roles. Exports
 of messengers and some others are only recognized, so that the user can be told to convert them.
 """
 
