@@ -251,6 +251,12 @@ class ChatTemplate:
             start = _align(chat, self._prompt(chat.marked[:index], tools))
         return self._turn(chat, index, start, delimiters)
 
+    def ending(self) -> str:
+        """Returns the text that ends a last answer, or "" if the template cannot render one."""
+        with suppress(UserError):
+            return self._delimiters(None).ending
+        return ""
+
     def end_ids(self) -> list[int]:
         """Returns the tokens with which the template ends a last answer or tool call."""
         endings = []

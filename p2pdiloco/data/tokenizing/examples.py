@@ -11,17 +11,14 @@ batches. What it skips or cuts off is noted in the `DataReport`.
 
 import json
 import re
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate, chain, pairwise, repeat
-from operator import itemgetter
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from tokenizers import Encoding
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.long_chats import shortened
@@ -35,6 +32,7 @@ from p2pdiloco.data.chat.rendering import (
     from_first_question,
 )
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
+from p2pdiloco.data.chat.turn_tokenizer import TokenizedText, TurnTokenizer
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.records import (
     ChatPiece,
@@ -182,7 +180,7 @@ class TokenizedSequence:
     """A sequence with its tokens. Of a long one, only somewhat more than the length are made."""
 
     sequence: ChatSequence
-    encoding: Encoding
+    encoding: TokenizedText
 
 
 class ChatEncoder:
@@ -199,6 +197,7 @@ class ChatEncoder:
             )
         self._data = data
         self._tokenizer = tokenizer
+        self._turns = TurnTokenizer(tokenizer, self._template.ending())
         self._report = report
         self._unknown = UnknownTokens(tokenizer)
         self._space_stripping_ids = {
@@ -217,12 +216,10 @@ class ChatEncoder:
 
     def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
         for batch in _batches(self._rendered(pieces), lambda pair: len(pair[1].text)):
-            encodings = self._encode([chat.text for _, chat in batch], self._character_limits[0])
+            encodings = self._long_enough([chat.text for _, chat in batch])
             for (whole, chat), encoding in zip(batch, encodings, strict=True):
                 try:
-                    examples = self._examples_of(
-                        whole, chat, self._long_enough(chat.text, encoding)
-                    )
+                    examples = self._examples_of(whole, chat, encoding)
                 except UnusableChatError as error:
                     self._skip(error, whole)
                     continue
@@ -230,22 +227,16 @@ class ChatEncoder:
                     # The later pieces of a chat follow its first one in any case.
                     follows = isinstance(example, ChatPiece) and example.opening is None
                     yield example if follows else with_group_keys(example, whole)
-            del encodings  # Encodings are large, so two batches of them must not coexist.
         self._unknown.require_mostly_known()
 
-    def _encode(self, texts: list[str], cut: int) -> list[Encoding]:
-        """Tokenizes the first `cut` characters of each text."""
-        starts = [text[:cut] for text in texts]
-        return list(self._tokenizer(starts, add_special_tokens=False, verbose=False).encodings)
-
-    def _long_enough(self, text: str, encoding: Encoding | None = None) -> Encoding:
-        """Returns the encoding of a text's start, or a longer one if that fills no sequence."""
-        if encoding is None:
-            [encoding] = self._encode([text], self._character_limits[0])
-        for cut, longer in pairwise(self._character_limits):
-            if len(text) > cut and len(encoding) < self._num_tokens_needed:
-                [encoding] = self._encode([text], longer)
-        return encoding
+    def _long_enough(self, texts: list[str]) -> list[TokenizedText]:
+        """Tokenizes the start of each text, and more of it if that fills no sequence."""
+        encodings = self._turns.encode([text[: self._character_limits[0]] for text in texts])
+        for index, text in enumerate(texts):
+            for cut, longer in pairwise(self._character_limits):
+                if len(text) > cut and len(encodings[index]) < self._num_tokens_needed:
+                    [encodings[index]] = self._turns.encode([text[:longer]])
+        return encodings
 
     def _rendered(self, records: Iterable[Record]) -> Iterator[tuple[Conversation, RenderedChat]]:
         """Yields each conversation with its rendering, and reports the unusable records."""
@@ -272,7 +263,7 @@ class ChatEncoder:
     def _shortened(self, whole: Conversation) -> Conversation:
         return shortened(whole, self._num_tokens_needed, self._character_limits[-1])
 
-    def _is_long(self, text: str, encoding: Encoding) -> bool:
+    def _is_long(self, text: str, encoding: TokenizedText) -> bool:
         has_more_tokens = len(encoding) > self._data.sequence_length
         return has_more_tokens or len(text) > self._character_limits[-1]
 
@@ -283,7 +274,7 @@ class ChatEncoder:
             report_unusable(error, record, self._report)
 
     def _examples_of(
-        self, whole: Conversation, chat: RenderedChat, encoding: Encoding
+        self, whole: Conversation, chat: RenderedChat, encoding: TokenizedText
     ) -> Sequence[Example]:
         """Returns a chat's examples, cut to the sequence length, or raises UnusableChatError.
 
@@ -292,27 +283,26 @@ class ChatEncoder:
         return self._truncated(chat, encoding, self._sequences_within_length(chat, encoding))
 
     def _sequences_within_length(
-        self, chat: RenderedChat, encoding: Encoding
+        self, chat: RenderedChat, encoding: TokenizedText
     ) -> list[TokenizedSequence]:
         """Returns the chat's sequences, perhaps without the answers that begin too late."""
         length = self._data.sequence_length
-        end = encoding.offsets[length][1] if len(encoding) > length else None
+        end = encoding.end_of(length) if len(encoding) > length else None
         return self._sequences(chat, encoding, end)
 
     def _sequences(
-        self, chat: RenderedChat, encoding: Encoding | None = None, end: int | None = None
+        self, chat: RenderedChat, encoding: TokenizedText | None = None, end: int | None = None
     ) -> list[TokenizedSequence]:
         """Returns the chat's sequences with their tokens. `encoding` is that of its text."""
-        tokenized = []
-        for written in self._sequencer.sequences(chat, end):
-            sequence = self._as_read(written, chat.conversation)
-            known = encoding if sequence.text == chat.text else None
-            own = self._long_enough(sequence.text) if known is None else known
-            tokenized.append(TokenizedSequence(sequence, own))
-        return tokenized
+        written = self._sequencer.sequences(chat, end)
+        sequences = [self._as_read(each, chat.conversation) for each in written]
+        texts = [each.text for each in sequences]
+        if encoding is not None and texts == [chat.text]:
+            return [TokenizedSequence(sequences[0], encoding)]
+        return list(map(TokenizedSequence, sequences, self._long_enough(texts)))
 
     def _truncated(
-        self, chat: RenderedChat, encoding: Encoding, sequences: list[TokenizedSequence]
+        self, chat: RenderedChat, encoding: TokenizedText, sequences: list[TokenizedSequence]
     ) -> list[Example]:
         """Cuts each sequence to the length, and returns those that keep a target.
 
@@ -347,17 +337,17 @@ class ChatEncoder:
         count_answer(chat.conversation, self._report.answers)
         return examples
 
-    def _note_truncation(self, text: str, encoding: Encoding, size: int, origin: str) -> None:
+    def _note_truncation(self, text: str, encoding: TokenizedText, size: int, origin: str) -> None:
         """Warns that a text is cut, and counts that share of `size` characters as lost."""
         self._report.warn(f"truncated to {self._limit}", origin)
-        _, num_kept = encoding.offsets[: self._data.sequence_length][-1]
+        num_kept = encoding.end_of(min(len(encoding), self._data.sequence_length) - 1)
         share_lost = 1 - num_kept / len(text)
         self._report.num_characters_lost += round(share_lost * size)
 
-    def _count_unknown(self, example: Example, ids: list[int], origin: str) -> None:
+    def _count_unknown(self, example: Example, ids: npt.NDArray[np.int32], origin: str) -> None:
         # The template's own tokens would dilute the share of unknown ones.
         self._unknown.count(example.tokens[example.is_target][:-1], origin)
-        if self._unknown.id in ids:
+        if self._unknown.id is not None and self._unknown.id in ids:
             self._report.warn(UNKNOWN_TEXT, origin)
 
     @cached_property
@@ -385,23 +375,23 @@ class ChatEncoder:
         The very first token is never a target, since nothing precedes it.
         """
         ids = tokenized.encoding.ids
-        offsets = tokenized.encoding.offsets[:length]
-        is_target = np.zeros(len(offsets), np.bool_)
+        starts, ends = tokenized.encoding.offsets[:length].T
+        is_target = np.zeros(len(starts), np.bool_)
         for start, end in tokenized.sequence.spans:
-            first = bisect_right(offsets, start, key=itemgetter(1))
-            if first == len(offsets):
+            first = int(ends.searchsorted(start, "right"))
+            if first == len(starts):
                 break
-            overlap = tokenized.sequence.text[start : offsets[first][1]]
+            overlap = tokenized.sequence.text[start : ends[first]]
             if ids[first] in self._space_stripping_ids and not overlap.strip():
                 first += 1  # This role token has absorbed the white space that follows it.
-            stop = bisect_left(offsets, end, key=itemgetter(0))
+            stop = starts.searchsorted(end)
             is_target[max(first, 1) : stop] = True
         return is_target
 
 
-def _estimated_tokens(text: str, encoding: Encoding) -> int:
+def _estimated_tokens(text: str, encoding: TokenizedText) -> int:
     """Returns about how many tokens a text has, of which only the start may be tokenized."""
-    num_tokenized = encoding.offsets[-1][1] if len(encoding) else 0
+    num_tokenized = encoding.end_of(-1) if len(encoding) else 0
     return len(encoding) * len(text) // max(1, num_tokenized)
 
 

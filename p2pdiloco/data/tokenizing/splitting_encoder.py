@@ -9,13 +9,18 @@ from dataclasses import replace
 from functools import cached_property
 
 import numpy as np
-from tokenizers import Encoding
 
-from p2pdiloco.data.chat.rendering import LeftOutChatError, RenderedChat, UnusableChatError
+from p2pdiloco.data.chat.rendering import (
+    ChatTemplate,
+    LeftOutChatError,
+    RenderedChat,
+    UnusableChatError,
+)
+from p2pdiloco.data.chat.sequences import ChatSequencer
 from p2pdiloco.data.chat.splitting import ChatSplitter, PlannedPiece
-from p2pdiloco.data.chat.token_count import TokenCounter
+from p2pdiloco.data.chat.turn_tokenizer import TokenizedText
 from p2pdiloco.data.classes import count_answer
-from p2pdiloco.data.records import ChatPiece, Conversation, Example
+from p2pdiloco.data.records import ChatPiece, Conversation, DataReport, Example
 from p2pdiloco.data.tokenizing.examples import ChatEncoder, num_characters
 
 
@@ -29,7 +34,7 @@ class SplittingEncoder(ChatEncoder):
         return super()._shortened(whole)
 
     def _examples_of(
-        self, whole: Conversation, chat: RenderedChat, encoding: Encoding
+        self, whole: Conversation, chat: RenderedChat, encoding: TokenizedText
     ) -> Sequence[Example]:
         may_split = self._data.long_rows == "split"
         is_long = self._is_long(chat.text, encoding) or self._has_too_many_messages(whole)
@@ -131,12 +136,16 @@ class SplittingEncoder(ChatEncoder):
         return LeftOutChatError(f"no answer within {self._limit}")
 
     def _count_tokens(self, piece: Conversation) -> int:
-        """Measures a candidate for a piece. One that the template refuses does not fit."""
+        """Measures a candidate's longest sequence. One that the template refuses does not fit."""
+        template, sequencer = self._unreported
         try:
-            return self._counter.count(piece)
+            sequences = sequencer.sequences(template.render(piece))
         except UnusableChatError:
             return self._data.sequence_length + 1
+        return max(self._turns.count([each.text for each in sequences]))
 
     @cached_property
-    def _counter(self) -> TokenCounter:
-        return TokenCounter(self._tokenizer)
+    def _unreported(self) -> tuple[ChatTemplate, ChatSequencer]:
+        """The template and the sequencer for candidates, whose warnings reach no report."""
+        template = ChatTemplate(self._tokenizer, DataReport())
+        return template, ChatSequencer(template, DataReport())
