@@ -10,6 +10,7 @@ import re
 from enum import Flag, auto
 from functools import lru_cache
 
+from p2pdiloco.data.limits import NAMES_REMEMBERED
 from p2pdiloco.data.marks import mark_meaning
 
 # The columns that the reader takes. Of each kind, it prefers the earlier ones.
@@ -96,7 +97,7 @@ HARMLESS_NAME = re.compile(
 """Matches a row's provenance, and the fields of known formats that mean nothing for training."""
 
 
-@lru_cache(1024)
+@lru_cache(NAMES_REMEMBERED)
 def hints_of(name: str) -> Hint:
     """Returns all that the words of a name suggest. For content, only the last word counts."""
     hints = Hint(0)
@@ -112,6 +113,7 @@ def hints_of(name: str) -> Hint:
     return hints
 
 
+@lru_cache(NAMES_REMEMBERED)
 def is_media(name: str) -> bool:
     return Hint.MEDIA in hints_of(name)
 

@@ -40,27 +40,39 @@ class PrivateFiles:
         self._waivers: dict[Path, Waiver] = {}
 
     def add_root(self, root: Path, walk: Callable[[], Iterable[Path]]) -> None:
-        """Settles the rules for `root`, by trial walks that list its data with this filter."""
+        """Notes where a walk begins. `walk` lists the data there with this filter.
+
+        Trial walks settle which rules are waived, but only once a rule matches something.
+        """
         self._rules.add_root(root)
 
         def walk_with(waiver: Waiver) -> Sequence[PurePath]:
             self._waivers[root] = waiver
             return list(walk())
 
-        self._waivers[root] = _waiver_for(root, Path(os.path.realpath(root)), walk_with)
+        def settle(rule: Rule, path: PurePath, is_folder: bool) -> bool:
+            self._waivers[root] = _waiver_for(root, Path(os.path.realpath(root)), walk_with)
+            return self._waivers[root](rule, path, is_folder)
+
+        self._waivers[root] = settle
 
     def leaves_out(self, path: Path) -> bool:
         """Returns whether a walk must pass over this file or folder. A link is as its target."""
         if path in self._named:
             return False
         is_folder = os.path.isdir(path)
-        names = {path.name, os.path.basename(os.path.realpath(path))}
+        is_alias = os.path.islink(path) or path.name in ("", "..")
+        names = {path.name, os.path.basename(os.path.realpath(path)) if is_alias else path.name}
         if any(is_named_like_secret(name, is_folder=is_folder) for name in names):
             return True
         if is_folder and any(os.path.exists(path / name) for name in _MARKS_AN_ENVIRONMENT):
             return self._rules.excludes(path, no_waiver)
-        waivers = (self._waivers[each] for each in path.parents if each in self._waivers)
-        return self._rules.excludes(path, next(waivers, no_waiver))
+        return self._rules.excludes(path, partial(self._is_waived, path))
+
+    def _is_waived(self, walked: Path, rule: Rule, path: PurePath, is_folder: bool) -> bool:
+        """Asks the waiver of the nearest root above `walked`, which may be a link to `path`."""
+        waivers = (self._waivers[each] for each in walked.parents if each in self._waivers)
+        return next(waivers, no_waiver)(rule, path, is_folder)
 
     def covers(self, path: Path, root: Path) -> bool:
         """Returns whether a walk from `root` would pass over the path, or a folder on the way."""

@@ -15,6 +15,16 @@ PICTURE_BYTES_MAX = 1 << 26
 NESTING_MAX = 64
 """The most levels of lists and objects in a row. The JSON schema of a tool has about ten."""
 
+COLUMNS_MAX = 5000
+"""The most columns in a row. A large survey has about a thousand."""
+
+NAMES_REMEMBERED = 2 * COLUMNS_MAX
+"""The size of a cache of what columns' names mean. With it, a table's names are judged once."""
+
+FILES_MAX = 150_000
+"""The most files in a folder or pattern, not counting pictures, which come one to a file. The IMDB
+reviews, at one to a file, are 100,000."""
+
 TOO_LARGE = f"a row has more than {ROW_CHARACTERS_MAX:,} characters; split it, or save it as text"
 TOO_DEEP = f"a row is nested more than {NESTING_MAX} levels deep"
 ACCEPT_BAD_ROWS = (

@@ -7,6 +7,7 @@ from functools import lru_cache
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import as_stored
+from p2pdiloco.data.limits import NAMES_REMEMBERED
 
 VERDICTS = ("label", "kto_tag", "desirable", "is_desirable", "undesirable")
 """The marks that judge an answer, as in data for KTO."""
@@ -52,7 +53,7 @@ def read_marks(fields: Mapping[str, JsonValue]) -> dict[str, bool]:
     return marks
 
 
-@lru_cache(1024)
+@lru_cache(NAMES_REMEMBERED)
 def mark_meaning(name: str) -> bool | None:
     """Returns the value with which a mark of this name says to learn, or None if it is no mark."""
     letters = re.sub("[-_]", "", name)

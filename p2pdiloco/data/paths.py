@@ -4,10 +4,12 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from operator import attrgetter
 from pathlib import Path, PurePath
 
 from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
+from p2pdiloco.data.limits import FILES_MAX
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
@@ -17,6 +19,9 @@ from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, split_named
 
 FOLDER_DEPTH_MAX = 100
 """The most levels in a folder's path. This is well below what would exhaust the stack."""
+
+_ANY_FILE = ((), ("**",))
+"""The remaining parts of a glob that every file matches."""
 
 _MOSTLY_LEFT_OUT = (
     "the files that are left out as logs or workbooks are larger than all that is read; "
@@ -112,7 +117,8 @@ def _expand(
 ) -> list[Path]:
     """Returns the data files of one path, folder or glob pattern.
 
-    Without the filter `private`, nothing is sifted out. Raises UserError if there are no files.
+    Without the filter `private`, nothing is sifted out. Raises UserError if there are no files, or
+    too many.
     """
     path = locate(pattern, base)
     if path is not None and not path.is_dir():
@@ -123,8 +129,8 @@ def _expand(
     root, parts = (path, ()) if path else _start_of(pattern, base)
 
     def walk(notes: DataReport) -> list[Path]:
-        below = Search(notes, split, private).below(root, parts)
-        found = sorted(set(below)) if parts else list(below)
+        below = Search(notes, split, private).all_below(root, parts)
+        found = sorted(set(below)) if parts else below
         return _data_files_among(found, pattern, notes, sifts=private is not None)
 
     if private:
@@ -205,34 +211,61 @@ class Search:
     def below(self, path: Path, parts: tuple[str, ...]) -> Iterator[Path]:
         """Yields the files below `path` that match the glob's `parts`, or all files without
         `parts`."""
-        if parts == ("**",):
-            parts = ()
+        return filter(self._takes, self._files(path, parts))
+
+    def all_below(self, path: Path, parts: tuple[str, ...]) -> list[Path]:
+        """Is like `below`, but raises UserError for too many files before it looks at any."""
+        files = []
+        num_counted = 0
+        for file in self._files(path, parts):
+            files.append(file)
+            num_counted += file.suffix.lower() not in exclusions.IMAGE_ENDINGS
+            if num_counted > FILES_MAX:
+                raise UserError(
+                    f"{shown(path.joinpath(*parts))}: there are more than {FILES_MAX:,} files, not "
+                    "counting pictures; join them, for example as the rows of JSON Lines"
+                )
+        return list(filter(self._takes, files))
+
+    def _files(self, path: Path, parts: tuple[str, ...]) -> Iterator[Path]:
+        """Yields the matching files from the lists of folders alone, without looking at them."""
         if os.path.isdir(path):
             yield from self._in_folder(path, parts)
-        elif not parts:
-            cause = _why_unusable(path) or _linked_into_peer(path)
-            if cause:
-                self._report.skip(cause, shown(path))
-            else:
-                yield path
+        elif parts in _ANY_FILE:
+            yield path
 
     def _in_folder(self, folder: Path, parts: tuple[str, ...]) -> Iterator[Path]:
-        names = self.names(folder, parts)
+        if parts in _ANY_FILE:
+            parts = ()
+        entries = self._entries(folder, parts)
         part = parts[0] if parts else "*"
-        if part == "**" and names:
-            yield from self.below(folder, parts[1:])
-        has_splits = part in ("*", "**") and "dataset_dict.json" in names
-        for name in names:
+        if part == "**" and entries:
+            yield from self._in_folder(folder, parts[1:])
+        remaining_parts = parts if part == "**" else parts[1:]
+        has_splits = part in ("*", "**") and any(e.name == "dataset_dict.json" for e in entries)
+        for entry in entries:
+            name = entry.name
             if not fnmatchcase(name.lower(), part.lower()):
                 continue
+            path = folder / name
             if exclusions.is_hidden(name) and not part.startswith("."):
-                self._report.skip(exclusions.HIDDEN, shown(folder / name))
+                self._report.skip(exclusions.HIDDEN, shown(path))
             elif has_splits and not self._reads_split(name):
-                self._report.skip(f'not part of data.split "{self._split}"', shown(folder / name))
-            else:
-                remaining_parts = parts if part == "**" else parts[1:]
-                if not self.leaves_out(folder / name, remaining_parts):
-                    yield from self.below(folder / name, remaining_parts)
+                self._report.skip(f'not part of data.split "{self._split}"', shown(path))
+            elif os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
+                if not self.leaves_out(path):
+                    yield from self._in_folder(path, remaining_parts)
+            elif remaining_parts in _ANY_FILE:
+                yield path
+
+    def _takes(self, file: Path) -> bool:
+        """Returns whether a file may be read, and reports why not."""
+        if self.leaves_out(file):
+            return False
+        cause = _why_unusable(file) or _linked_into_peer(file)
+        if cause:
+            self._report.skip(cause, shown(file))
+        return not cause
 
     def _reads_split(self, name: str) -> bool:
         """Returns whether this split of a saved dataset may be trained on or held out."""
@@ -240,10 +273,9 @@ class Search:
             return True
         return self._split == TRAIN and split_named(name) in EVALUATION_SPLITS
 
-    def leaves_out(self, path: Path, parts: tuple[str, ...] = ()) -> bool:
-        """Returns whether a path that could match is left out as private, and reports it once."""
-        could_match = not parts or parts == ("**",) or os.path.isdir(path)
-        if not (could_match and self._private and self._private.leaves_out(path)):
+    def leaves_out(self, path: Path) -> bool:
+        """Returns whether a path is left out as private, and reports it once."""
+        if not (self._private and self._private.leaves_out(path)):
             return False
         if path not in self._left_out:
             self._left_out.add(path)
@@ -252,6 +284,9 @@ class Search:
 
     def names(self, folder: Path, parts: tuple[str, ...]) -> list[str]:
         """Returns the sorted names in a folder, or reports why it is skipped and returns none."""
+        return [entry.name for entry in self._entries(folder, parts)]
+
+    def _entries(self, folder: Path, parts: tuple[str, ...]) -> list[os.DirEntry[str]]:
         visit = (_identity(folder), parts)
         if visit in self._visited:
             cause = "the same folder a second time"
@@ -262,7 +297,8 @@ class Search:
         else:
             self._visited.add(visit)
             try:
-                return sorted(os.listdir(folder))
+                with os.scandir(folder) as entries:
+                    return sorted(entries, key=attrgetter("name"))
             except OSError as error:
                 cause = f"a folder that cannot be read ({error.strerror})"
         self._report.skip(cause, shown(folder))
@@ -271,11 +307,13 @@ class Search:
 
 def _why_unusable(path: Path) -> str | None:
     """Returns the reason why a file must not be read as data, or None."""
-    if not os.path.exists(path):
-        return "a link to nothing" if os.path.islink(path) else "a file that cannot be reached"
-    if not path.is_file():
+    is_link = os.path.islink(path)
+    if os.path.isfile(path):
+        target = path.resolve() if is_link else path
+        return exclusions.private_name(path.name) or exclusions.private_name(target.name)
+    if os.path.exists(path):
         return "a pipe, socket or device, not a regular file"
-    return exclusions.private_name(path.name) or exclusions.private_name(path.resolve().name)
+    return "a link to nothing" if is_link else "a file that cannot be reached"
 
 
 def _linked_into_peer(path: Path) -> str | None:

@@ -54,6 +54,7 @@ class IgnoreRules:
     def __init__(self) -> None:
         self._towards_roots: set[Path] = set()
         self._rules: dict[Path, tuple[Rule, ...]] = {}
+        self._real_folder = cache(_real)
 
     def add_root(self, folder: Path) -> None:
         """Notes where the walk begins. That folder's own exclusion does not cover links into it."""
@@ -62,8 +63,12 @@ class IgnoreRules:
 
     def excludes(self, path: Path, waiver: Waiver) -> bool:
         """Returns whether the rules exclude this very entry or, for a link, cover its target."""
-        entries = [_real(path.parent) / path.name]
-        if os.path.islink(path):
+        folder = self._real_folder(path.parent)
+        is_link = os.path.islink(path)
+        if not (is_link or self._rules_in(folder)):
+            return False
+        entries = [folder / path.name]
+        if is_link:
             entries += [_real(path), *self._folders_above(_real(path))]
         return any(
             _is_excluded(each, os.path.isdir(each), self._rules_in(each.parent), waiver)
