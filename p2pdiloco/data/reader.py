@@ -26,6 +26,7 @@ from typing import IO, Generic, TypeVar
 from p2pdiloco.data.cells import Row, column_name, json_size
 from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.exports import with_exports_read
+from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.checks.split_doubts import FILE
 from p2pdiloco.data.export_files import RATINGS_FILE, conversion_advice, rejected_ids
 from p2pdiloco.data.formats import unpacking
@@ -96,12 +97,18 @@ def read_sources(
     report: DataReport,
     progress: Progress | None = None,
     start: int = 0,
+    marks: TemplateMarks = NO_TEMPLATE,
 ) -> Iterator[tuple[int, Record]]:
-    """Yields the records of `sources[start:]`, each paired with the index of its source."""
-    yield from RecordReader(data, Shapes(data), report, progress).numbered(sources, start)
+    """Yields the records of `sources[start:]`, each paired with the index of its source.
+
+    `marks` tell which text is already in the model's chat template.
+    """
+    yield from RecordReader(data, Shapes(data, marks), report, progress).numbered(sources, start)
 
 
-def document_pieces(chunks: Iterable[str], origin: str) -> Iterator[Document]:
+def document_pieces(
+    chunks: Iterable[str], origin: str, kind: type[Document] = Document
+) -> Iterator[Document]:
     """Cuts one text into bounded pieces: at line ends, else before a blank, else anywhere."""
     text = ""
     start = 0
@@ -111,10 +118,10 @@ def document_pieces(chunks: Iterable[str], origin: str) -> Iterator[Document]:
         start = 0
         while len(text) - start > PIECE_CHARACTERS_MAX:
             end = _piece_end(text, start)
-            yield Document(text[start:end], origin, is_first, is_last=False)
+            yield kind(text[start:end], origin, is_first, is_last=False)
             start = end
             is_first = False
-    yield Document(text[start:], origin, is_first)
+    yield kind(text[start:], origin, is_first)
 
 
 def _piece_end(text: str, start: int) -> int:
@@ -547,7 +554,7 @@ def _bounded(records: Iterable[Record]) -> Iterator[Record]:
     """Yields the records, with long documents cut into pieces. Pairs stay whole."""
     for record in records:
         if isinstance(record, Document) and not record.rejected:
-            yield from document_pieces([record.text], record.origin)
+            yield from document_pieces([record.text], record.origin, type(record))
         else:
             yield record
 

@@ -70,6 +70,11 @@ class Document:
 
 
 @dataclass(frozen=True, slots=True)
+class ChatText(Document):
+    """A text that is in the chat template, which has written its special tokens."""
+
+
+@dataclass(frozen=True, slots=True)
 class Conversation:
     """A chat, whose assistant turns are learnt."""
 
@@ -86,6 +91,8 @@ class Conversation:
     """What its row is about, as others may be too: passages, digests of pictures, ids of chats."""
     marked_turns: frozenset[int] = field(default=frozenset(), kw_only=True, compare=False)
     """Indexes of the assistant messages that the data marks not to be learnt, wholly or in part."""
+    is_rendered: bool = field(default=False, kw_only=True)
+    """Whether it is one question and its answer that are already in the chat template."""
 
 
 Record = Document | Conversation

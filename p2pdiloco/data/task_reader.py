@@ -1,11 +1,14 @@
 """Defines how a task finds and reads its files. `TaskTraits.reader` names a task's reader."""
 
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from pathlib import Path
 
 from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
+from p2pdiloco.data.chat.rendering import template_marks
+from p2pdiloco.data.chat.template_marks import TemplateMarks
 from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport, Document, Progress, Record
 from p2pdiloco.data.sources import Source, list_sources
@@ -26,6 +29,11 @@ class TaskReader:
 
     def __init__(self, data: DataSpec, tokenizer: PreTrainedTokenizerBase) -> None:
         self._data = data
+        self._tokenizer = tokenizer
+
+    @cached_property
+    def _marks(self) -> TemplateMarks:
+        return template_marks(self._tokenizer)
 
     def sources(self, base: Path, report: DataReport) -> list[Source]:
         """Lists the training data, whose relative paths begin at `base`."""
@@ -43,7 +51,7 @@ class TaskReader:
         start: int = 0,
     ) -> Iterator[tuple[int, Record]]:
         """Yields the records of `sources[start:]`, each paired with the index of its source."""
-        return read_sources(sources, self._data, report, progress, start)
+        return read_sources(sources, self._data, report, progress, start, self._marks)
 
     def identity(self, record: Record) -> JsonValue:
         """Returns a value that two records share only if one is a copy of the other."""

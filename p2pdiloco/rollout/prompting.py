@@ -22,7 +22,8 @@ from p2pdiloco.data.chat.prompt_defaults import (
     start_of_own_text,
     with_defaults,
 )
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
+from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids, template_marks
+from p2pdiloco.data.chat.template_marks import TemplateMarks
 from p2pdiloco.data.records import Message
 from p2pdiloco.errors import one_line
 from p2pdiloco.rollout.tool_calls import ToolFormat, involves_tools
@@ -84,6 +85,15 @@ class Prompter:
     @cached_property
     def tool_format(self) -> ToolFormat:
         return ToolFormat(self.tokenizer, self._apply_template, self._ends)
+
+    @cached_property
+    def marks(self) -> TemplateMarks:
+        return template_marks(self.tokenizer)
+
+    def task_prompt(self, messages: Sequence[Message], tools: Sequence[JsonValue]) -> list[int]:
+        """Is like `chat_prompt`, but a question that is already rendered is read as it stands."""
+        text = self.marks.rendered_prompt(messages)
+        return self.chat_prompt(messages, tools) if text is None else self._encode(text)
 
     def text_prompt(self, text: str) -> list[int]:
         """Encodes plain text, with the start token in front if the tokenizer uses one."""

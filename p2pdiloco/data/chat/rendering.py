@@ -28,7 +28,7 @@ from pydantic import JsonValue
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.context_parts import context_spans, without
-from p2pdiloco.data.chat.prompt_defaults import defaults_in
+from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
 from p2pdiloco.data.chat.reasoning import (
     has_reasoning,
     reasoning_key,
@@ -37,6 +37,7 @@ from p2pdiloco.data.chat.reasoning import (
     with_reasoning_under,
     without_reasoning,
 )
+from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.records import Conversation, DataReport, Message, Omission, Span
 from p2pdiloco.errors import UserError
 
@@ -125,6 +126,14 @@ def end_of_turn_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
     return ChatTemplate(tokenizer, DataReport()).end_ids() if tokenizer.chat_template else []
 
 
+def template_marks(tokenizer: PreTrainedTokenizerBase | None) -> TemplateMarks:
+    """Returns the marks of the tokenizer's template, whatever defaults a run has given it."""
+    if tokenizer is not None and tokenizer.chat_template:
+        with suppress(UserError):  # A faulty template is reported where it is used.
+            return ChatTemplate(with_defaults(tokenizer, PromptDefaults()), DataReport()).marks()
+    return NO_TEMPLATE
+
+
 def is_empty(message: Message) -> bool:
     """Returns whether a message has neither text nor a tool call."""
     return not _content(message).strip() and not _calls(message)
@@ -180,6 +189,9 @@ class ChatTemplate:
 
         A chat that the assistant opens gets a second attempt, from its first question.
         """
+        if conversation.is_rendered:
+            text = self.closed("".join(map(_content, conversation.messages)))
+            return RenderedChat(conversation, text, conversation.messages, {})
         conversation = self._with_reasoning_in_place(conversation)
         try:
             return self._with_calls_in_any_form(conversation)
@@ -190,6 +202,32 @@ class ChatTemplate:
         chat = self._with_calls_in_any_form(asked)
         self._report.note([_OPENING], conversation.origin)
         return chat
+
+    def closed(self, text: str) -> str:
+        """Returns rendered text with the end of its last turn, unless it has an end already."""
+        ending = self._delimiters(None).ending
+        has_end = text.rstrip().endswith((ending, self._tokenizer.eos_token or ending))
+        return text if has_end else text + ending
+
+    def marks(self) -> TemplateMarks:
+        """Finds how chats begin, with and without a system message.
+
+        An opening ends with its first line or added token, since a date or a default system
+        message may follow.
+        """
+        bos = self._tokenizer.bos_token or ""
+        question: Message = {"role": "user", "content": _marker(0)}
+        heads = []
+        for messages in ([question], [{**question, "role": "system"}, question]):
+            with suppress(UnusableChatError):
+                heads.append(self._render(messages, None).partition(_marker(0))[0].lstrip())
+        start = bos if all(head.startswith(bos) for head in heads) else ""
+        openings = []
+        for head in heads:
+            line = head.removeprefix(start).strip().partition("\n")[0]
+            token = self._added_pattern.search(line)
+            openings.append((line[: token.end()] if token else line) or start)
+        return TemplateMarks(start, tuple(filter(None, openings)), self._delimiters(None).header)
 
     def render_whole(self, conversation: Conversation) -> RenderedChat:
         """Renders a chat that is learnt as one text, which must then show its system messages."""
@@ -225,6 +263,9 @@ class ChatTemplate:
         Doubtful turns are noted in the report.
         """
         conversation = chat.conversation
+        if conversation.is_rendered:
+            yield 1, [(len(_content(conversation.messages[0])), len(chat.text.rstrip()))]
+            return
         delimiters = self._delimiters(conversation.tools)
         self._warn_of_end_tokens(conversation, delimiters)
         num_irregular = 0

@@ -30,8 +30,10 @@ class ChatTally:
         self._any_reasons = False
 
     def counted(self, chats: Iterable[Conversation]) -> Iterator[Conversation]:
-        """Yields the chats unchanged, and counts them."""
+        """Yields and counts the chats that the template will render."""
         for chat in chats:
+            if chat.is_rendered:
+                continue
             self._num_chats += 1
             self._systems.update(_system_messages([chat.messages]))
             if len(self._systems) > SYSTEMS_MAX:

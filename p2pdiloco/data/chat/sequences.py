@@ -72,6 +72,8 @@ class ChatSequencer:
         finished chat serves all answers, it is the only sequence.
         """
         whole = ChatSequence(chat.text, self._template.answer_spans(chat))
+        if chat.conversation.is_rendered:
+            return [whole]
         if _is_plain(chat.conversation) and self._is_stable(chat.conversation):
             return [whole]
         shared: list[Span] = []

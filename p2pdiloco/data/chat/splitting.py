@@ -17,7 +17,7 @@ by its longest sequence, since a message's tokens may depend on those around it.
 import json
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, takewhile
 
 from p2pdiloco.data.chat.rendering import IRREGULAR_TURNS_MAX, is_empty
@@ -173,7 +173,8 @@ class ChatSplitter:
             if index in chat.context_parts
         }
         messages = [chat.messages[index] for index in indexes]
-        return Conversation(messages, chat.origin, chat.tools, context_turns, context_parts)
+        piece = Conversation(messages, chat.origin, chat.tools, context_turns, context_parts)
+        return replace(piece, is_rendered=chat.is_rendered)
 
 
 def _starts(messages: list[Message], first: int) -> Iterator[_Start]:

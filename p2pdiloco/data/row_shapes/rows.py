@@ -35,6 +35,7 @@ from p2pdiloco.data.chat.conversations import (
     with_other_answer,
 )
 from p2pdiloco.data.chat.null_fields import without_filled_nulls
+from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.column_names import (
     CHOSEN,
     CLASS_NAME,
@@ -58,6 +59,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import (
     NOTES_MAX,
     Change,
+    ChatText,
     Conversation,
     DataReport,
     Document,
@@ -111,7 +113,8 @@ class Shapes:
     takes_pictures = False
     """Whether the pictures that are embedded in a table are read."""
 
-    def __init__(self, data: DataSpec) -> None:
+    def __init__(self, data: DataSpec, marks: TemplateMarks = NO_TEMPLATE) -> None:
+        self.template = marks
         self.text = column_name(data.text_column)
         self.messages = column_name(data.messages_column or "messages")
         self._unnamed = DataSpec(**data.model_dump(include=_KEYS_OF_ALL_FILES))
@@ -174,12 +177,12 @@ class Shapes:
 
     def without_names(self) -> "Shapes":
         """Returns the usual shapes, for a file that lacks the named columns."""
-        return Shapes(self._unnamed)
+        return Shapes(self._unnamed, self.template)
 
     def of_table(self, columns: tuple[str, ...]) -> "Shapes":
         """Returns the shape of one entry of `data.other_tables`."""
         keys = {"prompt_column": columns[:-1], "completion_column": columns[-1], "labelled": True}
-        return Shapes(self._unnamed.model_copy(update=keys))
+        return Shapes(self._unnamed.model_copy(update=keys), self.template)
 
     def of_row(self, cells: Cells) -> tuple[str, ...]:
         """Returns the first matching shape whose columns are all filled, or else the first match.
@@ -308,7 +311,7 @@ class RowConverter:
             used = (*used, rejected)
         if self._shapes.names_classes:
             cells = cells | {name: with_class_names(cells[name]) for name in used}
-        choices = choices_in(cells, shape[-1]) if len(shape) > 1 and not rejected else None
+        choices = None if rejected else self._choices(cells, shape)
         if choices:
             used = (*used, *(name for name in choices.columns if name not in used))
         # The reader has chosen the row by its split.
@@ -358,7 +361,10 @@ class RowConverter:
     ) -> tuple[Record, list[str]]:
         """Returns the record that the columns of `shape` make, and warnings about its messages."""
         if self._shapes.is_document(shape, cells):
-            return Document(as_text(cells[shape[0]], f"column {shape[0]}"), origin), []
+            text = as_text(cells[shape[0]], f"column {shape[0]}")
+            if self._shapes.template.is_rendered(text):
+                return ChatText(self._shapes.template.with_start(text), origin), []
+            return Document(text, origin), []
         content = {name: cells[name] for name in self._optional_columns(cells, shape)}
         nested = [name for name in shape if _is_nested(cells[name])] if len(shape) > 1 else []
         if shape[-1] in nested and not (self._shapes.named or is_pair):
@@ -379,7 +385,14 @@ class RowConverter:
         if not self._shapes.nan_is_text:
             require_answers(conversation)
         remarks += [Change(f"column {shown(name)} is written as JSON") for name in nested]
-        return conversation, remarks
+        conversation, left_out = self._shapes.template.flagged(conversation)
+        return conversation, remarks + left_out
+
+    def _choices(self, cells: Cells, shape: tuple[str, ...]) -> Choices | None:
+        """Returns the choices that are added to the question, if the row has any."""
+        if len(shape) == 1 or self._shapes.template.is_rendered(cells[shape[0]]):
+            return None
+        return choices_in(cells, shape[-1])
 
     def _multiple_choice(
         self, cells: Cells, shape: tuple[str, ...], choices: Choices, origin: str
@@ -414,6 +427,8 @@ class RowConverter:
                 values[answer] = json.dumps(cells[answer])  # An empty list means no label.
         prompt = values[inputs[0]]
         if len(inputs) > 1:
+            if any(self._shapes.template.is_rendered(values[name]) for name in inputs):
+                raise RowError("an input is already in the chat template; name that column alone")
             filled = [name for name in inputs if values[name] not in ([], {})]
             texts = {name: as_text(values[name], f"column {name}") for name in filled}
             prompt = "\n".join(f"{name}: {text}" for name, text in texts.items() if text.strip())
@@ -449,7 +464,8 @@ class RowConverter:
         if is_whole_chat and isinstance(chosen, Conversation):
             answered = with_other_answer(chosen, cells[column], column)
             if answered:
-                return answered
+                rejected, remarks = answered
+                return self._shapes.template.flagged(rejected)[0], remarks
         with_rejected = cells | {shape[-1]: cells[column]}
         return self._content(with_rejected, shape, chosen.origin, is_pair=True)
 
@@ -515,7 +531,12 @@ class RowConverter:
         return cells
 
     def _optional_columns(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
-        """Returns the columns beyond `shape` that a conversation uses, such as `system`."""
+        """Returns the columns beyond `shape` that a conversation uses, such as `system`.
+
+        Nothing can be added to a question that is already in the template.
+        """
+        if self._shapes.template.is_rendered(cells[shape[0]]):
+            return []
         names = [*SYSTEMS, *TOOLS]
         if len(shape) == 2:
             names.append("history")

@@ -36,6 +36,7 @@ from p2pdiloco.data.chat.turn_tokenizer import TokenizedText, TurnTokenizer
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.records import (
     ChatPiece,
+    ChatText,
     Conversation,
     DataReport,
     Document,
@@ -395,14 +396,6 @@ def _estimated_tokens(text: str, encoding: TokenizedText) -> int:
     return len(encoding) * len(text) // max(1, num_tokenized)
 
 
-@dataclass(frozen=True, slots=True)
-class _ChatText(Document):
-    """A rendered conversation that is learnt as text.
-
-    The template has written its special tokens.
-    """
-
-
 class TextEncoder:
     """Makes one example of each document, or several of a long one. All tokens are targets.
 
@@ -501,7 +494,7 @@ class TextEncoder:
 
     def _with_special_tokens(self, chunk: Document, ids: list[int]) -> list[int]:
         """Adds the start tokens to a document's first chunk, and the end token to its last."""
-        is_chat = isinstance(chunk, _ChatText)
+        is_chat = isinstance(chunk, ChatText)
         if chunk.is_first and not is_chat and ids[: len(self._start_ids)] != self._start_ids:
             ids = self._start_ids + ids
         last = ids[-3:] if is_chat else ids[-1:]  # Templates write white space after the end token.
@@ -595,7 +588,7 @@ def _as_documents(
             continue
         if not all(reasoning_of(message) in chat.text for message in chat.conversation.messages):
             report.warn(NO_REASONING, record.origin)
-        yield _ChatText(chat.text, record.origin)
+        yield ChatText(chat.text, record.origin)
 
 
 def _without_marked_exchanges(chat: Conversation) -> Conversation:

@@ -20,7 +20,7 @@ from p2pdiloco.data.chat.rendering import (
     UnusableChatError,
 )
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
-from p2pdiloco.data.records import Conversation, DataReport, Document, Example, Record
+from p2pdiloco.data.records import ChatText, Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT, num_shared
 from p2pdiloco.data.tokenizing.examples import (
     CHARACTERS_PER_TOKEN,
@@ -63,8 +63,6 @@ class PairEncoder:
         self._template = (
             ChatTemplate(tokenizer, self._pair_report) if tokenizer.chat_template else None
         )
-        end_ids = self._template.end_ids() if self._template else []
-        self._turn_ends = tokenizer.convert_ids_to_tokens(end_ids)
         self._special_ids = set(tokenizer.all_special_ids)
         self._unknown = UnknownTokens(tokenizer)
         self._characters_max = data.sequence_length * CHARACTERS_PER_TOKEN[-1]
@@ -155,9 +153,8 @@ class PairEncoder:
             raise UnusableChatError(_OTHER_PROMPT)
         if not (str(answers[0]["content"]).strip() or answers[0].get("tool_calls")):
             raise UnusableChatError(_EMPTY)
-        has_one_answer = len(chosen.messages) == len(rejected.messages) == first + 1
-        question = self._plain_question(chosen, first) if has_one_answer else None
-        if question:
+        if self._template is None and len(chosen.messages) == len(rejected.messages) == 2:
+            question = str(chosen.messages[0]["content"])
             sides = [f"{question}{answer['content']}" for answer in answers]
             return self._encode_plain(question, *sides)
         return self._encode_chats(chosen, rejected, first)
@@ -170,23 +167,10 @@ class PairEncoder:
             raise UnusableChatError(_EMPTY)
         if self._data.system:
             self._pair_report.warn(_NO_SYSTEM, chosen.origin)
+        if self._template and isinstance(chosen, ChatText):
+            sides = [self._encode(self._template.closed(side.text)) for side in (chosen, rejected)]
+            return [sides[0], *sides]
         return self._encode_plain(chosen.text, chosen.text, rejected.text)
-
-    def _plain_question(self, chat: Conversation, first: int) -> str | None:
-        """Returns the prompt if it is a single question that needs no chat template, or else None.
-
-        A question needs none if it has already been rendered, or if the model has no template.
-        """
-        *before, last = chat.messages[:first]
-        question = str(last["content"])
-        if self._template is None:
-            return None if before else question
-        is_rendered = any(end in question for end in self._turn_ends)
-        if not is_rendered or any(each["role"] != "system" for each in before):
-            return None
-        if any(str(each["content"]).strip() not in question for each in before):
-            self._pair_report.warn(_NO_SYSTEM, chat.origin)
-        return question
 
     def _encode_chats(
         self, chosen: Conversation, rejected: Conversation, first: int

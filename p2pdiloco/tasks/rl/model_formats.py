@@ -45,7 +45,7 @@ class ChatFormat:
     mark calls."""
 
     def opening(self, dialogue: Dialogue) -> list[int]:
-        return self.prompter.chat_prompt(_messages_of(dialogue.prompt), dialogue.tools)
+        return self.prompter.task_prompt(_messages_of(dialogue.prompt), dialogue.tools)
 
     def completion(self, dialogue: Dialogue, tokens: Sequence[int]) -> tuple[str, Message]:
         text = self.prompter.decode([t for t in tokens if dialogue.tools or t not in self.hidden])

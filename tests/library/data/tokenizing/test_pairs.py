@@ -171,9 +171,13 @@ def test_an_empty_list_is_a_gap_in_a_pair(tmp_path: Path) -> None:
 
 def test_a_system_message_that_is_left_out_is_named(tmp_path: Path) -> None:
     texts = {"chosen": "The sky is blue", "rejected": "The sky is red"}
-    for row in (texts, PAIR | {"prompt": ASKED}):
+    rendered = PAIR | {"prompt": ASKED}
+    for row, remark in (
+        (texts, "gets no system message"),
+        (rendered, "left out: a system"),
+    ):
         sides, remarks = read(tmp_path / "a.jsonl", row, system="Rhyme.")
-        assert "Rhyme." not in sides[0][0] and "gets no system message" in remarks
+        assert "Rhyme." not in sides[0][0] and remark in remarks
 
 
 @pytest.mark.parametrize(
@@ -215,11 +219,6 @@ def test_the_padding_of_the_shorter_side_is_not_counted(tmp_path: Path) -> None:
     pair = Example.joined([Example(np.arange(size), np.arange(size) > 1) for size in (3, 9)])
     written = write_shards([pair], "pairs", small_tokenizer(), 64, tmp_path)
     assert (written.num_tokens, written.num_targets) == (12, 8)
-
-
-def test_a_rendered_prompt_gets_no_second_template(tmp_path: Path) -> None:
-    sides, _ = read(tmp_path / "a.jsonl", PAIR | {"prompt": ASKED})
-    assert [prompt for prompt, _ in sides] == [ASKED, ASKED]
 
 
 @pytest.mark.parametrize("row", [*FORMS, {"chosen": "Q good", "rejected": "Q bad"}], ids=" ".join)

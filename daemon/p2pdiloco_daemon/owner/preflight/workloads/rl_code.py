@@ -215,8 +215,12 @@ def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -
         yield "trainer_state has only global_step, which counts merges"
     if b"log_metric" in source or b"log_extra" in source:
         yield "log_metric and log_extra do nothing"
-    is_chat = isinstance(_rulebook_at_start(spec, task).format, ChatFormat)
-    if is_chat and not rl_of(spec).format and isinstance(task.row_of(first).get("prompt"), str):
+    text_format = _rulebook_at_start(spec, task).format
+    prompt = task.row_of(first).get("prompt")
+    is_wrapped = isinstance(text_format, ChatFormat) and not (
+        text_format.prompter.marks.is_rendered(prompt)
+    )
+    if is_wrapped and not rl_of(spec).format and isinstance(prompt, str):
         yield 'a prompt that is text becomes a user\'s message, unless rl.format = "text"'
 
 
