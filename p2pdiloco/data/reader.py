@@ -188,8 +188,8 @@ class FileReader(ABC, Generic[R]):
         self._split = outer
 
     def _converted(
-        self, rows: Iterable[Row], convert: Callable[[Iterable[Row]], Iterator[R]]
-    ) -> Iterator[R]:
+        self, rows: Iterable[Row], convert: Callable[[Iterable[Row]], Iterator[T]]
+    ) -> Iterator[T]:
         """Converts the rows of the selected splits. A table of other splits only is no fault."""
         learnt_columns = set(chain.from_iterable(self._shapes.named)) or self._shapes.columns
         split_column = column_name(self._data.split_column or "")

@@ -36,6 +36,11 @@ Span = tuple[int, int]
 PromptRow = dict[str, JsonValue]
 """One problem of an RL run: its `prompt`, and the columns that the reward functions need."""
 
+MODEL_PROMPT = "prompt for the model"
+MODEL_TOOLS = "tools for the model"
+"""The keys of a `PromptRow` that are no columns. It has them only if the model is asked more than
+its `prompt`."""
+
 Progress = Callable[[int, int | None], None]
 """A callback that gets the bytes done so far, and the total bytes if they are known."""
 

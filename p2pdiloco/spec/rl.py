@@ -38,8 +38,8 @@ class RlSpec(Section):
     """In place of an environment: a Python file with reward functions, tools or a class with reset
     and step, relative to this file (docs/how-to/rl.md). Each member must agree to run it."""
     prompts: str | None = Field(default=None, min_length=1)
-    """The tasks for that code: a file of rows with a `prompt` and any other columns. It is sent to
-    every member."""
+    """The tasks for that code: a file of rows, each with a `prompt` or another question that SFT
+    reads, and any other columns. It is sent to every member."""
     code_timeout_s: float = Field(default=10.0, ge=0.1, le=60)
     """The time in which that code must handle one answer, or else the trajectory is lost."""
     code_memory_mb: int = Field(default=1024, ge=64, le=1 << 20)

@@ -27,6 +27,9 @@ _ROLE_KEY = re.compile(r"""["'](role|from)["']\s*:\s*["'](user|human|assistant|g
 
 Cells = dict[str, JsonValue]
 
+_Shape = tuple[str | None, ...]
+"""The column of a chat, or those of a prompt and its answer. None stands for no answer."""
+
 
 def read_conversation(
     cells: Cells,
@@ -41,22 +44,11 @@ def read_conversation(
     In a preference pair only the last answer is learnt. The turns before it are the prompt that
     both sides share.
     """
-    cells = {name: value for name, value in cells.items() if not is_blank(value)}
-    missing = [name for name in shape if name not in cells]
-    if missing:
-        raise RowError(f"column {missing[0]} is empty")
-    optional_cells = {name: value for name, value in cells.items() if name not in shape}
-    turns = with_calls_joined(_turns(cells, shape, optional_cells, is_pair=is_pair))
-    for name in SYSTEMS:
-        if name in optional_cells:
-            turns = _with_system(turns, optional_cells[name])
-    if system and turns and turns[0].role != "system":
-        turns = [turn("system", system), *turns]
+    turns, tools = _read(cells, shape, system, is_pair=is_pair)
     answers = _answers(turns, is_pair=is_pair)
     if not any(answers.values()):
         error_type = NothingToLearnError if answers else RowError
         raise error_type("the conversation has no assistant message to learn")
-    tools = next((optional_cells[name] for name in TOOLS if name in optional_cells), None)
     conversation = Conversation(
         [each.message for each in turns],
         origin,
@@ -65,6 +57,23 @@ def read_conversation(
         {index: turns[index].pieces for index in answers if turns[index].pieces},
         marked_turns=frozenset(i for i in answers if turns[i].pieces or not turns[i].is_learnt),
     )
+    return conversation, [warning for each in turns for warning in each.warnings]
+
+
+def read_question(
+    cells: Cells, column: str, origin: str, *, is_chat: bool
+) -> tuple[Conversation, list[str]]:
+    """Is like `read_conversation`, but ends before the answer, which the row need not have.
+
+    `column` holds a prompt, or with `is_chat`, a chat whose last answer is left out.
+    """
+    shape = (column,) if is_chat else (column, None)
+    turns, tools = _read(cells, shape, None, is_pair=False)
+    while is_chat and turns and turns[-1].role == "assistant":
+        turns.pop()
+    if not turns:
+        raise RowError(f"column {column} has no message before its answer")
+    conversation = Conversation([each.message for each in turns], origin, read_tools(tools))
     return conversation, [warning for each in turns for warning in each.warnings]
 
 
@@ -97,14 +106,31 @@ def holds_messages(value: JsonValue) -> bool:
     return any(map(is_message, items))
 
 
-def _turns(
-    cells: Cells, shape: tuple[str, ...], optional_cells: Cells, *, is_pair: bool
-) -> list[Turn]:
+def _read(
+    cells: Cells, shape: _Shape, system: str | None, *, is_pair: bool
+) -> tuple[list[Turn], JsonValue]:
+    """Returns a row's turns, beginning with any system message, and its cell of tools."""
+    cells = {name: value for name, value in cells.items() if not is_blank(value)}
+    missing = [name for name in shape if name is not None and name not in cells]
+    if missing:
+        raise RowError(f"column {missing[0]} is empty")
+    optional_cells = {name: value for name, value in cells.items() if name not in shape}
+    turns = with_calls_joined(_turns(cells, shape, optional_cells, is_pair=is_pair))
+    for name in SYSTEMS:
+        if name in optional_cells:
+            turns = _with_system(turns, optional_cells[name])
+    if system and turns and turns[0].role != "system":
+        turns = [turn("system", system), *turns]
+    return turns, next((optional_cells[name] for name in TOOLS if name in optional_cells), None)
+
+
+def _turns(cells: Cells, shape: _Shape, optional_cells: Cells, *, is_pair: bool) -> list[Turn]:
     """Reads the turns from one column of messages, or from the columns of a prompt and answer."""
+    first, last = str(shape[0]), shape[-1]
     if len(shape) == 1:
-        return _messages(cells[shape[0]], shape[0])
-    prompt = _prompt(cells[shape[0]], shape[0], optional_cells)
-    answer = _answer(cells[shape[1]], shape[1], is_pair=is_pair)
+        return _messages(cells[first], first)
+    prompt = _prompt(cells[first], first, optional_cells)
+    answer = [] if last is None else _answer(cells[last], last, is_pair=is_pair)
     history = _history(optional_cells.get("history"))
     return history + _joined(prompt, answer, is_pair=is_pair)
 

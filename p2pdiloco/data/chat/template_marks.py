@@ -52,12 +52,17 @@ class TemplateMarks:
                 return self.with_start(text)
         return None
 
+    def require_readable(self, question: Sequence[Message]) -> None:
+        """Raises RowError if the messages before an answer are rendered only in part."""
+        if self._any_rendered(question) and self.rendered_prompt(question) is None:
+            raise RowError(_MIXED)
+
     def flagged(self, chat: Conversation) -> tuple[Conversation, list[str]]:
         """Returns the chat, flagged if it is already rendered, and remarks on what that leaves out.
 
         Raises RowError if it is rendered only in part.
         """
-        if not any(self.is_rendered(each.get("content")) for each in chat.messages):
+        if not self._any_rendered(chat.messages):
             return chat, []
         *asked, last = chat.messages
         prompt = self.rendered_prompt(asked)
@@ -76,6 +81,9 @@ class TemplateMarks:
         exchange = replace(chat, messages=messages, context_turns=frozenset(), is_rendered=True)
         is_whole = all(str(each["content"]).strip() in prompt for each in asked)
         return exchange, [] if is_whole else [_OTHER_SYSTEM]
+
+    def _any_rendered(self, messages: Sequence[Message]) -> bool:
+        return any(self.is_rendered(each.get("content")) for each in messages)
 
 
 NO_TEMPLATE = TemplateMarks()

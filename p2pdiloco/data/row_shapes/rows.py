@@ -105,6 +105,9 @@ class Shapes:
     """The shapes that a row may have, in order of preference.
 
     If the spec names columns, their shapes (`named`) replace the usual ones.
+
+    With `are_tasks`, rows are the tasks of RL. Their shapes then end before the answer, and every
+    column is read. As in TRL, a column `prompt` comes first.
     """
 
     takes_any = False
@@ -113,8 +116,11 @@ class Shapes:
     takes_pictures = False
     """Whether the pictures that are embedded in a table are read."""
 
-    def __init__(self, data: DataSpec, marks: TemplateMarks = NO_TEMPLATE) -> None:
+    def __init__(
+        self, data: DataSpec, marks: TemplateMarks = NO_TEMPLATE, *, are_tasks: bool = False
+    ) -> None:
         self.template = marks
+        self._are_tasks = are_tasks
         self.text = column_name(data.text_column)
         self.messages = column_name(data.messages_column or "messages")
         self._unnamed = DataSpec(**data.model_dump(include=_KEYS_OF_ALL_FILES))
@@ -152,6 +158,11 @@ class Shapes:
             *((prompt, completion) for prompt in PROMPTS for completion in COMPLETIONS),
             ("text",),
         ]
+        if are_tasks:
+            questions = (shape[:-1] or shape for shape in self._shapes)
+            self._shapes = list(dict.fromkeys(questions))
+            if not self.named:
+                self._shapes.sort(key=lambda shape: shape != ("prompt",))
         usual = {*PROMPTS, *COMPLETIONS, *self.rejected, *CONTEXTS, *SYSTEMS, *TOOLS}
         self.columns = usual.union(
             *self._shapes, [*OPTIONS, "text", "history", "label", "chat_messages"]
@@ -162,6 +173,8 @@ class Shapes:
 
     def reads(self, name: str) -> bool:
         """Returns whether a column could matter, so that its values need to be read."""
+        if self._are_tasks:
+            return True
         name = column_name(name)
         is_group_id = bool(GROUP_ID.fullmatch(name))
         is_known = name in (*self.columns, *SPLIT_COLUMNS) or is_group_id or names_choices(name)
@@ -414,25 +427,27 @@ class RowConverter:
         return chat, [*remarks, _MARKED]
 
     def _prompt_and_answer(self, cells: Cells, shape: tuple[str, ...], *, is_pair: bool) -> Cells:
-        """Returns the prompt and the answer, under the first and the last name of `shape`.
+        """Returns the prompt and the answer, under the first and the last name of `shape`."""
+        answer = cells[shape[-1]]
+        if self._shapes.is_labelled:
+            self._has_message_answers |= holds_messages(answer)
+            # An empty list means no label.
+            has_no_label = answer in ([], {}) and not (is_pair or self._has_message_answers)
+            answer = json.dumps(answer) if has_no_label else _nested_as_json(answer)
+        return {shape[0]: self._input(cells, shape[:-1]), shape[-1]: answer}
 
-        Several input columns are joined into one prompt, with a line "name: value" for each.
-        """
-        *inputs, answer = shape
-        values = {name: cells[name] for name in shape}
+    def _input(self, cells: Cells, names: tuple[str, ...]) -> JsonValue:
+        """Returns the prompt. Several columns are joined, with a line "name: value" for each."""
+        values = {name: cells[name] for name in names}
         if self._shapes.is_labelled:
             values = {name: _nested_as_json(value) for name, value in values.items()}
-            self._has_message_answers |= holds_messages(cells[answer])
-            if cells[answer] in ([], {}) and not (is_pair or self._has_message_answers):
-                values[answer] = json.dumps(cells[answer])  # An empty list means no label.
-        prompt = values[inputs[0]]
-        if len(inputs) > 1:
-            if any(self._shapes.template.is_rendered(values[name]) for name in inputs):
-                raise RowError("an input is already in the chat template; name that column alone")
-            filled = [name for name in inputs if values[name] not in ([], {})]
-            texts = {name: as_text(values[name], f"column {name}") for name in filled}
-            prompt = "\n".join(f"{name}: {text}" for name, text in texts.items() if text.strip())
-        return {inputs[0]: prompt, answer: values[answer]}
+        if len(names) == 1:
+            return values[names[0]]
+        if any(map(self._shapes.template.is_rendered, values.values())):
+            raise RowError("an input is already in the chat template; name that column alone")
+        filled = [name for name in names if values[name] not in ([], {})]
+        texts = {name: as_text(values[name], f"column {name}") for name in filled}
+        return "\n".join(f"{name}: {text}" for name, text in texts.items() if text.strip())
 
     def _pair(
         self, chosen: Record, cells: Cells, shape: tuple[str, ...], column: str, unused: Cells
@@ -535,8 +550,9 @@ class RowConverter:
 
         Nothing can be added to a question that is already in the template.
         """
-        if self._shapes.template.is_rendered(cells[shape[0]]):
-            return []
+        match cells[shape[0]]:
+            case [{"content": opening}, *_] | opening if self._shapes.template.is_rendered(opening):
+                return []
         names = [*SYSTEMS, *TOOLS]
         if len(shape) == 2:
             names.append("history")

@@ -213,7 +213,7 @@ def test_secrets_stay_at_home_without_git_unless_they_are_named(path: str) -> No
     names, report = found(path)
     assert names == ["data/a.txt"]
     assert report.skipped[PRIVATE].count == 3 and len(report.problems()) == 1
-    assert len(list(read_prompts(path, DataSpec(), Path(), DataReport(), needs_prompt=True))) == 1
+    assert len(list(read_prompts(path, DataSpec(), Path(), DataReport()))) == 1
     assert found("data/passwords.txt") == (["data/passwords.txt"], DataReport())
     assert found("data/secrets")[0] == ["data/secrets/bank.txt"]
 

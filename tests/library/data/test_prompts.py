@@ -1,13 +1,18 @@
 import gzip
 import json
 from pathlib import Path
+from typing import Any
 
 import pyarrow
 import pytest
 from pyarrow import parquet
+from token_builders import chatml, small_tokenizer, turns
 
-from p2pdiloco.data.prompts import ROW_BYTES_MAX, read_prompts
-from p2pdiloco.data.records import DataReport, PromptRow
+from p2pdiloco.data.chat.rendering import template_marks
+from p2pdiloco.data.prompts import read_prompts
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import MODEL_PROMPT, MODEL_TOOLS, Conversation, DataReport, PromptRow
+from p2pdiloco.data.row_shapes.task_rows import ROW_BYTES_MAX, TaskUse
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -58,5 +63,88 @@ def test_bad_rows_are_skipped_and_reported(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("name", "text"), [("a.jsonl", '{"ask": "1"}'), ("a.csv", "ask,b\n1,2")])
 def test_a_file_without_prompts_is_refused(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text)
-    with pytest.raises(UserError, match="no column prompt, only: ask"):
+    with pytest.raises(UserError, match=r"columns \(ask.*--text-column"):
         read(tmp_path / name)
+
+
+def task_of(folder: Path, row: object, use: TaskUse | None = None, **keys: Any) -> PromptRow:
+    (folder / "a.jsonl").write_text(json.dumps(row) + "\n")
+    report = DataReport()
+    [task] = read_prompts("a.jsonl", DataSpec(**keys), folder, report, use or TaskUse())
+    assert report.problems() == []
+    return task
+
+
+TOOL = {"name": "f", "parameters": {}}
+
+
+@pytest.mark.parametrize(
+    ("row", "keys"),
+    [
+        ({"messages": [*MESSAGES, {"role": "assistant", "content": "Ho"}], "tools": [TOOL]}, {}),
+        ({"system": "S", "messages": turns("Q", "A", "R", "B"), "level": 2}, {}),
+        ({"conversations": [{"from": "human", "value": "Q"}, {"from": "gpt", "value": "A"}]}, {}),
+        ({"system": "S", "prompt": "Q", "context": "C", "answer": "A"}, {}),
+        ({"Instruction": "Q", "Input": "C", "Output": "A", "history": [["P", "B"]]}, {}),
+        ({"prompt": turns("Q"), "completion": "A", "system_prompt": "S"}, {}),
+        ({"problem": "Q", "solution": "A"}, {}),
+        ({"question": "Q", "choices": ["red", "blue"], "answer": "B"}, {}),
+        ({"context": "C", "question": "Q", "answers": {"text": ["A"], "answer_start": [0]}}, {}),
+        ({"a": "Q", "b": "R", "c": "A"}, {"prompt_column": ("a", "b"), "completion_column": "c"}),
+        ({"talk": turns("Q", "A"), "question": "Other"}, {"messages_column": "talk"}),
+    ],
+)
+def test_a_task_is_the_row_of_sft_up_to_its_answer_with_all_columns(
+    tmp_path: Path, row: PromptRow, keys: dict[str, Any]
+) -> None:
+    task = task_of(tmp_path, row, **keys)
+    data = DataSpec(source="files", paths=("a.jsonl",), **keys)
+    [chat] = read_records(data, tmp_path, DataReport())
+    assert isinstance(chat, Conversation)
+    asked = task.get(MODEL_PROMPT, task["prompt"])
+    assert (turns(asked) if isinstance(asked, str) else asked) == chat.messages[:-1]
+    assert task.get(MODEL_TOOLS) == chat.tools
+    assert {name: task[name] for name in row} == row
+
+
+@pytest.mark.parametrize("row", [{"messages": MESSAGES, "answer": 2}, MESSAGES])
+def test_a_chat_needs_no_answer(tmp_path: Path, row: object) -> None:
+    assert task_of(tmp_path, row)["prompt"] == MESSAGES
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": MESSAGES, "instruction": "Q", "messages": turns("Q", "A"), "input": "C"},
+        {"prompt": turns("Q", "Step one:")},
+        {"prompt": "Q", "label": False, "weight": 0},
+        {"prompt": "Q", "tests": [{"input": "1", "output": "2"}, {"input": "3", "output": "4"}]},
+    ],
+)
+def test_a_row_for_trl_stays_as_it_is(tmp_path: Path, row: PromptRow) -> None:
+    assert task_of(tmp_path, row) == row
+
+
+def test_a_named_question_gets_no_context(tmp_path: Path) -> None:
+    row = {"prompt": "Q", "input": "secret"}
+    assert task_of(tmp_path, row, text_column="prompt") == row
+
+
+def test_an_environment_decides_what_the_model_sees_of_its_row(tmp_path: Path) -> None:
+    row = {"question": "secret", "cases": [{"input": "1"}]}
+    assert task_of(tmp_path, row, TaskUse(needs_prompt=False)) == row
+
+
+def test_a_format_without_messages_gets_one_text(tmp_path: Path) -> None:
+    row = {"system": "S", "prompt": "Q", "context": "C"}
+    assert task_of(tmp_path, row, TaskUse(takes_messages=False))[MODEL_PROMPT] == "S\n\nQ\n\nC"
+
+
+def test_nothing_is_added_to_a_rendered_prompt(tmp_path: Path) -> None:
+    row = {"system": "S", "prompt": "<go>user\nQ C<end>\n<go>assistant\n", "context": "C"}
+    use = TaskUse(template=template_marks(small_tokenizer(chatml())))
+    assert task_of(tmp_path, row, use) == row
+    in_messages = {"system": "S", "prompt": turns(row["prompt"])}
+    assert task_of(tmp_path, in_messages, use) == in_messages
+    with pytest.raises(UserError, match="already in the chat template"):
+        task_of(tmp_path, {"messages": turns(row["prompt"], "A", "R")}, use)

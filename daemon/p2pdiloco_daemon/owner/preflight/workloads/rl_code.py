@@ -15,16 +15,18 @@ from itertools import product
 
 from pydantic import JsonValue
 
+from p2pdiloco.data.chat.rendering import template_marks
 from p2pdiloco.data.paths import locate, shown
 from p2pdiloco.data.prompts import held_out_prompts, read_prompts
 from p2pdiloco.data.records import Message
+from p2pdiloco.data.row_shapes.task_rows import TaskUse
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import SAMPLE_SIZE, conventions_of_prompts
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
-from p2pdiloco.tasks.rl.model_formats import ChatFormat
+from p2pdiloco.tasks.rl.model_formats import ChatFormat, format_name
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
 from p2pdiloco_daemon.owner.preflight.workloads.interface import DraftInputs
 from p2pdiloco_daemon.training.code_facts import CodeFacts, Contents
@@ -32,6 +34,7 @@ from p2pdiloco_daemon.training.rl.user_code.code_process import LOAD_S, Code, Co
 from p2pdiloco_daemon.training.rl.user_code.contents import (
     CONTENTS_FILE,
     TRAINING,
+    model_prompt,
     read_row,
     write_rows,
 )
@@ -74,13 +77,17 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
         if locate(rl.prompts, inputs.base) is None:
             raise UserError(f"rl.prompts: {rl.prompts!r:.100} is not a file in {inputs.base}")
         data = inputs.draft.data
-        needs_prompt = not contents.has_environment
-        rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, needs_prompt=needs_prompt)
-        test_rows = held_out_prompts(rl.prompts, data, inputs.base, needs_prompt=needs_prompt)
+        use = TaskUse(
+            needs_prompt=not contents.has_environment,
+            takes_messages=format_name(rl, inputs.tokenizer) == "chat",
+            template=template_marks(inputs.tokenizer),
+        )
+        rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, use)
+        test_rows = held_out_prompts(rl.prompts, data, inputs.base, use)
         contents = write_rows(rows, files.task, contents, test_rows)
         # Exports need to know the system message that nearly all prompts have, if there is one.
         seeds = _spread_seeds(contents.num_training_rows, SAMPLE_SIZE)
-        prompts = [read_row(files.task, TRAINING, seed).get("prompt") for seed in seeds]
+        prompts = [model_prompt(read_row(files.task, TRAINING, seed)) for seed in seeds]
         conventions_of_prompts(prompts).write(files)
     elif not contents.has_environment:
         raise UserError(

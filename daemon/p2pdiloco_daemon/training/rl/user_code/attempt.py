@@ -42,7 +42,20 @@ class Attempt:
         self._last_text = ""
         self._tokens: list[int] = []
         self._rewards: list[float] = []
-        self.prompt: str | list[Json] = self._reset() if code.factory else row["prompt"]
+        self._observation = self._reset() if code.factory else None
+        self.prompt = self.opening()
+
+    def opening(self, prompt: str | list[Json] | None = None) -> str | list[Json]:
+        """Returns this prompt, or else the row's, with the result of `reset` appended as in TRL."""
+        start: str | list[Json] = prompt or self._row.get("prompt") or ""
+        words = self._observation
+        if words is None or not start:
+            return words or start
+        if isinstance(words, list):
+            return [*([_said(start)] if isinstance(start, str) else start), *words]
+        if isinstance(start, str):
+            return start + words
+        return [*start[:-1], {**start[-1], "content": start[-1]["content"] + words}]
 
     def step(self, text: str, message: Json, tokens: list[int]) -> Json:
         """Takes one answer, and passes it to its tools, to the environment, or to the rewards."""
@@ -89,26 +102,15 @@ class Attempt:
         batch |= {"log_extra": _ignore, "log_metric": _ignore}
         return batch | ({"environments": [self._environment]} if self._code.factory else {})
 
-    def _reset(self) -> str | list[Json]:
-        """Resets the environment and returns the prompt, with the result of `reset` appended as in
-        TRL."""
+    def _reset(self) -> str | list[Json] | None:
+        """Resets the environment, and returns its first observation, if it has one."""
         reset = getattr(self._environment, "reset", None)
         if reset is None:
             raise Misuse("makes an environment that has no `reset`", self._code.factory)
-        prompt: str | list[Json] | None = self._row.get("prompt")
         observation = self._code.offer(reset, deepcopy(self._row))
-        if observation is None:
-            if not prompt:
-                raise Misuse("must return the prompt, because the row has none", reset)
-            return prompt
-        words = _words(observation, reset)
-        if not prompt:
-            return words
-        if isinstance(words, list):
-            return [*([_said(prompt)] if isinstance(prompt, str) else prompt), *words]
-        if isinstance(prompt, str):
-            return prompt + words
-        return [*prompt[:-1], {**prompt[-1], "content": prompt[-1]["content"] + words}]
+        if observation is None and not self._row.get("prompt"):
+            raise Misuse("must return the prompt, because the row has none", reset)
+        return None if observation is None else _words(observation, reset)
 
     def _use_tool(self, call: Json) -> Json:
         """Runs a tool call, and returns the result as a message.

@@ -67,7 +67,7 @@ class Server:
                 return {"rewards": list(comparing(self._code, row, answers))}
             case {"do": "begin", "number": number, "row": row, "global_step": step}:
                 self._attempts[number] = Attempt(self._code, row, step)
-                return {"reply": self._attempts[number].prompt}
+                return {"reply": self._attempts[number].opening(request.get("model_prompt"))}
             case {"do": "step", "number": number, "answer": answer}:
                 outcome = self._attempts[number].step(**answer)
                 if "reward" in outcome:

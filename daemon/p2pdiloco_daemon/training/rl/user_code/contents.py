@@ -15,7 +15,9 @@ from hashlib import blake2b
 from itertools import islice
 from pathlib import Path
 
-from p2pdiloco.data.records import PromptRow
+from pydantic import JsonValue
+
+from p2pdiloco.data.records import MODEL_PROMPT, MODEL_TOOLS, PromptRow
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.training.code_facts import Contents
 
@@ -49,6 +51,16 @@ def read_row(folder: Path, part: str, index: int) -> PromptRow:
         return dict(json.loads(rows.readline()))
 
 
+def model_prompt(row: PromptRow) -> JsonValue:
+    """Returns what a stored row asks the model."""
+    return row.get(MODEL_PROMPT, row.get("prompt"))
+
+
+def columns_of(row: PromptRow) -> PromptRow:
+    """Returns the part of a stored row that the task's code gets."""
+    return {name: cell for name, cell in row.items() if name not in (MODEL_PROMPT, MODEL_TOOLS)}
+
+
 def write_rows(
     rows: Iterable[PromptRow], folder: Path, contents: Contents, test_rows: Iterable[PromptRow] = ()
 ) -> Contents:
@@ -60,7 +72,7 @@ def write_rows(
     """
 
     def key_of(row: PromptRow) -> int:
-        task = row if contents.has_environment else row["prompt"]
+        task = row if contents.has_environment else model_prompt(row)
         text = json.dumps(task, sort_keys=True).encode()
         return int.from_bytes(blake2b(text, digest_size=8).digest(), "little")
 
@@ -72,11 +84,11 @@ def write_rows(
             stack.enter_context(closing(_Writer(folder, part))) for part in (TRAINING, HELD_OUT)
         )
         for row in islice(test_rows, HELD_OUT_MAX):
-            columns |= dict.fromkeys(row)
+            columns |= dict.fromkeys(columns_of(row))
             test_keys.add(key_of(row))
             held_out.add(row)
         for row in rows:
-            columns |= dict.fromkeys(row)
+            columns |= dict.fromkeys(columns_of(row))
             key = key_of(row)
             if not test_keys and split.holds_out(key):
                 held_out.add(row)

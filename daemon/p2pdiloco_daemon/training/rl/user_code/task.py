@@ -19,7 +19,7 @@ from pathlib import PurePath
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.records import Message, PromptRow
+from p2pdiloco.data.records import MODEL_PROMPT, MODEL_TOOLS, Message, PromptRow
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.spec import RlSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -44,6 +44,8 @@ from p2pdiloco_daemon.training.rl.user_code.contents import (
     CONTENTS_FILE,
     HELD_OUT,
     TRAINING,
+    columns_of,
+    model_prompt,
     read_row,
 )
 from p2pdiloco_daemon.training.rl.user_code.reply_cache import History, ReplyCache
@@ -139,20 +141,28 @@ class OwnTask:
     def begin(self, seed: int) -> Dialogue:
         """Starts the dialogue of a seed. Raises `EnvironmentFailed`."""
         try:
-            row = self.row_of(seed)
+            stored = self._stored_row(seed)
+            row = columns_of(stored)
             # The process ignores the key "of". That key gives different digests to seeds that share
             # a row, and so their own cached replies and random numbers.
             request = {"do": "begin", "row": row, "global_step": self._step, "of": seed}
+            if self.contents.has_environment and MODEL_PROMPT in stored:
+                request["model_prompt"] = stored[MODEL_PROMPT]
             history = History.of(request)
-            prompt = self._prompt(row, history)
+            prompt = self._prompt(stored, history)
         except EnvironmentFailed as error:
             self._failures.add(str(error))
             raise
-        return _Dialogue(self._replies, self._failures, history, prompt, self.contents.tools)
+        tools = self.contents.tools or stored.get(MODEL_TOOLS) or []
+        assert isinstance(tools, list)
+        return _Dialogue(self._replies, self._failures, history, prompt, tools)
 
     def row_of(self, seed: int) -> PromptRow:
         """Returns a seed's row, with None in the columns that only other rows fill, as in a
         dataset."""
+        return columns_of(self._stored_row(seed))
+
+    def _stored_row(self, seed: int) -> PromptRow:
         try:
             contents = self.contents
             is_held_out = self._part == HELD_OUT
@@ -180,7 +190,7 @@ class OwnTask:
     def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
         """Returns the prompt: from the code if it has an environment, and else from the row."""
         has_reset = self.contents.has_environment
-        match self._replies.reply_to(history).reply if has_reset else row.get("prompt"):
+        match self._replies.reply_to(history).reply if has_reset else model_prompt(row):
             case str() as text:
                 return text
             case list() as messages:

@@ -343,3 +343,30 @@ def test_the_example_game_is_won_by_bisection_and_scored_when_cut_off(opened: Op
     dialogue = task.begin(0)
     dialogue.step(says("hm"))
     assert dialogue.truncate() == Ended(-0.1)
+
+
+@pytest.mark.parametrize(
+    ("source", "asked"),
+    [
+        ("", "S\n\nQ\n\nC"),
+        (
+            "class Game:\n    def reset(self, **row): return '?'\nenvironment_factory = Game",
+            "S\n\nQ?",
+        ),
+    ],
+    ids=["rewards", "environment"],
+)
+def test_the_model_gets_the_whole_question_and_the_code_the_row_of_trl(
+    tmp_path: Path, source: str, asked: str
+) -> None:
+    reward = """
+def sees(prompts, completions, system, context, **others):
+    assert not any(" " in name for name in others)
+    return [prompts[0].rstrip("?") + completions[0] + system[0] + context[0] == "QASC"]
+"""
+    rows = [{"system": "S", "prompt": "Q", "context": "C"}]
+    with closing(OwnTask(*pack_task(tmp_path, reward + source, rows))) as task:
+        dialogue = task.begin(0)
+        assert dialogue.prompt == asked
+        outcome = dialogue.step(says("A"))
+    assert isinstance(outcome, Ended) and outcome.reward == 1
