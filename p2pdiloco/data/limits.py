@@ -47,6 +47,10 @@ class NotDataError(UserError):
         self.sample_bytes = sample_bytes
 
 
+class TooManyError(UserError):
+    """The data has too many files or columns. Even a sample of it is refused."""
+
+
 class RowError(ValueError):
     """A row cannot be used. The message is the cause, without the place."""
 

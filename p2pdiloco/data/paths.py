@@ -9,7 +9,7 @@ from pathlib import Path, PurePath
 
 from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
-from p2pdiloco.data.limits import FILES_MAX
+from p2pdiloco.data.limits import FILES_MAX, TooManyError
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
@@ -221,7 +221,7 @@ class Search:
             files.append(file)
             num_counted += file.suffix.lower() not in exclusions.IMAGE_ENDINGS
             if num_counted > FILES_MAX:
-                raise UserError(
+                raise TooManyError(
                     f"{shown(path.joinpath(*parts))}: there are more than {FILES_MAX:,} files, not "
                     "counting pictures; join them, for example as the rows of JSON Lines"
                 )

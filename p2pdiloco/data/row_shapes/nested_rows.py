@@ -34,7 +34,13 @@ from p2pdiloco.data.column_names import (
     TOOLS,
     is_media,
 )
-from p2pdiloco.data.limits import COLUMNS_MAX, NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.limits import (
+    COLUMNS_MAX,
+    NotDataError,
+    NothingToLearnError,
+    RowError,
+    TooManyError,
+)
 from p2pdiloco.data.records import Change, DataReport, Omission
 from p2pdiloco.data.row_shapes.lost_fields import lost_fields
 from p2pdiloco.data.row_shapes.nested_values import (
@@ -48,7 +54,6 @@ from p2pdiloco.data.row_shapes.nested_values import (
 )
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.unused import is_redundant, report_lost_fields
-from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import split_in
 
 INHERITED_ITEMS_MAX = 100
@@ -83,8 +88,9 @@ def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterat
                 f"a row has {len(row):,} columns, and at most {COLUMNS_MAX:,} are read; save the "
                 "table with only those that the model needs"
             )
-            is_data = index > 0 or shapes.matching(row)  # A vocabulary is one wide object too.
-            raise UserError(f"{origin}: {cause}") if is_data else NotDataError(origin, cause, 1)
+            if index == 0 and not shapes.matching(row):  # A vocabulary is one wide object too.
+                raise NotDataError(origin, cause, 1)
+            raise TooManyError(f"{origin}: {cause}")
         flattener = _Flattener(shapes)
         flat = flattener.changed_rows(row)
         if flat is None or not isinstance(row, dict):

@@ -2,6 +2,7 @@
 
 The file is parsed as the run's reader does it, but each row keeps its cells instead of becoming a
 record. Faults of the data raise no error here, since reading it for the run reports them.
+Only a table with too many columns is refused at once.
 """
 
 import math
@@ -22,7 +23,7 @@ from p2pdiloco.data.column_names import CHOSEN
 from p2pdiloco.data.export_files import conversion_advice
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import reservoir, until_full
-from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError, TooManyError
 from p2pdiloco.data.reader import FileReader
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.nested_rows import RowOfDocument, flat_rows
@@ -120,6 +121,8 @@ class FileSampler(FileReader[JsonValue]):
             yield from until_full(rows, json_size, factor * CHARACTERS_MAX)
         except NotDataError:
             return
+        except TooManyError:
+            raise
         except UserError as error:
             self._error = str(error)
 

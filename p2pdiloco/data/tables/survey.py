@@ -19,6 +19,7 @@ from p2pdiloco.data.classification.folders import is_named_like_image
 from p2pdiloco.data.formats.arrow_values import BINARY
 from p2pdiloco.data.formats.decoding import check_encoding
 from p2pdiloco.data.formats.reservoir import until_full
+from p2pdiloco.data.limits import TooManyError
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
@@ -70,6 +71,8 @@ class DataSurvey:
         """The files, including pictures."""
         try:
             return list_sources(self.data, self.base, DataReport())
+        except TooManyError:
+            raise
         except UserError:  # Reading the data for the run reports it.
             return []
 

@@ -11,6 +11,7 @@ from p2pdiloco.data import column_names, paths
 from p2pdiloco.data.limits import COLUMNS_MAX
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -84,6 +85,18 @@ def test_too_many_files_are_refused_before_they_are_looked_at(
     ):
         found(pattern, tmp_path)
     assert look.call_count <= 1  # One match shows in which folder a pattern begins.
+
+
+def test_even_a_sample_is_refused_past_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = DataSpec(source="files", paths=(str(tmp_path),))
+    write_table(tmp_path / "wide.csv", COLUMNS_MAX + 1, num_rows=2)
+    with pytest.raises(UserError, match="5,001 columns"):
+        DataSurvey(data, tmp_path).table()
+    monkeypatch.setattr(paths, "FILES_MAX", 0)
+    with pytest.raises(UserError, match="more than 0 files"):
+        DataSurvey(data, tmp_path).table()
 
 
 def test_pictures_and_what_is_not_searched_do_not_count_as_files(

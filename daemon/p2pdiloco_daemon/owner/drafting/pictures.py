@@ -29,6 +29,7 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
     serve,
 )
+from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
 from p2pdiloco_daemon.training.column_choice.column_questions import listing
@@ -172,7 +173,8 @@ def _inspect(data: DataSpec, options: DraftOptions, cache: SampleCache) -> Pictu
     """
     request = _Request(data=data, named=_named(options))
     if not data.dataset or "datasets" in sys.modules:
-        return _find(request, cache).choice
+        with timer("looking for pictures"):
+            return _find(request, cache).choice
     with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
         return asyncio.run(call_in_child(_FIND, request, Timeouts(total_s=SURVEY_S))).choice
     return None

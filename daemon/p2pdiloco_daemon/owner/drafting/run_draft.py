@@ -47,6 +47,7 @@ from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, with_settings
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
+from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.terminal import Detail
 from p2pdiloco_daemon.training.column_choice.columns import settled_columns, with_other_tables
 
@@ -82,12 +83,14 @@ def draft_run(
     end = draft.end
     if not os.path.lexists(file):
         columns, column_notes = _columns(draft, file.parent, options, cache, must_settle)
-        draft = with_rows_checked(with_settings(draft, columns), file.parent)
+        with timer("checking the rows"):
+            draft = with_rows_checked(with_settings(draft, columns), file.parent)
         implied = _implied_by_node(draft, options)
         draft = with_settings(draft, implied)
         fixed = [*options.settings, *implied]
         try:
-            draft, fit_notes = fitted(draft, file.parent, fixed, get_forkserver)
+            with timer("fitting the settings to the data"):
+                draft, fit_notes = fitted(draft, file.parent, fixed, get_forkserver)
         except UserError as error:
             if must_settle and draft.traits.takes_pictures and not options.task:
                 raise UserError(f"{error}\n{TEXT_ALONE}") from error
@@ -198,7 +201,8 @@ def _columns(
     data = with_defaults(draft).data
     table_notes: list[str] = []
     if not wants_pairs:
-        data, table_notes = with_other_tables(data, base, named, cache)
+        with timer("looking for tables"):
+            data, table_notes = with_other_tables(data, base, named, cache)
     keys, notes = settled_columns(
         data, base, named, wants_pairs=wants_pairs, must_settle=must_settle, cache=cache
     )

@@ -31,6 +31,7 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
     serve,
 )
+from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import Detail
 from p2pdiloco_daemon.training.column_choice import column_questions
@@ -82,7 +83,8 @@ def settled_columns(
         wants_pairs=wants_pairs,
         may_lack_header="header" not in data.model_fields_set,
     )
-    choice = _inspect(request, cache)
+    with timer("looking at the columns"):
+        choice = _inspect(request, cache)
     if choice.refusal:
         raise UserError(choice.refusal)
     if not choice.is_found:
