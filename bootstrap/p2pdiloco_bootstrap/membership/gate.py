@@ -74,7 +74,7 @@ It is longer than any real chain, so that comparing lengths prefers a sponsor to
 
 TOO_OLD = (
     "its p2pdiloco is too old. Update it from where you got it, and start it again: "
-    "uv tool install --reinstall-package p2pdiloco SOURCE (with pipx: --force; with pip: --upgrade)"
+    "uv tool install SOURCE --reinstall-package p2pdiloco (with pipx: --force; with pip: --upgrade)"
 )
 """The verdict on a peer of an older protocol. It names no source, since a user must not install
 what a peer suggests."""

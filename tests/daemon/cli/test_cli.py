@@ -134,7 +134,8 @@ def test_a_node_that_is_too_old_for_its_run_is_told_how_to_update(
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{owner.peer_id}"
     invite = make_invite(owner, signed.run_id, [address], NEVER, Identity.generate())
     open_directory(tmp_path, invite).keep_spec(signed)
-    said = complaint(capsys, "join", "--dir", str(tmp_path), "--port=0", "--listen=127.0.0.1:0")
+    where = ["--dir", str(tmp_path), "--port=0", "--listen=127.0.0.1:0", "--no-upnp"]
+    said = complaint(capsys, "join", invite, *where)
     assert "the run needs protocol 999" in said and said.rstrip().endswith(advice_to_update())
 
 

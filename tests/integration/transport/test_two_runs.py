@@ -13,7 +13,7 @@ from aiohttp import web
 
 from p2pdiloco.errors import OutdatedError, PeerError
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
-from p2pdiloco.spec import GenesisSpec, RunSpec, SyncSpec, TensorLayout
+from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -38,7 +38,13 @@ KEY = Identity.generate()
 
 def signed_run(key: Identity = KEY, **genesis: object) -> SignedSpec:
     tensors = (TensorLayout(name="w", shape=(8,)),)
-    described = GenesisSpec(num_parameters=8, tensors=tensors, state_digests=("0" * 64,), **genesis)
+    described = GenesisSpec(
+        num_parameters=8,
+        tensors=tensors,
+        state_digests=("0" * 64,),
+        manifest=Manifest(task="text"),
+        **genesis,
+    )
     spec = canonical_bytes(
         RunSpec(name="a", sync=SyncSpec(num_fragments=1)).with_genesis(described)
     )
@@ -162,7 +168,7 @@ def test_the_latest_valid_spec_is_fetched_and_ends_a_running_node(
             )
             source = SpecSource(node_dir, gate, network, Exchange(network.session, Traffic()))
             assert await source.ask_everybody() == SECOND
-            with pytest.raises(RunReplacedError, match=r"replaced.*`p2pdiloco join`") as raised:
+            with pytest.raises(RunReplacedError, match="replaced") as raised:
                 async with source.watching(stop.set):
                     await stop.wait()
             assert raised.value.signed == SECOND and node_dir.spec() == FIRST

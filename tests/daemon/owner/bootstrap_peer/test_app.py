@@ -65,7 +65,10 @@ def options_of(
     digests = (write_genesis(directory, 0, np.ones(8, np.float32), draft),)
     tensors = (TensorLayout(name="w", shape=(8,)),)
     genesis = GenesisSpec(
-        num_parameters=8, tensors=tensors, state_digests=digests, manifest=manifest
+        num_parameters=8,
+        tensors=tensors,
+        state_digests=digests,
+        manifest=manifest or Manifest(task="text"),
     )
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, OWNER.public_key, OWNER.sign(bytes_to_sign(spec)))

@@ -60,7 +60,7 @@ class Run:
             disk=InlineDisk(),
         )
         node: Any = SimpleNamespace(
-            config=SimpleNamespace(num_fragments=1),
+            config=SimpleNamespace(num_fragments=1, initial_tokens=0),
             read=SimpleNamespace(
                 fragments=lambda: [SimpleNamespace(index=0, chain=self.chain)],
                 progress=lambda: SimpleNamespace(is_rolling_back=False, is_changing_lineage=False),

@@ -16,8 +16,10 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import (
     MemberStages,
 )
 from p2pdiloco_daemon.status.stages import (
+    REPORT_BYTES_MAX,
     STAGE_PATH,
     DownloadProgress,
+    Lead,
     MemberObstacle,
     MemberStage,
     StageReport,
@@ -152,7 +154,7 @@ BODIES = {
     "negative": (downloading(-1), 400),
     "huge": (downloading(10**300), 400),
     "NaN": (downloading(float("nan")), 400),
-    "long": (downloading(1) + " " * 512, 413),
+    "long": (downloading(1) + " " * REPORT_BYTES_MAX, 413),
 }
 
 
@@ -173,3 +175,12 @@ def test_only_a_well_formed_report_is_taken(kind: str) -> None:
     assert asyncio.run(post()) == status
     owner.stages.refresh(())
     assert bool(owner.registry.entries) == (status == 204)
+
+
+def test_the_owner_is_told_once_of_a_member_who_was_ahead(caplog: pytest.LogCaptureFixture) -> None:
+    owner = Owner()
+    report = StageReport(stage=MemberStage.TRAINING, lead=Lead(tokens=1200, num_merges=3))
+    for _ in range(2):
+        owner.stages.take("anna", report)
+        owner.stages.refresh({"anna"})
+    assert caplog.text.count("1,200 tokens ahead") == 1 and "--continue-from" in caplog.text
