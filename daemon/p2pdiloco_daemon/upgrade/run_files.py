@@ -74,6 +74,7 @@ from p2pdiloco.spec import (
     SyncSpec,
 )
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, sha256_of, shard_name, shards_in
+from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
 from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -170,7 +171,8 @@ def _complete_files(values: Values, old: RunFiles, new: RunFiles, for_training: 
     genesis = values["genesis"]
     manifest = genesis["manifest"]
     names = {file["name"] for file in manifest["files"]}
-    task = "rl" if values.get("rl") else manifest["task"]
+    is_rl = bool(values.get("rl"))
+    task = "rl" if is_rl else manifest["task"]
     is_own = values["data"]["source"] == "own"
     for key in _RETIRED_KEYS:
         manifest.pop(key, None)
@@ -184,12 +186,12 @@ def _complete_files(values: Values, old: RunFiles, new: RunFiles, for_training: 
         _record_conventions(values, old, new)
 
     if manifest.get("end_tokens") is None:
-        needs_ends = for_training and task == "rl"
+        needs_ends = for_training and is_rl
         manifest["end_tokens"] = _end_tokens(old) if needs_ends else []
 
     if not for_training:
         return
-    if task == "rl" and values["rl"].get("code"):
+    if is_rl and values["rl"].get("code"):
         _describe_code_again(values, old, new)
     if task in _TASKS_WITHOUT_TOKENS:
         return
@@ -224,15 +226,15 @@ def _describe_code_again(values: Values, old: RunFiles, new: RunFiles) -> None:
 
 def _record_conventions(values: Values, old: RunFiles, new: RunFiles) -> None:
     """Writes the conventions that this peer's shards show, if it has any that are whole."""
-    task = values["genesis"]["manifest"]["task"]
+    traits = task_traits(values["genesis"]["manifest"]["task"])
     examples: Sequence[Example] = ()
     with suppress(StoreError):  # The weights do not depend on the shards.
         examples = examples_in(old.data)
     if not (examples and old.tokenizer.is_dir()):
         return
-    if task == "dpo":
-        examples = [pair.sequences(2)[0] for pair in examples]
-    has_rows = task == "text" and bool(values["data"].get("prompt_column"))
+    if traits.num_sequences > 1:
+        examples = [example.sequences(traits.num_sequences)[0] for example in examples]
+    has_rows = traits.packs_documents and bool(values["data"].get("prompt_column"))
     conventions = shown_conventions(examples, load_tokenizer(str(old.tokenizer)), has_rows=has_rows)
     conventions.write(new, is_private=values["data"]["source"] == "own")
 
@@ -277,23 +279,23 @@ def _make_files(values: Values, old: RunFiles, new: RunFiles, for_training: bool
     """Writes the files that each node of the run found by itself, and adds the manifest."""
     data = values["data"]
     genesis = values["genesis"]
-    task = "rl" if values.get("rl") else "text"
+    is_rl = bool(values.get("rl"))
     name = data["tokenizer"]
     # These runs split text as AutoTokenizer does, and "bytes" also held for a checkpoint.
     tokenizer = byte_tokenizer() if name == "bytes" else auto_tokenizer(name)
     save_tokenizer(tokenizer, new.tokenizer)
     manifest = genesis["manifest"] = {
-        "task": task,
+        "task": "rl" if is_rl else "text",
         "files": [],
         "footprint": None,
         "versions": {each: version(each) for each in ("p2pdiloco", "transformers", "peft")},
-        "end_tokens": list(end_tokens_of(tokenizer, None)) if task == "rl" else [],
+        "end_tokens": list(end_tokens_of(tokenizer, None)) if is_rl else [],
     }
-    if task == "text" and for_training:
+    if not is_rl and for_training:
         num_targets = _write_text(data, tokenizer, new)
         # The run's end may be counted in the epochs that were signed.
         genesis["epoch_tokens"] = genesis.get("epoch_tokens") or num_targets
-    elif task == "text" and data["source"] == "kjv":
+    elif not is_rl and data["source"] == "kjv":
         _write_held_out(data, tokenizer, new)  # The export's card states the loss on it.
     if for_training:
         manifest["footprint"] = _measure_footprint(values, old)
