@@ -136,8 +136,9 @@ def write_numbered_shards(folder: Path, num_rows: int, num_shards: int) -> None:
 
 def _swarm(directory: Path, case: Case, is_dealt: bool, seed: int) -> VirtualSwarm:
     write_numbered_shards(directory / "data", case.num_rows, case.num_shards)
-    inner = InnerSpec(schedule="linear" if is_dealt else "constant")
-    epoch_tokens = case.num_rows * TOKENS_PER_STEP // BATCH
+    inner = InnerSpec(schedule="linear")
+    # Members read in orders of their own if the run does not know the size of an epoch.
+    epoch_tokens = case.num_rows * TOKENS_PER_STEP // BATCH if is_dealt else None
     sync = {"inner_steps": 20, **dict(case.sync)}
     swarm = drifting_swarm(
         directory, sync, seed, epoch_tokens, inner=inner, security=SecuritySpec(robust=False)

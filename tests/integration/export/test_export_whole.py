@@ -1,5 +1,6 @@
 """An export is the checkpoint with new weights, also at a member who never had that checkpoint."""
 
+import json
 import re
 import shutil
 from collections.abc import Callable
@@ -26,8 +27,9 @@ from p2pdiloco.models.attached import module_file
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
+from p2pdiloco.spec import AdapterSpec, DataSpec, GenesisSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.signed import canonical_bytes
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.cli.main import main
@@ -36,6 +38,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MembersFile,
     write_members,
 )
+from p2pdiloco_daemon.upgrade.run_files import upgrade_run_files
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
@@ -234,10 +237,17 @@ def test_a_run_signed_without_its_origin_exports_the_older_keys(
 ) -> None:
     as_of_transformers_4(write_checkpoint(BASE))
     member = member_of(adapter)
-    genesis, manifest = member.spec.genesis, member.spec.manifest
-    files = tuple(file for file in manifest.files if file.name != "model/origin.zip")
-    genesis = genesis.model_copy(update={"manifest": manifest.model_copy(update={"files": files})})
-    member.task = open_task(member.spec.with_genesis(genesis), member.task.files)
+    shutil.rmtree(BASE)
+    files, values = member.task.files, json.loads(canonical_bytes(member.spec))
+    manifest = values["genesis"]["manifest"]
+    manifest["files"] = [file for file in manifest["files"] if file["name"] != "model/origin.zip"]
+    (files.model / "origin.zip").unlink()
+
+    (added := Path("added")).mkdir()
+    values = upgrade_run_files(values, files.root, added, for_training=False)
+    shutil.copytree(added, files.root, dirs_exist_ok=True)
+    genesis = GenesisSpec.model_validate_json(json.dumps(values["genesis"]))
+    member.task = open_task(member.spec.with_genesis(genesis), files)
     out = member.export()
     assert json_in(out / "config.json")["rope_theta"] == 5e5
     assert json_in(out / "tokenizer_config.json")["chat_template"] == TEMPLATE

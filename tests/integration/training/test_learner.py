@@ -339,7 +339,7 @@ def test_a_stop_leaves_only_the_checkpoint(
     assert not list(elsewhere.iterdir())
 
 
-def test_a_learner_of_protocol_6_reads_what_it_is_dealt_and_says_so(tmp_path: Path) -> None:
+def test_a_learner_reads_what_it_is_dealt_and_says_so(tmp_path: Path) -> None:
     assert SPEC.genesis
     draft = DRAFT.model_copy(update={"inner": InnerSpec(schedule="linear")})
     spec = draft.with_genesis(SPEC.genesis.model_copy(update={"epoch_tokens": 4_000_000}))

@@ -34,12 +34,12 @@ def test_a_member_that_says_all_is_read_costs_no_more_than_own_orders(tmp_path: 
     assert times_read(tmp_path, replace(SHORT, tamper=lie))[0] < 0.5
 
 
-def test_only_runs_of_protocol_6_with_epochs_are_dealt(tmp_path: Path) -> None:
+def test_only_runs_with_epochs_are_dealt_whatever_their_schedule(tmp_path: Path) -> None:
     def is_dealt(schedule: str, epoch_tokens: int | None) -> bool:
         inner = InnerSpec.model_validate({"schedule": schedule})
         return bool(
             deck_of(drifting_swarm(tmp_path, epoch_tokens=epoch_tokens, inner=inner).spec, "")
         )
 
-    assert is_dealt("linear", 1000)
-    assert not is_dealt("linear", None) and not is_dealt("constant", 1000)
+    assert is_dealt("linear", 1000) and is_dealt("constant", 1000)
+    assert not is_dealt("linear", None) and not is_dealt("constant", None)

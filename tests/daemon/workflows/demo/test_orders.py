@@ -63,7 +63,7 @@ def test_nothing_but_the_one_right_answer_earns_anything() -> None:
     cut_off = Attempt(CODE, row, 0)
     call(cut_off, "get_order", id=row["order"])
     call(cut_off, "get_customer", name=facts["customer"])
-    assert cut_off.finish() == {"reward": 0}
+    assert cut_off.finish() == {"reward": 0, "rewards": ["0.0"]}
 
 
 def test_no_answer_without_tools_is_right_more_often_than_stated() -> None:
