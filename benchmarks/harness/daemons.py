@@ -26,7 +26,6 @@ from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.membership import relay_ticket
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_bootstrap.membership.relay_urls import default_relays
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
@@ -360,8 +359,7 @@ class BootstrapProcess(PagedDaemon):
         is_new, origin = not directory.exists(), (spec, launcher, *options)
         if spec:
             described.write_text(spec)
-            # A run from the cache counts as one of an earlier release, which has no tunnel.
-            if is_new and not default_relays():
+            if is_new:
                 _restore(_RUNS.get(origin, {}), root)
         Identity.load_or_create(root / "run.key")
         directory.with_suffix(".log").unlink(missing_ok=True)
@@ -372,8 +370,10 @@ class BootstrapProcess(PagedDaemon):
         self.invite = self.line_starting(PREFIX)
         if spec in ALGORITHMS:
             require_algorithm(self.spec, ALGORITHMS[spec])
-        if spec and is_new and "paths" not in spec:  # shards are not cached
-            _RUNS[origin] = _contents(root, "run.key", "boot/run.spec", "boot/genesis/*")
+        if spec and is_new and "paths" not in spec:  # The owner's files may differ by test.
+            _RUNS[origin] = _contents(
+                root, "run.key", "boot/run.spec", "boot/genesis/*", "boot/run-files/*/*"
+            )
 
     @property
     def spec(self) -> RunSpec:

@@ -137,7 +137,9 @@ def _facts(spec: RunSpec, repository: str | None, outcome: Outcome) -> Iterator[
     yield "Task", spec.task_name
     yield "Data", _data(spec)
     count = "not counted by this peer" if outcome.tokens is None else f"{outcome.tokens:,}"
-    yield f"{spec.traits.unit.title()}s", f"{count}, in {outcome.num_merges:,} merges"
+    if spec.predecessor is None:  # A successor counts only its own merges.
+        count += f", in {outcome.num_merges:,} merges"
+    yield f"{spec.traits.unit.title()}s", count
     name = "reward" if spec.traits.rolls_out else "loss"
     yield f"{scored_on(spec).capitalize()} {name}", outcome.held_out
 

@@ -100,5 +100,6 @@ def lead_to_report(directory: Path, signed: SignedSpec) -> Lead | None:
     if ahead is None:
         return None
     lead, _ = ahead
-    gained = node_progress(directory).tokens - signed.spec.initial_tokens
-    return lead if gained <= lead.tokens else None
+    progress = node_progress(directory)
+    is_ahead_in_tokens = progress.tokens - signed.spec.initial_tokens <= lead.tokens
+    return lead if is_ahead_in_tokens or progress.num_merges <= lead.num_merges else None

@@ -80,19 +80,19 @@ class AverageFiles:
         """
         body = [values.data.cast("B")]
         head = pack_head(fragment, 0, _LABEL.dump_json(label), body, digest)
-        write_whole(self.path(fragment), head, body)
+        write_whole(self._path(fragment), head, body)
 
     def remove(self, fragment: int) -> None:
-        with disk_access(self.path(fragment)):
-            self.path(fragment).unlink(missing_ok=True)
+        with disk_access(self._path(fragment)):
+            self._path(fragment).unlink(missing_ok=True)
 
     def _entry(self, fragment: int) -> Entry | None:
-        if self.path(fragment).exists():
+        if self._path(fragment).exists():
             with logging_store_errors():
-                return read_head(self.path(fragment), fragment, 0)
+                return read_head(self._path(fragment), fragment, 0)
         return None
 
-    def path(self, fragment: int) -> Path:
+    def _path(self, fragment: int) -> Path:
         return self._directory / "fragments" / f"{fragment:04d}" / "average"
 
 

@@ -28,6 +28,9 @@ _UNFINISHED = ".p2pdiloco-next.tmp"
 _DESTINATION = "destination"
 """The file among them that names the folder for the earlier run."""
 
+_MARKER = ".p2pdiloco-before"
+"""The empty file that tells an earlier run's folder from one that the user has given its name."""
+
 _OF_ONE_RUN = (
     "fragments",
     "genesis/*.state",
@@ -96,13 +99,14 @@ def enter_staged_run(directory: Path) -> Path | None:
 def run_files_of(directory: Path) -> RunFiles:
     """Returns the run files of a peer's directory, which its earlier runs share."""
     own = RunFiles.in_directory(directory)
-    is_set_aside = directory.resolve().name.startswith(BEFORE) and not own.root.exists()
+    is_set_aside = (directory / _MARKER).exists()
     return RunFiles.in_directory(directory.resolve().parent) if is_set_aside else own
 
 
 def earlier_folders(directory: Path) -> list[Path]:
-    """Returns the folders of the directory's earlier runs."""
-    return sorted(path.parent for path in directory.glob(f"{BEFORE}*/{SPEC_FILE}"))
+    """Returns the folders of the directory's earlier runs, oldest first."""
+    folders = (path.parent for path in directory.glob(f"{BEFORE}*/{_MARKER}"))
+    return sorted(folders, key=lambda folder: (len(folder.name), folder.name))
 
 
 def _unused_name(directory: Path) -> str:
@@ -113,6 +117,7 @@ def _unused_name(directory: Path) -> str:
 def _set_aside(directory: Path, before: Path) -> None:
     """Moves the earlier run's files. Its spec is copied last, and so says that all have moved."""
     before.mkdir(exist_ok=True)
+    (before / _MARKER).touch()
     for pattern in _OF_ONE_RUN:
         for path in sorted(directory.glob(pattern)):
             _move(path, before / path.relative_to(directory))

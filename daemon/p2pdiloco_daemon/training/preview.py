@@ -76,7 +76,7 @@ def what_is_trained(spec: RunSpec) -> str:
     if spec.model.module:
         return "the model of each member's script"
     if checkpoint is None:
-        return "a new model, from random weights"
+        return "its own model further" if spec.predecessor else "a new model, from random weights"
     name = PurePath(checkpoint).name if PurePath(checkpoint).is_absolute() else checkpoint
     method = "with a LoRA adapter" if spec.adapter else "all of its weights"
     return f"{escaped(name)}, {method}"

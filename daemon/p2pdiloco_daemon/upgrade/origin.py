@@ -1,5 +1,6 @@
 """Chooses the model from which a successor goes on."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
 from p2pdiloco_daemon.storage.scratch import Scratch
+from p2pdiloco_daemon.system.terminal import warn
 from p2pdiloco_daemon.upgrade.old_log import OldLog, Standing
 
 
@@ -22,6 +24,8 @@ class Origin:
     log: OldLog
     standing: Standing
     kept: KeptState | None = None
+    is_sent: bool = False
+    """Whether the directory is a member's copy, which can be made again if it is damaged."""
 
     def anchor(self, fragment: Fragment) -> tuple[Position | None, Vector]:
         """Returns a fragment's weights, with their position unless they are the initial ones."""
@@ -32,6 +36,21 @@ class Origin:
         if self.log.has_model:
             return self.log.newest(fragment)
         return None, self.log.initial(fragment)
+
+    def standing_at(self, positions: Sequence[Position]) -> Standing:
+        """Returns the standing of the model that was read, which damaged files may have cut short.
+
+        Raises UserError if that has happened to a member's copy.
+        """
+        num_merges = sum(position.version for position in positions)
+        if num_merges == self.standing.num_merges:
+            return self.standing
+        if self.is_sent:
+            raise UserError(f"--continue-from: {self.log.directory} is damaged; copy it again")
+        tokens = self.standing.tokens  # Gossip counts them apart from its states.
+        if not self.log.signed.spec.sync.gossips:
+            tokens = min(each.records[-1].tokens_total if each.records else 0 for each in positions)
+        return Standing(self.standing.epoch, tokens, num_merges)
 
 
 def owners_origin(own: OldLog, node: OldLog | None, orders: OrderLog) -> Origin:
@@ -47,6 +66,7 @@ def owners_origin(own: OldLog, node: OldLog | None, orders: OrderLog) -> Origin:
             if kept.targets == targets:
                 num_merges = sum(target.version for target in targets)
                 return Origin(own, Standing(orders.epoch, kept.tokens, num_merges), kept)
+        warn("your last rollback is not carried out, because its state is not kept here any more")
     return newest
 
 
@@ -62,4 +82,4 @@ def members_origin(folder: Path, signed: SignedSpec) -> Origin:
         raise UserError(f"--continue-from: {folder} holds another run, {log.signed.spec.name}")
     if not log.has_model:
         raise UserError(f"--continue-from: {folder} lacks a part of the model; copy all of it")
-    return Origin(log, log.standing())
+    return Origin(log, log.standing(), is_sent=True)

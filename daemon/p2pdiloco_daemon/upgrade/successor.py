@@ -32,20 +32,19 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.average_files import AverageFiles, Label, digest_of, with_newest
 from p2pdiloco_daemon.storage.directories import owners_node
 from p2pdiloco_daemon.storage.files import write_whole
-from p2pdiloco_daemon.storage.genesis_states import write_base, write_genesis
+from p2pdiloco_daemon.storage.genesis_states import genesis_state, write_base, write_genesis
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
 from p2pdiloco_daemon.storage.scratch import Scratch
+from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.succession import enter_staged_run, has_staged_run, staging
-from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.upgrade.input_record import record_inputs
 from p2pdiloco_daemon.upgrade.labels import Relabelling
 from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
 from p2pdiloco_daemon.upgrade.old_log import OldLog, Standing
 from p2pdiloco_daemon.upgrade.old_spec import OldSpec, read_old_spec, todays_form
 from p2pdiloco_daemon.upgrade.origin import Origin, members_origin, owners_origin
-
-_UPGRADED = "the run is upgraded to this release, which its members need too"
 
 _TUNED_TABLES = ("inner", "outer", "sync", "security")
 """The tables that a successor takes from the run file and today's recipe. The others describe the
@@ -65,7 +64,7 @@ def continue_run(
     if not (directory / SPEC_FILE).exists():
         raise UserError(f"--continue-from needs a run that has started, and {directory} has none")
     with lock_after_commands(directory):
-        enter_staged_run(directory)  # A crash may have interrupted the last change.
+        _enter(directory)  # A crash may have interrupted the last change.
         signed = read_signed_spec(directory)
         assert signed
         if not (isinstance(signed, OldSpec) or members_model):
@@ -74,6 +73,7 @@ def continue_run(
         orders = OwnerFiles(directory, signed).orders()
         origin = _origin(directory, signed, orders, members_model)
         if origin is None:
+            say(f"the run has gone on from {members_model} already", file=sys.stderr)
             return
         if isinstance(signed, OldSpec):
             upgrade_local_files(directory)
@@ -89,10 +89,25 @@ def continue_run(
             write_orders(staged / ORDERS_FILE, _signed_again(orders, successor, owner))
             Relabelling(spec, orders.epoch, earlier_digests).write(directory, staged)
             write_whole(staged / SPEC_FILE, successor.pack(), ())
-        before = enter_staged_run(directory)
-    news = f"the run goes on from {members_model}" if members_model else _UPGRADED
-    progress = plural(spec.initial_tokens, spec.traits.unit)
-    say(f"{news}, at {progress}; its earlier state stays in {before}", file=sys.stderr)
+        _enter(directory)
+    if not origin.log.has_model:
+        warn(
+            "this peer has kept no merged model, so the run begins untrained. A member who has one "
+            "is named here when she joins, and --continue-from goes on from hers"
+        )
+
+
+def _enter(directory: Path) -> None:
+    """Changes to a successor that has been staged, if there is one, and says so."""
+    before = enter_staged_run(directory)
+    signed = read_signed_spec(directory)
+    if before and signed:
+        progress = plural(signed.spec.initial_tokens, signed.spec.traits.unit)
+        say(
+            f"the run is upgraded, and goes on from a model of {progress}; its members need this "
+            f"release too, and its earlier state stays in {before}",
+            file=sys.stderr,
+        )
 
 
 def _require_same_run(draft: RunSpec, owner: Identity, directory: Path) -> None:
@@ -108,16 +123,33 @@ def _origin(
     directory: Path, signed: SignedSpec, orders: OrderLog, members_model: Path | None
 ) -> Origin | None:
     """Returns the model to go on from, or None if the run has gone on from that one already."""
-    if members_model is None:
-        assert isinstance(signed, OldSpec)
+    if isinstance(signed, OldSpec):
         node = None
         with suppress(UserError):  # The user has no home directory.
             node = owners_node(signed.membership_id)
         nodes_log = OldLog.open(node) if node else None
-        return owners_origin(OldLog(directory, signed), nodes_log, orders)
+        own = owners_origin(OldLog(directory, signed), nodes_log, orders)
+        if members_model is None:
+            return own
+        owners = own.standing
+    else:
+        owners = Standing.of(signed.spec.predecessor) if signed.spec.predecessor else Standing()
+    assert members_model
     origin = members_origin(members_model, signed)
-    predecessor = signed.spec.predecessor
-    return None if predecessor and Standing.of(predecessor) == origin.standing else origin
+    if origin.standing < owners:
+        raise UserError(
+            f"--continue-from: the model in {members_model} is behind the one from which the run "
+            "goes on, or from before your last rollback; leave out the option"
+        )
+    return None if _is_genesis_of(signed, origin) else origin
+
+
+def _is_genesis_of(signed: SignedSpec, origin: Origin) -> bool:
+    spec = signed.spec
+    if not (spec.genesis and spec.predecessor):
+        return False
+    states = (genesis_state(p.index, origin.anchor(p)[1], spec) for p in fragments_of(spec))
+    return tuple(state.digest for state in states) == spec.genesis.state_digests
 
 
 def _upgraded(old: OldLog, draft: RunSpec, staged: Path) -> tuple[RunSpec, tuple[str, ...]]:
@@ -146,17 +178,20 @@ def _with_genesis(
 ) -> tuple[RunSpec, tuple[str, ...]]:
     """Stages the origin as version 0. Returns the successor, and the origin's earlier digests."""
     digests = []
-    earlier_digests = []
+    positions = []
+    # The peer's log begins with it too, so that `export` and `status` need not wait for the peer.
+    store = Store(staged, spec.sync.num_fragments, is_locked=True, has_scratch_files=False)
     for fragment in fragments_of(spec):
         position, anchor = origin.anchor(fragment)
         check_finite(anchor)
         digest = write_genesis(staged, fragment.index, anchor, spec)
         digests.append(digest)
+        store.save_snapshot(genesis_state(fragment.index, anchor, spec), record=None)
         if position:
-            earlier_digests.append(position.digest)
+            positions.append(position)
             _stage_average(origin, fragment.index, position, anchor, digest, staged)
     predecessor = Predecessor(
-        **origin.standing._asdict(),
+        **origin.standing_at(positions)._asdict(),
         blocks_read=() if origin.kept else origin.log.blocks_read(),
         base_digests=base_digests,
     )
@@ -167,7 +202,8 @@ def _with_genesis(
         "generation": replaced.generation + 1,
         "continues": predecessor,
     }
-    return spec.with_genesis(spec.genesis.model_copy(update=genesis)), tuple(earlier_digests)
+    successor = spec.with_genesis(spec.genesis.model_copy(update=genesis))
+    return successor, tuple(position.digest for position in positions)
 
 
 def _stage_average(
@@ -181,9 +217,9 @@ def _stage_average(
     averaged = with_newest(before, position, anchor, scratch)
     average = Average(0, digest, 0, averaged.average.num_samples, averaged.average.weight)
     label = Label(average, origin.standing.tokens)
-    files = AverageFiles(staged, scratch)
-    files.path(fragment).parent.mkdir(parents=True)
-    files.write(fragment, label, averaged.values, digest_of(averaged.values))
+    AverageFiles(staged, scratch).write(
+        fragment, label, averaged.values, digest_of(averaged.values)
+    )
 
 
 def _signed_again(orders: OrderLog, successor: SignedSpec, owner: Identity) -> Iterator[Order]:

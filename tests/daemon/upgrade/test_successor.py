@@ -36,9 +36,11 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
+from p2pdiloco_daemon.storage.succession import earlier_folders
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.run_file import read_run_file
 from p2pdiloco_daemon.upgrade.successor import continue_run
+from p2pdiloco_daemon.workflows.export.checkpoint import current_model
 
 SAMPLES = stored_samples()
 AMENDED = "0.8.0/amended"
@@ -221,6 +223,50 @@ def test_only_a_whole_model_of_the_same_run_is_gone_on_from(run: Run, tmp_path: 
     assert read_signed_spec(run.directory) == signed
 
 
+def test_a_model_that_is_damaged_or_behind_is_not_gone_on_from(run: Run, tmp_path: Path) -> None:
+    signed = run.go_on()
+    damaged = shutil.copytree(run.node("anna"), tmp_path / "damaged")
+    damage_newest(damaged / "fragments" / "0000")
+    for folder, cause in ((damaged, "copy it again"), (run.node("bob"), "behind")):
+        with pytest.raises(UserError, match=cause):
+            run.go_on(folder)
+    assert read_signed_spec(run.directory) == signed
+
+
+def test_the_progress_is_that_of_the_model_that_the_owners_damaged_files_give(run: Run) -> None:
+    shutil.rmtree(run.directory / "fragments" / "fallback")
+    claimed = old_log(run.directory).standing()
+    damage_newest(run.directory / "fragments" / "0000")
+    predecessor = run.go_on().spec.predecessor
+    assert predecessor.num_merges < claimed.num_merges and predecessor.tokens < claimed.tokens
+
+
+def damage_newest(folder: Path) -> None:
+    newest_version = max(path.stem for path in folder.glob("0*"))
+    for path in folder.glob(f"{newest_version}.*"):
+        path.write_bytes(path.read_bytes()[:-4] + b"????")
+
+
+def test_the_owners_directory_holds_the_successors_model_before_its_peer_has_run(run: Run) -> None:
+    hers = newest(run.node("anna"))
+    run.go_on()
+    signed = run.go_on(run.node("anna"))
+    exported, anchors = current_model(signed.spec, run.directory, newest=True)
+    assert np.array_equal(np.concatenate(anchors), hers)
+    assert exported.tokens == signed.spec.initial_tokens
+
+
+def test_a_backup_that_a_member_has_named_before_is_left_alone_and_never_to_be_sent(
+    run: Run, caplog: pytest.LogCaptureFixture
+) -> None:
+    anna = run.node("anna")
+    backup = shutil.copytree(anna, run.root / "backup").rename(anna / "before")
+    saved = contents(backup)
+    take_spec(open_directory(anna, None), run.go_on())
+    assert contents(backup) == saved and earlier_folders(anna) == [anna / "before-2"]
+    assert f"send the folder {anna / 'before-2'} to" in caplog.text
+
+
 class Killed(BaseException):
     """Stands for kill -9."""
 
@@ -248,10 +294,18 @@ def failing_at(number: int, error: BaseException) -> Iterator[list[int]]:
         yield calls
 
 
+FULL = OSError(errno.ENOSPC, "No space left on device")
+
+
 @pytest.mark.parametrize(
-    "error", [Killed(), OSError(errno.ENOSPC, "No space left on device")], ids=["kill", "full"]
+    ("peer", "error"),
+    [
+        pytest.param("anna", Killed(), id="anna-kill"),
+        pytest.param("anna", FULL, id="anna-full"),
+        pytest.param("owner", Killed(), id="owner-kill", marks=pytest.mark.slow),
+        pytest.param("owner", FULL, id="owner-full", marks=pytest.mark.exhaustive),
+    ],
 )
-@pytest.mark.parametrize("peer", ["owner", "anna"])
 def test_a_failure_at_any_step_loses_nothing_and_the_next_start_completes_the_change(
     peer: str, error: BaseException, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -84,8 +84,8 @@ class OwnedRun:
         """The owner's key. Raises UserError if it is missing or does not own this run."""
         if self.files.signed.is_outdated:
             raise UserError(
-                "this run has not been started since p2pdiloco was updated; start it with "
-                "`p2pdiloco train` or `p2pdiloco bootstrap`, and repeat this command"
+                "this run has not been started since p2pdiloco was updated; stop its `train` or "
+                "`bootstrap` if that is running, start it again, and repeat this command"
             )
         path = self.key_path or self.files.read().key_path
         if path is None or not Path(path).is_file():
