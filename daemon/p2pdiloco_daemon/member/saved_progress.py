@@ -98,7 +98,7 @@ def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool
         end_tokens=end,
         is_at_end=is_at_end,
         has_finished=has_finished,
-        is_final=has_finished and (not peer.is_node or _is_final(directory, heads)),
+        is_final=has_finished and (not peer.is_node or _is_final(directory, old, heads)),
     )
 
 
@@ -116,10 +116,11 @@ def unchecked_work_in(directory: Path) -> list[UncheckedWork]:
     return []
 
 
-def _is_final(directory: Path, heads: Sequence[SavedHead]) -> bool:
+def _is_final(directory: Path, old: OldLog | None, heads: Sequence[SavedHead]) -> bool:
     """Returns whether the node has recorded exactly this model as final, or False for damage."""
     with suppress(*DAMAGE):
-        return is_saved_model_final(dict(_saved_core(directory)), [head.digest for head in heads])
+        saved = old.verdicts() if old else dict(_saved_core(directory))
+        return is_saved_model_final(saved, [head.digest for head in heads])
     return False
 
 

@@ -130,6 +130,15 @@ class OldLog:
             return tuple(max(0, int(number)) for number in self._saved_core()["read"])
         return ()
 
+    def verdicts(self) -> Values:
+        """Returns the saved core, with its verdicts on the model as today's core saves them.
+
+        Early releases saved only the confirmation, which implies the agreement. Raises one of the
+        exceptions in `DAMAGE`.
+        """
+        core = dict(self._saved_core())
+        return {"agreed": core.get("confirmed"), **core}
+
     def newest(self, fragment: Fragment) -> tuple[Position, Vector]:
         """Returns a fragment's newest anchor, and where that stands. Raises a P2PDilocoError."""
         folder = self._folder(fragment.index)

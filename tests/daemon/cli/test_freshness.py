@@ -62,17 +62,18 @@ def test_what_the_owners_node_has_finished_alone_is_not_the_final_model() -> Non
 @pytest.mark.parametrize(
     ("seen_as", "partners", "is_final"),
     [
-        ("confirmed", [["a", "anna", 2]], True),
-        ("agreed", [], True),
-        ("agreed", [["a", "anna", 2]], False),
-        ("nothing", [], False),
+        (["agreed", "confirmed"], [["a", "anna", 2]], True),
+        (["agreed"], [], True),
+        (["agreed"], [["a", "anna", 2]], False),
+        ([], [], False),
     ],
 )
 def test_a_members_model_is_final_only_if_it_is_confirmed(
-    seen_as: str, partners: list[object], is_final: bool, capsys: pytest.CaptureFixture[str]
+    seen_as: list[str], partners: list[object], is_final: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     node = SavedRun.named("a").node(10, "finished")
-    core = {seen_as: [head.digest for head in saved_heads(node)], "partners": partners}
+    digests = [head.digest for head in saved_heads(node)]
+    core = {**dict.fromkeys(seen_as, digests), "partners": partners}
     (node / "node.json").write_text(json.dumps({"core": core}))
     assert main(["status", "--json"]) == 0
     status = json.loads(capsys.readouterr().out)

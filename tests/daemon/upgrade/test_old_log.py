@@ -16,8 +16,11 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco_bootstrap.membership.certificate import check_certificate, unpack_certificate
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.member.saved_progress import read_progress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
@@ -103,3 +106,21 @@ def test_no_file_is_a_key_or_names_a_folder_of_the_recording_machine(stored: Pat
     for path in filter(Path.is_file, stored.rglob("*")):
         assert path.suffix != ".key"
         assert not re.search(rb"/(tmp|home|root|work|Users|var)/", path.read_bytes()), path
+
+
+@pytest.mark.parametrize(
+    ("others", "is_final"), [({}, True), ({"agreed": ["another"]}, False), ({"agreed": []}, False)]
+)
+def test_a_finished_node_that_saved_only_its_confirmation_is_final(
+    others: dict[str, list[str]], is_final: bool, tmp_path: Path
+) -> None:
+    (recorded,) = FIXTURES.glob("0.8.0/samples/train-finished/anna/.local/share/p2pdiloco/nodes/*")
+    node = shutil.copytree(recorded, tmp_path / "node")
+    saved = json.loads((node / "node.json").read_text())
+    del saved["core"]["agreed"]
+    saved["core"] |= others
+    (node / "node.json").write_text(json.dumps(saved))
+    signed = read_old_spec(node)
+    assert signed
+    progress = read_progress(LocalPeer.read(node), signed.spec, load_orders(node, signed), True)
+    assert progress.has_finished and progress.is_final == is_final
