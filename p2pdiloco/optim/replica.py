@@ -249,7 +249,7 @@ class Replica:
         """Returns anchor - local, clipped and encoded. `local` was trained from `base_version`.
 
         Raises StaleBaseError or StateDamagedError as `_base` does. Raises PayloadError if the
-        result is not finite, or if it is zero and the run does not allow that.
+        result is not finite.
         """
         base = self._base(fragment, base_version)
         assert local.shape == base.anchor.shape and local.dtype == np.float32

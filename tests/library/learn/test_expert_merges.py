@@ -20,7 +20,7 @@ from p2pdiloco.spec import InnerSpec
 from tests.library.learn.test_experts import mixture, shun, train
 
 STACK = "model.layers.0.mlp.experts.gate_up_proj"
-PARTS = [SimpleNamespace(peer=peer, steps=3, tokens=60, member=0) for peer in "abcd"]
+PARTS = [SimpleNamespace(peer=peer, steps=3, tokens=60, member=0, rate=1.0) for peer in "abcd"]
 
 
 @cache

@@ -22,6 +22,7 @@ class Work(NamedTuple):
     tokens: int
     steps: int
     member: int = 0
+    rate: float = 1.0
 
 
 SIZE = 9000

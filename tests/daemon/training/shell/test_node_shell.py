@@ -294,7 +294,6 @@ def test_a_contribution_is_pulled_with_its_counters(tmp_path: Path) -> None:
     [
         (b"garbage", "payload"),
         (encode(DELTA[1:], "float32"), "values"),
-        (encode(np.zeros_like(DELTA), "float32"), "zero"),
         (encode(DELTA * 1e6, "float32"), "plausible"),
         (b"x" * 10_000, "announces"),
     ],
@@ -305,6 +304,15 @@ def test_wrong_bytes_are_held_against_the_peer(tmp_path: Path, payload: bytes, r
         offer(bench, payload)
         failed = await bench.answer(actions.PullContribution(ROUND, B), events.PullFailed)
         assert failed.hostile and reason in failed.reason
+
+    play(tmp_path, scenario)
+
+
+def test_a_contribution_of_zeros_is_accepted(tmp_path: Path) -> None:
+    async def scenario(bench: Bench) -> None:
+        hold(bench)
+        offer(bench, encode(np.zeros_like(DELTA), "float32"))
+        await bench.answer(actions.PullContribution(ROUND, B), events.ContributionPulled)
 
     play(tmp_path, scenario)
 
