@@ -47,14 +47,16 @@ def test_every_setting_that_the_tuning_may_choose_is_a_valid_run() -> None:
     ],
     ids=["diloco", "factored"],
 )
-def test_lost_payloads_cost_rounds_or_agreement(keys: dict[str, Any]) -> None:
+def test_lost_payloads_cost_learning_or_agreement(keys: dict[str, Any]) -> None:
     short = replace(CONDITIONS, seconds=4, uplink_mbit_s=10.0)
     spec = spec_of(keys, short, 0)
     whole = train(spec, short)
     failing = train(spec, replace(short, failing_share=0.3))
     if spec.sync.strategy == "diloco":
-        assert 0 < failing["rounds"] < whole["rounds"]
-        assert whole["disagreement"] == 0
+        # A round goes on without a lost contribution, and a lost merge is fetched again.
+        assert 0 < failing["rounds"] <= whole["rounds"]
+        assert failing["loss"] > whole["loss"]
+        assert failing["disagreement"] == whole["disagreement"] == 0
     else:
         assert failing["rounds"] == whole["rounds"]
         assert failing["disagreement"] > whole["disagreement"] > 0

@@ -79,7 +79,8 @@ def test_a_script_of_quick_small_steps_does_not_hold_up_the_round_that_it_waits_
 
 @pytest.mark.parametrize("kind", MERGING)
 def test_they_are_merged_when_all_end_together(kind: str) -> None:
-    world = started(kind, 0.2, 0.3, 0.5)
+    # A fixed round that closes at 15 s drops the slowest script's work before its loop has ended.
+    world = started(kind, 0.2, 0.3, 0.5, seconds=16 if kind == "fixed" else 15)
     assert end(world, *world.learners) == [True] * 3
 
 

@@ -10,6 +10,7 @@ from cases import exhaustive, exhaustive_but
 from benchmarks.harness.drifting_trainer import (
     NEW_RUN,
     SCALED_RUN,
+    DriftingTrainer,
     distance,
     drifting_swarm,
     member,
@@ -94,13 +95,39 @@ def test_a_faulty_contributor_is_named_and_left_out(tmp_path: Path, fault: str, 
     swarm.play(scenario)
 
 
-def test_directions_are_not_compared_on_own_data(tmp_path: Path) -> None:
+def suspects(swarm: VirtualSwarm) -> set[str]:
+    """Returns the names of the members whom any node suspects or has flagged."""
+    names = set[str]()
+    for name, shell in swarm.shells.items():
+        evidence = shell.node.state.evidence
+        name_of = {evidence.member_of(swarm.peer(each)): each for each in swarm.shells}
+        names.update(name_of[suspicion.peer] for suspicion in evidence.suspicions)
+        names.update(swarm.named_by(name))
+    return names
+
+
+def test_a_member_whose_own_data_oppose_the_others_is_not_suspected(tmp_path: Path) -> None:
+    swarm = drifting_swarm(tmp_path, data=DataSpec(source="own"))
+    trainer = DriftingTrainer(fragments_of(swarm.spec), "dora")
+    trainer.target = -trainer.target
+    dora = replace(member(swarm, "dora"), trainer=trainer)
+
+    async def scenario() -> None:
+        swarm.start(*(member(swarm, name) for name in HONEST), dora)
+        for _ in range(15):
+            await swarm.train(1)
+            assert not suspects(swarm)
+
+    swarm.play(scenario)
+
+
+def test_a_flipped_sign_on_own_data_casts_suspicion_on_its_sender_alone(tmp_path: Path) -> None:
     swarm = drifting_swarm(tmp_path, data=DataSpec(source="own"))
 
     async def scenario() -> None:
         start(swarm, FAULTS["sign flipped"])
         await swarm.train(15)
-        assert not any(shell.node.state.evidence.suspicions for shell in swarm.shells.values())
+        assert suspects(swarm) == {"dora"}
 
     swarm.play(scenario)
 
