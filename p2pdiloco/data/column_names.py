@@ -13,6 +13,9 @@ from functools import lru_cache
 from p2pdiloco.data.limits import NAMES_REMEMBERED
 from p2pdiloco.data.marks import mark_meaning
 
+UNNAMED = re.compile(r"unnamed_\d+")
+"""The name of a column whose cell in the header is empty. It ends with the column's position."""
+
 # The columns that the reader takes. Of each kind, it prefers the earlier ones.
 
 REQUESTS = ("instruction", "prompt", "question", "query", "problem", "input")

@@ -15,9 +15,6 @@ from p2pdiloco.data.row_shapes.rows import Shapes
 TITLE_LINES_MAX = 20
 """The number of lines at the start of a file in which the header is looked for."""
 
-UNNAMED = re.compile(r"unnamed_\d+")
-"""The name of a column whose cell in the header is empty. It ends with the column's position."""
-
 _DELIMITERS = ",\t;|"
 """The delimiters that are tried. Where two fit equally well, the earlier one wins."""
 _DELIMITERS_TAB_FIRST = "\t,;|"

@@ -13,8 +13,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import Row, column_name, is_blank
 from p2pdiloco.data.chat.conversations import Cells, holds_messages, read_question
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
-from p2pdiloco.data.column_names import COMPLETIONS, PROMPTS
-from p2pdiloco.data.formats.csv_layout import UNNAMED
+from p2pdiloco.data.column_names import COMPLETIONS, PROMPTS, UNNAMED
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import (
     MODEL_PROMPT,

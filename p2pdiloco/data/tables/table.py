@@ -21,9 +21,9 @@ from p2pdiloco.data.column_names import (
     SPLIT_COLUMNS,
     SYSTEMS,
     TOOLS,
+    UNNAMED,
     names_an_answer,
 )
-from p2pdiloco.data.formats.csv_layout import UNNAMED
 from p2pdiloco.data.marks import mark_meaning
 from p2pdiloco.data.unused import is_redundant
 
