@@ -22,6 +22,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.signed.orders import Rollback
 from p2pdiloco.spec.files import listed
 from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.cli.runs.saved_status import show_saved
 from p2pdiloco_daemon.member.next_run import enter_next_run, lead_to_report, take_spec
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import base_anchors
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import read_best
@@ -32,8 +33,10 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, served_files
 from p2pdiloco_daemon.owner.run_file import read_owner
 from p2pdiloco_daemon.owner.tries import changes_to
+from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.kept_states import KeptStates
+from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.succession import earlier_folders
@@ -337,3 +340,11 @@ def test_a_failure_at_any_step_loses_nothing_and_the_next_start_completes_the_ch
         if calls[0] <= number:
             break
     assert number > 10
+
+
+def test_status_says_to_restart_a_peer_that_still_runs_the_old_run(
+    run: Run, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with lock_directory(run.directory):
+        assert show_saved(run_of(run.directory), as_json=False) == 0
+    assert "another version of p2pdiloco" in capsys.readouterr().out

@@ -12,10 +12,10 @@ from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
 from p2pdiloco_daemon.storage.directories import limits_directory
-from p2pdiloco_daemon.storage.local_runs import LocalRun, Need
+from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
-from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress
+from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, signed_spec_of
 
 
 def show_saved(run: LocalRun, as_json: bool) -> int:
@@ -52,6 +52,11 @@ def _has_ended_alone(run: LocalRun, saved: SavedProgress) -> bool:
     return saved.has_finished and not saved.is_final and not run.peer(Need.BOOTSTRAP_PEER)
 
 
+def _is_outdated(peer: LocalPeer) -> bool:
+    signed = signed_spec_of(peer)
+    return signed is not None and signed.is_outdated
+
+
 def _bootstrap_pause(run: LocalRun) -> Pause | None:
     """Returns the pause that keeps the run's bootstrap peer offline, if there is one."""
     peer = run.peer(Need.BOOTSTRAP_PEER)
@@ -79,6 +84,11 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     elif pause:
         state = "paused"
         sentence = f"{pause.sentence} `p2pdiloco limit --traffic` allows more."
+    elif serves and _is_outdated(saved.peer):
+        state = "serving"
+        sentence = (
+            "The bootstrap peer runs another version of p2pdiloco; stop it and start it again."
+        )
     elif serves:
         state = "serving"
         sentence = "The bootstrap peer runs without a page: it is starting, or follows no merges."
