@@ -1,4 +1,4 @@
-"""Parses times of day, daily hours, deadlines and the length of a pause, as people type them.
+"""Parses times of day, daily hours and lengths of time, as people type them.
 
 Instants are Unix timestamps. A `zone` of None is the machine's own, as in `datetime`.
 """
@@ -12,8 +12,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.limits.amounts import NUMBER, read_number
 
 DAY_MINUTES = 24 * 60
-PAUSE_DAYS_MAX = 366
-"""The longest pause with an end. A longer one is a typing error, or is meant to have no end."""
+DAYS_MAX = 366
+"""The longest pause, and the furthest deadline. A longer time is a typing error."""
 
 _CLOCK = re.compile(r"([0-9]{1,2})(?:[:.]([0-9]{2}))? ?(?:([ap])\.?m\.?)?")
 _NAMED = {"midnight": 0, "noon": 12 * 60}
@@ -59,53 +59,28 @@ def read_hours(text: str) -> Hours:
     return Hours(tuple(_read_span(part.strip()) for part in text.lower().split(",")))
 
 
-def read_pause_end(text: str, now: float, zone: tzinfo | None) -> float:
-    """Returns when a pause ends, given a length such as "1h30m" or a time such as "until 6pm"."""
-    words = " ".join(text.lower().split())
-    rest = re.sub(r"^(?:until|till|for) ", "", words)
-    if words.startswith(("until ", "till ")):
-        _refuse_time_or_length(rest)
-    elif re.fullmatch(NUMBER, rest):
-        raise UserError(f"{rest} has no unit; write {rest}h or {rest}min, or until 18:00")
-    if re.fullmatch(r"[1-9]|1[0-2]", rest):
-        raise UserError(f"until {rest} can mean {rest}am or {rest}pm; write one of those")
-    minute = _read_clock(rest)
+def read_instant(text: str, now: float, zone: tzinfo | None, days_max: int = DAYS_MAX) -> float:
+    """Returns the instant that a length such as "1h30m", or a time such as "until 6pm", names.
+
+    Every command reads its times with this. A time of day means its next occurrence.
+    """
+    minute = _time_of_day(text)
     if minute is not None:
-        if words.startswith("for "):
-            raise UserError(f"{rest} is a time of day; write until {rest}, or a length as in 1h30m")
         return _next_time(minute, now, zone)
-    length_s = _read_length_s(rest)
+    length_s = _read_length_s(_split_preposition(text)[1])
     if length_s is None:
         raise UserError(
-            "expected a length such as 2h, 90min or 1h30m, or a time such as until 18:00 or "
-            f"until 6pm, got {text!r:.60}"
+            "expected a length such as 2h, 90min or 1h30m, or a time such as 18:00 or 6pm, "
+            f"got {text!r:.60}"
         )
-    if not 1 <= length_s <= PAUSE_DAYS_MAX * 86400:
-        raise UserError(
-            f"a pause lasts from a second to {PAUSE_DAYS_MAX} days, got {text!r:.60}; "
-            "without a length it lasts until you resume"
-        )
+    if not 1 <= length_s <= days_max * 86400:
+        raise UserError(f"expected a time from a second to {days_max} days, got {text!r:.60}")
     return now + length_s
 
 
-def read_deadline(text: str, now: float, zone: tzinfo | None) -> float:
-    """Returns the instant that a time such as "07:00", or a length such as "8h", names."""
-    words = " ".join(text.lower().split())
-    if re.fullmatch(NUMBER, words):
-        raise UserError(
-            f"{words} can mean a time or a length; write a time as in 07:00 or 7am, or a length as "
-            "in 8h or 90min"
-        )
-    minute = _read_clock(words)
-    if minute is not None:
-        return _next_time(minute, now, zone)
-    length_s = _read_length_s(words)
-    if length_s is None or length_s > PAUSE_DAYS_MAX * 86400:
-        raise UserError(
-            "expected a time such as 07:00 or 7am, or a length of up to a year, such as 8h or "
-            f"1h30m, got {text!r:.60}"
-        )
-    return now + length_s
+def is_time_of_day(text: str) -> bool:
+    """Returns whether a text that `read_instant` accepts is a time of day, and not a length."""
+    return _time_of_day(text) is not None
 
 
 def instant_text(instant: float, now: float, zone: tzinfo | None) -> str:
@@ -114,6 +89,30 @@ def instant_text(instant: float, now: float, zone: tzinfo | None) -> str:
     today = datetime.fromtimestamp(now, zone).date()
     day = {0: "", 1: " tomorrow"}.get((then.date() - today).days, f" on {then:%Y-%m-%d}")
     return f"{then:%H:%M}{day}"
+
+
+def _split_preposition(text: str) -> tuple[str, str]:
+    """Returns the leading "until", "till" or "for", which may be absent, and the other words."""
+    words = " ".join(text.lower().split())
+    first, _, rest = words.partition(" ")
+    return (first, rest) if first in ("until", "till", "for") else ("", words)
+
+
+def _time_of_day(text: str) -> int | None:
+    """Returns the minutes after midnight, or None. Raises UserError if the text is ambiguous."""
+    preposition, rest = _split_preposition(text)
+    if preposition in ("until", "till"):
+        _refuse_time_or_length(rest)
+    elif re.fullmatch(NUMBER, rest):
+        raise UserError(
+            f"{rest} has no unit; write a length as in 8h or 90min, or a time as in 07:00 or 7am"
+        )
+    if re.fullmatch(r"[1-9]|1[0-2]", rest):
+        raise UserError(f"until {rest} can mean {rest}am or {rest}pm; write one of those")
+    minute = _read_clock(rest)
+    if minute is not None and preposition == "for":
+        raise UserError(f"{rest} is a time of day; write until {rest}, or a length as in 1h30m")
+    return minute
 
 
 def _refuse_time_or_length(text: str) -> None:

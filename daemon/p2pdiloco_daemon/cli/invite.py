@@ -1,11 +1,11 @@
 """`p2pdiloco invite`: prints a new invite, which can be revoked independently of the others."""
 
 import argparse
-import re
 import sys
 import time
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.limits.times import read_instant
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, SHARED_INVITE
@@ -13,13 +13,8 @@ from p2pdiloco_daemon.owner.install_line import find_own_source
 
 NAME_CHARS_MAX = 64
 """The longest name of an invite."""
-LIFETIME_S_MAX = 3650 * 86400
+LIFETIME_DAYS_MAX = 3650
 """The longest time that `--expires` accepts, which is ten years."""
-
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
-_LIFETIME = re.compile(
-    r"(\d{1,9}(?:\.\d+)?) ?(s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?|w|weeks?)"
-)
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -37,7 +32,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     )
     parser.add_argument(
         "--expires",
-        type=lifetime_s,
+        type=expiry,
         default="7d",
         metavar="TIME",
         help="how long it admits newcomers: 30m, 12h, 7d, 2w (default: %(default)s)",
@@ -51,7 +46,7 @@ def run(arguments: argparse.Namespace) -> int:
     addresses = owned.members().addresses[:BOOTSTRAPS_MAX]
     if not addresses:
         raise UserError("the bootstrap peer's address is unknown; run `p2pdiloco bootstrap` first")
-    expires_at = int(time.time() + arguments.expires)
+    expires_at = arguments.expires
     text, entry = owned.files.invite(owned.owner, addresses, expires_at, arguments.name)
     until = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(expires_at))
     heading = f"invite {entry.label} to the run {owned.spec.name}, good until {until}:"
@@ -71,17 +66,12 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def lifetime_s(text: str) -> float:
-    """Parses a duration such as 30m or 7d into seconds."""
-    match = _LIFETIME.fullmatch(text.strip().lower())
-    if match:
-        amount, unit = match.groups()
-        seconds = float(amount) * _UNITS_S[unit[0]]
-        if 1 <= seconds <= LIFETIME_S_MAX:
-            return seconds
-    raise argparse.ArgumentTypeError(
-        f"expected a time such as 30m, 12h, 7d or 2w, of at most ten years, got {text!r}"
-    )
+def expiry(text: str) -> int:
+    """Parses a time such as 30m, 7d or 18:00 into the instant that it names."""
+    try:
+        return int(read_instant(text, time.time(), None, LIFETIME_DAYS_MAX))
+    except UserError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 def invite_name(text: str) -> str:

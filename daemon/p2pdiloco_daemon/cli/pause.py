@@ -3,7 +3,7 @@
 import argparse
 import time
 
-from p2pdiloco.limits.times import read_pause_end
+from p2pdiloco.limits.times import read_instant
 from p2pdiloco_daemon.cli.runs.node_client import (
     add_target_options,
     exit_code,
@@ -32,7 +32,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     until = " ".join(arguments.until) if arguments.until else None
     if until is not None:
-        read_pause_end(until, time.time(), None)  # Report a mistake before looking for a node.
+        read_instant(until, time.time(), None)  # Report a mistake before looking for a node.
     target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
     target, control = send_request(target, "pause", {"until": until})
     print(control.pause.sentence if control.pause else "The node is leaving, or the pause is over.")

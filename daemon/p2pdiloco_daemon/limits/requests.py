@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.decision import Situation, decide, lapsed, paused, resumed
 from p2pdiloco.limits.settings import TEXT_CHARS_MAX, Machine, spare_threads
-from p2pdiloco.limits.times import read_pause_end
+from p2pdiloco.limits.times import read_instant
 from p2pdiloco.limits.traffic import used_bytes
 from p2pdiloco_daemon.limits.files import Record, load_kept, save_record
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
@@ -81,5 +81,5 @@ def _until(fields: Mapping[str, object], situation: Situation) -> float | None:
         case None:
             return None
         case str(text) if len(text) <= TEXT_CHARS_MAX:
-            return read_pause_end(text, situation.now, situation.zone)
+            return read_instant(text, situation.now, situation.zone)
     raise UserError('until must be a short text such as "2h" or "18:00", or null')

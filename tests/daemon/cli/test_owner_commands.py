@@ -23,7 +23,7 @@ from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import find_invite, parse_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
-from p2pdiloco_daemon.cli.invite import lifetime_s
+from p2pdiloco_daemon.cli.invite import expiry
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
@@ -156,12 +156,13 @@ def test_a_faulty_member_goes_by_its_invites_name(run: Run) -> None:
 
 @pytest.mark.parametrize(("text", "seconds"), [("30m", 1800), ("7D", 604800), ("1.5 hours", 5400)])
 def test_a_lifetime_is_read_as_people_write_it(text: str, seconds: int) -> None:
-    assert lifetime_s(text) == seconds
+    before = int(time.time())
+    assert before <= expiry(text) - seconds <= time.time()
 
 
 @pytest.mark.parametrize("text", ["7", "0d", "1 month", "99999d", "d", "1e9s"])
 def test_an_unclear_lifetime_is_refused(run: Run, text: str) -> None:
-    assert "expected a time such as" in run.say("invite", "--expires", text, code=2)
+    assert "a time" in run.say("invite", "--expires", text, code=2)
 
 
 LAN = tuple(f"/ip4/192.168.1.{n}/tcp/1" for n in (1, 2, 3))

@@ -21,7 +21,7 @@ from p2pdiloco.limits.decision import (
     resumed,
 )
 from p2pdiloco.limits.settings import Limits
-from p2pdiloco.limits.times import Hours, read_pause_end
+from p2pdiloco.limits.times import Hours, read_instant
 from p2pdiloco.limits.traffic import DAYS_KEPT, Allowance, Usage, used_bytes, with_traffic
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -151,7 +151,7 @@ def test_a_clock_that_is_set_back_does_not_revive_a_pause() -> None:
 def test_a_time_of_day_follows_summer_time_and_a_length_does_not(
     now: str, text: str, hours: float
 ) -> None:
-    assert read_pause_end(text, at(now).now, BERLIN) - at(now).now == 3600 * hours
+    assert read_instant(text, at(now).now, BERLIN) - at(now).now == 3600 * hours
 
 
 def test_a_lack_of_memory_says_what_is_needed_and_ends_with_a_higher_limit() -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.amounts import AMOUNT_MAX
 from p2pdiloco.limits.settings import NAMES, Limits, Machine, spare_threads
-from p2pdiloco.limits.times import read_pause_end
+from p2pdiloco.limits.times import is_time_of_day, read_instant
 from p2pdiloco.limits.traffic import Allowance
 
 MACHINE = Machine(memory_bytes=16 << 30, num_cores=8)
@@ -112,9 +112,12 @@ def test_any_text_is_refused_in_words_or_survives_a_restart(text: str) -> None:
     ],
 )
 def test_spellings_of_a_pause_mean_the_same(minutes: int, spellings: str) -> None:
-    assert {read_pause_end(text, NOON, UTC) for text in spellings.split("|")} == {
-        NOON + 60 * minutes
-    }
+    assert {read_instant(text, NOON, UTC) for text in spellings.split("|")} == {NOON + 60 * minutes}
+
+
+def test_a_time_of_day_is_told_from_a_length() -> None:
+    assert all(map(is_time_of_day, ("07:00", "until 18", "7 AM", "noon")))
+    assert not any(map(is_time_of_day, ("8h", "1h30", "for 2 days")))
 
 
 @pytest.mark.parametrize(
@@ -135,7 +138,7 @@ def test_spellings_of_a_pause_mean_the_same(minutes: int, spellings: str) -> Non
 )
 def test_an_unclear_pause_is_refused(text: str, cause: str) -> None:
     with pytest.raises(UserError, match=cause):
-        read_pause_end(text, NOON, UTC)
+        read_instant(text, NOON, UTC)
 
 
 def test_the_default_threads_leave_cores_free() -> None:

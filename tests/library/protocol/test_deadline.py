@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.times import read_deadline
+from p2pdiloco.limits.times import read_instant
 from p2pdiloco.planning.duration import CLOSING_S, Work, forecast_duration
 from p2pdiloco.protocol.deadline import (
     Countdown,
@@ -213,10 +213,10 @@ EVENING = datetime(2027, 1, 4, 22, tzinfo=UTC).timestamp()
     [("07:00", 9), ("7:00", 9), ("7 AM", 9), ("23:30", 1.5), ("8h", 8), ("1h30", 1.5), ("2d", 48)],
 )
 def test_a_deadline_is_the_next_such_time_or_a_length(text: str, hours: float) -> None:
-    assert read_deadline(text, EVENING, UTC) == EVENING + 3600 * hours
+    assert read_instant(text, EVENING, UTC) == EVENING + 3600 * hours
 
 
 @pytest.mark.parametrize("text", ["", "7", "7.30", "25:00", "morning", "-1h", "1000w", "8 hrz"])
 def test_an_unclear_deadline_is_refused(text: str) -> None:
     with pytest.raises(UserError, match="time"):
-        read_deadline(text, EVENING, UTC)
+        read_instant(text, EVENING, UTC)

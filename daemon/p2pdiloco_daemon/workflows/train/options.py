@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.times import read_deadline
+from p2pdiloco.limits.times import read_instant
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
@@ -76,7 +76,7 @@ def _deadline_of(text: str) -> Deadline:
     """Reads the value of `--until`, counted from now. Raises UserError."""
     now = time.time()
     try:
-        due_at = read_deadline(text, now, None)
+        due_at = read_instant(text, now, None)
     except UserError as error:
         raise UserError(f"--until: {error}") from error
     return Deadline(text="".join(text.lower().split()), set_at=now, due_at=due_at)
