@@ -103,11 +103,8 @@ async def _serve(
             # A supervisor keeps the output in a log, which must not hold the token.
             page_url = page.url_with_token if options.flags.supervisor_fd is None else page.url
             observer = await stack.enter_async_context(running_observer(peer))
-            duties = messages.following(
-                options, page_url, observer.why_not_evaluated, observer.no_room
-            )
-        obstacle = observer.why_not_evaluated if observer else reason
-        no_room = observer.no_room if observer else None
+            duties = messages.following(options, page_url, *observer.evaluating.obstacles)
+        obstacle, no_room = observer.evaluating.obstacles if observer else (reason, None)
         duties += await asyncio.to_thread(evaluation_warnings, options, obstacle, no_room)
         addresses = InviteAddresses(peer)
         # The network runs this work again on each new host, as after a crash of p2pd.

@@ -76,22 +76,27 @@ class OwnPart:
         async with asyncio.TaskGroup() as tasks:
             training = tasks.create_task(self._train(peer, observer), name="own node")
             asking = tasks.create_task(_go_on_at_enter(peer, observer), name="Enter")
-            await first_of(observer.concluded.wait(), observer.workload.raise_on_failure())
+            await first_of(
+                observer.conclusion.concluded.wait(),
+                observer.evaluating.workload.raise_on_failure(),
+            )
             asking.cancel()
             # The owner's node knows no deadline, and still waits for the partners given up here.
             is_unconfirmed = not observer.shell.node.read.progress().is_final
             if not (peer.options.time_limit and is_unconfirmed):
-                await first_of(self._until_all_left(observer, training), observer.until_skipping())
+                await first_of(
+                    self._until_all_left(observer, training), observer.conclusion.until_skipping()
+                )
             if not self.node_stays:
                 training.cancel()
                 await asyncio.wait((training,))
             await members.write()  # The export learns from this file that the run has ended.
-            if problem := await observer.workload.why_no_result():
+            if problem := await observer.evaluating.workload.why_no_result():
                 raise UserError(f"no model is exported: {problem}")
-            may_evaluate = not (observer.evaluation().problem or observer.is_skipping)
-            await self.export(may_evaluate, observer.export)
-            observer.is_exported = True
-            if observer.is_skipping:  # The export has not waited for the members.
+            may_evaluate = not (observer.evaluation().problem or observer.conclusion.is_skipping)
+            await self.export(may_evaluate, observer.evaluating.export)
+            observer.conclusion.is_exported = True
+            if observer.conclusion.is_skipping:  # The export has not waited for the members.
                 await self._until_all_left(observer, training)
             if self.stays:
                 _say_that_it_stays(peer, has_model=not training.done())
@@ -157,7 +162,7 @@ class OwnPart:
             observer.own.take(news, observer.shell.node.read.progress().tokens_merged)
 
         problem = await self._run_node(peer, stays=self.node_stays, on_news=on_news)
-        if problem and self.node_stays and observer.concluded.is_set():
+        if problem and self.node_stays and observer.conclusion.concluded.is_set():
             logger.warning(_NOT_SERVED, problem)  # the export goes on
             return
         if problem and self.must_train_here:
@@ -183,7 +188,10 @@ async def _go_on_at_enter(peer: BootstrapPeer, observer: Observer) -> None:
         await _order_at_enter(options, Start(), lambda: node.read.progress().awaits_start)
 
     def awaits_evaluation() -> bool:
-        return observer.remaining() not in (None, Remaining.EXPORT) and not observer.is_skipping
+        return (
+            observer.conclusion.remaining() not in (None, Remaining.EXPORT)
+            and not observer.conclusion.is_skipping
+        )
 
     while True:
         await _until(
@@ -219,16 +227,16 @@ async def _skip_at_enter(options: BootstrapPeerOptions, observer: Observer) -> N
 
     def waits() -> bool:
         progress = observer.shell.node.read.progress()
-        is_over = progress.is_ending or observer.remaining()
-        return bool(is_over) and not (progress.awaits_partners or observer.is_skipping)
+        is_over = progress.is_ending or observer.conclusion.remaining()
+        return bool(is_over) and not (progress.awaits_partners or observer.conclusion.is_skipping)
 
     purpose = "skip the evaluation, and export now"
-    if observer.remaining() is Remaining.CHECK:
+    if observer.conclusion.remaining() is Remaining.CHECK:
         purpose = "skip the evaluation, and export after this check"
-    elif observer.remaining() is Remaining.RESULTS:
+    elif observer.conclusion.remaining() is Remaining.RESULTS:
         purpose = "export without those results"
     if await _is_entered(options, purpose, waits):
-        observer.skip_evaluation()
+        observer.conclusion.skip_evaluation()
     await _until(lambda: not waits())
 
 

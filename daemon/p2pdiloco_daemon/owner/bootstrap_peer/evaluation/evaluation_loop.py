@@ -117,6 +117,11 @@ class EvaluationLoop:
         return bool(self._checks)
 
     @property
+    def is_paused(self) -> bool:
+        """Whether the owner has paused this machine, so that nothing is evaluated."""
+        return self._executors.is_paused
+
+    @property
     def has_small_curve(self) -> bool:
         """Whether the curve's sample is below the minimum for a final result."""
         return self._evaluator.scores.sample_share < self._executors.held_out.least_result_share

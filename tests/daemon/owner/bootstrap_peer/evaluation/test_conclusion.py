@@ -10,9 +10,9 @@ import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.protocol.signed.orders import Finish
-from p2pdiloco_daemon.owner.bootstrap_peer import observer as observers
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import Presence
-from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import conclusion as conclusions
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.conclusion import Conclusion
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_evaluation import RunEvaluation
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.system.waiting import Changes
@@ -26,29 +26,29 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     said, finished = list[str](), asyncio.Event()
     progress = Stub(tokens_merged=100, end_explanation="confirmed", is_ending=True)
     node = Stub(read=Stub(progress=lambda: progress))
-    observer = Observer.__new__(Observer)
+    conclusion = Conclusion.__new__(Conclusion)
     changes = Changes()
-    observer.shell = Stub(node=node, finished=finished, changes=changes)
-    observer._told_at_tokens = None
-    observer.why_not_evaluated = why_not_evaluated
-    observer.concluded, woken = asyncio.Event(), asyncio.Event()
-    observer._evaluations = Stub(wake_up=woken.set, changes=changes, skipping=asyncio.Event())
-    observer.results = None
-    observer._absences = None
+    conclusion._shell = Stub(node=node, finished=finished, changes=changes)
+    conclusion._told_at_tokens = None
+    conclusion._is_evaluated_here = not why_not_evaluated
+    conclusion.concluded, woken = asyncio.Event(), asyncio.Event()
+    conclusion._evaluations = Stub(wake_up=woken.set, changes=changes, skipping=asyncio.Event())
+    conclusion.results = None
+    conclusion.after_result = lambda: None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
-    observer._peer = Stub(options=options, status=Stub(results=list, general=lambda: None))
-    observer._evaluator = evaluator = Stub(
+    conclusion._peer = Stub(options=options, status=Stub(results=list, general=lambda: None))
+    conclusion._evaluator = evaluator = Stub(
         save_choice=lambda: asyncio.sleep(0), is_up_to_date=False, status=Evaluation
     )
 
     async def concludes() -> bool:
         changes.notify()
         await asyncio.sleep(5)
-        return observer.concluded.is_set()
+        return conclusion.concluded.is_set()
 
     async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
-            telling = tasks.create_task(observer._follow_ends())
+            telling = tasks.create_task(conclusion._follow_ends())
             assert not await concludes()
             finished.set()
             assert await concludes() == bool(why_not_evaluated)
@@ -65,7 +65,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
             assert said[-1].startswith("the run is finished after 200 ")
             telling.cancel()
 
-    monkeypatch.setattr(observers, "final_model_saved", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr(conclusions, "final_model_saved", lambda _: asyncio.sleep(0))
     run_virtual(main())
 
 
@@ -81,15 +81,15 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
 def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
     monkeypatch: pytest.MonkeyPatch, counts: list[int], is_ending: bool, orders: list[Finish]
 ) -> None:
-    issued, observer = list[Finish](), Observer.__new__(Observer)
-    observer.shell = Stub(node=Stub(read=Stub(progress=lambda: Stub(is_ending=is_ending))))
-    observer._peer, observer._evaluator = Stub(options=Stub(issue=issued.append)), Stub()
+    issued, evaluation = list[Finish](), RunEvaluation.__new__(RunEvaluation)
+    evaluation._shell = Stub(node=Stub(read=Stub(progress=lambda: Stub(is_ending=is_ending))))
+    evaluation._options, evaluation._evaluator = Stub(issue=issued.append), Stub()
 
     async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
-            stopping = tasks.create_task(observer._stop_early(2))
+            stopping = tasks.create_task(evaluation._stop_early(2))
             for count in counts:
-                observer._evaluator.num_evaluations_since_best = count
+                evaluation._evaluator.num_evaluations_since_best = count
                 await asyncio.sleep(5)
             stopping.cancel()
 
@@ -101,18 +101,18 @@ def test_patience_ends_a_running_run_once_and_only_at_a_new_score(
 def test_the_owner_hears_once_that_the_end_waits_for_a_pause() -> None:
     said: list[str] = []
     progress = Stub(is_ending=False)
-    observer = Observer.__new__(Observer)
-    observer.shell = Stub(node=Stub(read=Stub(progress=lambda: progress)), changes=Changes())
-    observer.concluded = asyncio.Event()
-    observer._learner = Stub(presence=Presence.PAUSED)
-    observer._peer = Stub(options=Stub(say=said.append))
+    conclusion = Conclusion.__new__(Conclusion)
+    conclusion._shell = Stub(node=Stub(read=Stub(progress=lambda: progress)), changes=Changes())
+    conclusion.concluded = asyncio.Event()
+    conclusion._evaluations = Stub(is_paused=True)
+    conclusion._peer = Stub(options=Stub(say=said.append))
 
     async def main() -> None:
         async with asyncio.TaskGroup() as tasks:
-            telling = tasks.create_task(observer._tell_of_pause())
+            telling = tasks.create_task(conclusion._tell_of_pause())
             for is_ending in (False, True, True):
                 progress.is_ending = is_ending
-                observer.shell.changes.notify()
+                conclusion._shell.changes.notify()
                 await asyncio.sleep(1)
                 assert len(said) == progress.is_ending
             telling.cancel()
@@ -121,21 +121,21 @@ def test_the_owner_hears_once_that_the_end_waits_for_a_pause() -> None:
     assert "`p2pdiloco resume`" in said[0]
 
 
-def ended(**changes: object) -> Observer:
-    """The observer of a `train` whose run is finished, and whose evaluation has yet to come."""
+def ended(**changes: object) -> Conclusion:
+    """The conclusion of a `train` whose run is finished, and whose evaluation has yet to come."""
     facts = Stub(is_finished=True, is_ending=True, has_check=False, is_member_drained=False)
-    vars(facts).update(is_evaluated=False, presence=Presence.READY, is_exported=False)
+    vars(facts).update(is_evaluated=False, is_paused=False, is_exported=False)
     vars(facts).update({"orders": (), "checksum": 0} | changes)
     members = [Stub(heartbeat=Stub(is_drained=facts.is_member_drained, orders=None))]
     read = Stub(progress=lambda: facts, members=lambda: members, orders=lambda: facts)
-    observer = Observer.__new__(Observer)
-    observer.shell = Stub(node=Stub(is_finished=facts.is_finished, read=read))
-    observer.why_not_evaluated = None
-    observer.results = None
-    observer.is_exported = facts.is_exported
-    observer._evaluator = Stub(is_up_to_date=facts.is_evaluated)
-    observer._evaluations = observer._learner = facts
-    return observer
+    conclusion = Conclusion.__new__(Conclusion)
+    conclusion._shell = Stub(node=Stub(is_finished=facts.is_finished, read=read))
+    conclusion._is_evaluated_here = True
+    conclusion.results = None
+    conclusion.is_exported = facts.is_exported
+    conclusion._evaluator = Stub(is_up_to_date=facts.is_evaluated)
+    conclusion._evaluations = facts
+    return conclusion
 
 
 CHECKING = {"is_finished": False, "has_check": True}
@@ -145,11 +145,11 @@ CHECKING = {"is_finished": False, "has_check": True}
     ("changes", "remaining"),
     [
         ({}, Remaining.EVALUATION),
-        ({"presence": Presence.PAUSED}, Remaining.RESUME),
-        ({"is_evaluated": True, "presence": Presence.PAUSED}, Remaining.EXPORT),
+        ({"is_paused": True}, Remaining.RESUME),
+        ({"is_evaluated": True, "is_paused": True}, Remaining.EXPORT),
         ({"is_evaluated": True, "is_exported": True}, None),
         (CHECKING, Remaining.CHECK),
-        (CHECKING | {"presence": Presence.PAUSED}, Remaining.RESUME),
+        (CHECKING | {"is_paused": True}, Remaining.RESUME),
         (CHECKING | {"is_ending": False}, None),
         (CHECKING | {"is_ending": False, "is_member_drained": True}, Remaining.CHECK),
         (CHECKING | {"is_ending": False, "is_member_drained": True, "orders": ("amend",)}, None),
@@ -162,7 +162,7 @@ def test_it_knows_what_is_left_after_the_training(
 
 
 def test_a_skip_reaches_the_evaluations_and_the_wait_for_results() -> None:
-    observer = ended(skipping=asyncio.Event(), wake_up=lambda: None)
-    observer.results = Mock()
-    observer.skip_evaluation()
-    assert observer.is_skipping and observer.results.end_wait.called
+    conclusion = ended(skipping=asyncio.Event(), wake_up=lambda: None)
+    conclusion.results = Mock()
+    conclusion.skip_evaluation()
+    assert conclusion.is_skipping and conclusion.results.end_wait.called

@@ -1,0 +1,213 @@
+"""Takes a run from its last merge to the result that the owner is told.
+
+The steps are the last check of unwitnessed work, the final evaluation, the members' results on
+their own data, and the export. `Conclusion.remaining` says which of them is under way. If the owner
+extends the run meanwhile, the conclusion is abandoned, and begins again at the new end.
+"""
+
+import asyncio
+import shutil
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+
+from p2pdiloco.learn.member_result import model_tag
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
+from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.whole_run import GeneralResult
+from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, read_general, write_general
+from p2pdiloco_daemon.training.shell.finish import final_model_saved
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+
+
+class Conclusion:
+    """Follows each end of the run, and lets the owner cut its waits short."""
+
+    def __init__(
+        self,
+        peer: BootstrapPeer,
+        shell: NodeShell,
+        evaluator: Evaluator,
+        evaluations: EvaluationLoop,
+        is_evaluated_here: bool,
+    ) -> None:
+        self.concluded = asyncio.Event()
+        """Set once the owner has been told the result, and cleared if the run continues."""
+        self.is_exported = not peer.options.exports
+        """Whether the command has no export left to do. `train` sets it."""
+        self.after_result: Callable[[], None] = lambda: None
+        """Is called whenever the owner has been told a result, so that warnings can follow it."""
+        self.results: MemberResults | None = None
+        """The members' results, in a run on own data."""
+        spec = peer.options.signed.spec
+        if spec.data.source == "own" and spec.traits.has_held_out:
+            accuracy_name = spec.traits.accuracy_name
+            self.results = MemberResults(peer.registry, self._final_model_tag, accuracy_name)
+        self._peer = peer
+        self._shell = shell
+        self._evaluator = evaluator
+        self._evaluations = evaluations
+        self._is_evaluated_here = is_evaluated_here
+        self._own_general: StoredGeneral | None = None
+        self._told_at_tokens: int | None = None
+        """The merged tokens of the last result that the owner was told."""
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        return {
+            "the end": self._follow_ends(),
+            "paused end": self._tell_of_pause(),
+            "skip requests": self._take_skip_requests(),
+        }
+
+    @property
+    def is_skipping(self) -> bool:
+        return self._evaluations.skipping.is_set()
+
+    def skip_evaluation(self) -> None:
+        """Makes the run's end wait for checks, but for no evaluation and no member's result.
+
+        It holds from now on, also before the last step, until a run that has ended is extended.
+        """
+        self._evaluations.skipping.set()
+        self._evaluations.wake_up()
+        if self.results:
+            self.results.end_wait()
+
+    async def until_skipping(self) -> None:
+        await self._evaluations.skipping.wait()
+
+    def remaining(self) -> Remaining | None:
+        """Returns what is left to do once the training is over, or None."""
+        is_finished = self._shell.node.is_finished
+        lacks_result = is_finished and not self._is_evaluated
+        has_last_check = self._evaluations.has_check and self._is_training_over()
+        if (lacks_result or has_last_check) and self._evaluations.is_paused:
+            return Remaining.RESUME
+        if has_last_check:
+            return Remaining.CHECK
+        if lacks_result:
+            return Remaining.EVALUATION
+        if self.results and self.results.is_waiting:
+            return Remaining.RESULTS
+        return Remaining.EXPORT if is_finished and not self.is_exported else None
+
+    def own_general(self) -> GeneralResult | None:
+        """Returns what this machine has found on the general chats, in a run on own data."""
+        stored = self._own_general
+        return stored.result if stored and stored.model == self._final_model_tag() else None
+
+    async def _take_own_general(self) -> None:
+        """Copies the result of this machine's node, for the terminal, the page and the card."""
+        options = self._peer.options
+        if options.node_directory:
+            self._own_general = await asyncio.to_thread(read_general, options.node_directory)
+        if self._own_general:
+            with logging_store_errors():
+                await asyncio.to_thread(write_general, options.directory, self._own_general)
+
+    def _is_training_over(self) -> bool:
+        """Whether this node sees that the run is ending, or a member reports that it has ended.
+
+        A member knows it first if its last work still awaits this node's check.
+        """
+        read = self._shell.node.read
+        log = read.orders()
+        current = (len(log.orders), log.checksum)
+        heartbeats = filter(None, (each.heartbeat for each in read.members()))
+        # A member that lacks an order may not know that the run was extended.
+        has_member_ended = any(
+            each.is_drained and (each.orders or (0, 0)) == current for each in heartbeats
+        )
+        return read.progress().is_ending or has_member_ended
+
+    def _final_model_tag(self) -> int | None:
+        """Returns the tag that identifies the final model, or None until the run has finished."""
+        return model_tag(self._shell.node.read.heads()) if self._shell.finished.is_set() else None
+
+    async def _tell_of_pause(self) -> None:
+        """Says when the end waits for this machine, to check unwitnessed work or for the result."""
+
+        def is_held_up() -> bool:
+            is_ending = self._shell.node.read.progress().is_ending
+            return self._evaluations.is_paused and is_ending and not self.concluded.is_set()
+
+        while True:
+            await self._shell.changes.until(is_held_up)
+            self._say(
+                "the training is over, but its evaluation waits while this machine's node is "
+                "paused; `p2pdiloco resume` starts it, and `p2pdiloco finish --skip-evaluation` "
+                "skips it"
+            )
+            await self._shell.changes.until(lambda: not is_held_up())
+
+    async def _take_skip_requests(self) -> None:
+        """Skips the evaluation whenever `finish --skip-evaluation` has left its file."""
+        request = self._peer.options.directory / SKIP_FILE
+        while True:
+            with suppress(OSError):  # There is no request.
+                await asyncio.to_thread(request.unlink)
+                self.skip_evaluation()
+            await asyncio.sleep(POLL_S)
+
+    async def _follow_ends(self) -> None:
+        """Concludes each end of the run. If the run continues, its conclusion is abandoned."""
+        while True:
+            await self._shell.finished.wait()
+            tokens = self._shell.node.read.progress().tokens_merged
+            await first_of(self._conclude(tokens), self._until_continued(tokens))
+            self.concluded.clear()
+            if not self._shell.node.read.progress().is_ending:
+                self._evaluations.skipping.clear()
+
+    async def _until_continued(self, tokens: int) -> None:
+        shell = self._shell
+        await shell.changes.until(
+            lambda: (
+                not shell.finished.is_set() or shell.node.read.progress().tokens_merged != tokens
+            )
+        )
+
+    async def _conclude(self, tokens: int) -> None:
+        """Awaits the final evaluation and the members' results, and tells the owner the result.
+
+        It then sets `concluded`, and returns only if the held model needs another evaluation.
+        """
+        if not self._is_evaluated:
+            if not self.is_skipping:
+                self._say("the run has ended; evaluating the final model ...")
+            self._evaluations.wake_up()
+            await self._evaluations.changes.until(lambda: self._is_evaluated)
+        if tokens != self._told_at_tokens:
+            await final_model_saved(self._shell)
+            if self.results:
+                await self.results.wait(self._say, self.is_skipping)
+                await self._take_own_general()
+            await self._evaluator.save_choice()
+            self._tell_result(tokens)
+        self.concluded.set()
+        await self._shell.changes.until(lambda: not self._is_evaluated)
+
+    @property
+    def _is_evaluated(self) -> bool:
+        """Whether the held model needs no further evaluation."""
+        return not self._is_evaluated_here or self._evaluator.is_up_to_date
+
+    def _tell_result(self, tokens: int) -> None:
+        how = self._shell.node.read.progress().end_explanation
+        width = shutil.get_terminal_size().columns
+        results = self._peer.status.results()
+        scores = self._evaluator.status()
+        general = self._peer.status.general()
+        self._say(farewell(self._peer.options, tokens, how, scores, width, results, general))
+        self._told_at_tokens = tokens
+        self.after_result()
+
+    def _say(self, words: str) -> None:
+        with suppress(OSError):  # The terminal is gone, but the page shows the result too.
+            self._peer.options.say(words)

@@ -1,0 +1,215 @@
+"""Builds the parts with which the owner's node evaluates the run, and connects them to the node.
+
+They keep the curve of the held-out loss and the best model, check unwitnessed work, stop the run
+early or by its deadline, and conclude it.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.evaluation import own_result_budget_s
+from p2pdiloco.protocol.signed.orders import Finish
+from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.deadline.keeper import DeadlineKeeper
+from p2pdiloco_daemon.owner.bootstrap_peer.deadline.signer import DeadlineSigner
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.conclusion import Conclusion
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+    why_no_room,
+    why_not_evaluated,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
+from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import with_changes
+from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
+from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload
+from p2pdiloco_daemon.owner.bootstrap_peer.workloads.rl import RlBootstrapWorkload
+from p2pdiloco_daemon.owner.preflight.evaluation_forecast import read_forecast
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult
+from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.system.progress import Count, CountFollower, Meter
+from p2pdiloco_daemon.system.sensors import usable_cores
+from p2pdiloco_daemon.training.assembly import OpenNode
+from p2pdiloco_daemon.training.learner.messages import HeldOutScore
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+
+_REMAINING_LABELS: dict[Remaining | None, str] = {
+    Remaining.CHECK: "Waiting to check the last work",
+    Remaining.EVALUATION: "Waiting to evaluate the final model",
+    Remaining.RESULTS: "Waiting for the members' results",
+    Remaining.EXPORT: "Exporting the model",
+}
+"""The labels of the meter that times the remaining work, shown while no evaluation has a meter."""
+
+logger = logging.getLogger(__name__)
+
+
+class Obstacles(NamedTuple):
+    """What keeps the owner's node from evaluating, as far as that is known at its start."""
+
+    why_not_evaluated: str | None
+    """Why the node evaluates nothing, or None if it does evaluate."""
+    no_room: str | None
+    """Why this machine lacks the memory to evaluate without a learner. A learner may evaluate all
+    the same, since it can hold the model in fewer bits."""
+
+
+async def find_obstacles(options: BootstrapPeerOptions) -> Obstacles:
+    spec = options.signed.spec
+    if options.flags.no_evaluate:
+        return Obstacles("this peer was started with --no-evaluate", None)
+    reason = why_not_evaluated(spec)
+    if reason:
+        return Obstacles(reason, None)
+    return Obstacles(None, await why_no_room(spec, options.directory, options.device))
+
+
+class RunEvaluation:
+    """The evaluation of a run on its owner's node. The constructor reads files, and blocks."""
+
+    def __init__(
+        self,
+        peer: BootstrapPeer,
+        node: OpenNode,
+        curves: CurveWriter,
+        retention: CheckpointRetention | None,
+        obstacles: Obstacles,
+    ) -> None:
+        options = peer.options
+        spec = options.signed.spec
+        shell = node.shell
+        self.obstacles = obstacles
+        self.export = CountFollower()
+        """The progress of the export, which `train` supplies."""
+        self._options = options
+        self._shell = shell
+        self._is_on = obstacles.why_not_evaluated is None
+        self._remaining_timer = CountFollower()
+        """Shows how long the present step after the training has taken so far."""
+        if node.average:
+            node.average.is_evaluated = self._is_on
+        scale = Scale.of_run(spec)
+        self._evaluator = Evaluator(
+            options.directory, shell.node, shell.storage, curves, scale, node.average, retention
+        )
+        self._evaluator.problem = obstacles.why_not_evaluated
+        self.workload = _choose_workload(peer, shell, curves, self._evaluate_now)
+        # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
+        threads = usable_cores() if options.flags.supervisor_fd is None else 1
+        self._learner = OwnLearner(
+            spec, options.directory, options.node_directory, threads, options.device
+        )
+        forecast = read_forecast(options.directory)
+        work = options.time_limit.work if options.time_limit else None
+        self._evaluations = EvaluationLoop(
+            shell.node, self._evaluator, self._learner, forecast, self._time_left_s, work
+        )
+        self.conclusion = Conclusion(peer, shell, self._evaluator, self._evaluations, self._is_on)
+        self._deadline = None
+        if options.time_limit:
+            signer = DeadlineSigner(options, shell)
+            self._deadline = DeadlineKeeper(options.time_limit, spec, shell, signer, self)
+            peer.status.deadline = self._deadline.status
+        shell.held_out_loss = self._held_out_loss
+        shell.check_interval_s = self._learner.check_interval_s
+        if self.conclusion.results:
+            peer.status.results = self.conclusion.results.rows
+        peer.status.general = self._general
+        peer.status.remaining = self.conclusion.remaining
+        peer.status.meters = self._meters
+
+    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+        """Returns the work that runs beside the core, by task name."""
+        background = self.conclusion.background_tasks() | self.workload.background_tasks()
+        if self._deadline:
+            background["deadline"] = self._deadline.run()
+        if self._is_on:
+            concluded = self.conclusion.concluded
+            background["own learner"] = self._learner.watch(concluded, self._options.starts_node)
+            background["evaluation"] = self._evaluations.run()
+            if self._options.flags.patience:
+                background["early stopping"] = self._stop_early(self._options.flags.patience)
+        return background
+
+    def status(self) -> Evaluation:
+        """Returns the evaluation's results and progress, for the status page."""
+        evaluation = self._evaluator.status()
+        if not self.conclusion.concluded.is_set():
+            scorer = self._learner.presence.value
+            evaluation = replace(evaluation, scorer=scorer, schedule=self._evaluations.reason)
+        # A new model's first loss is the same on any examples, so its change would say no more.
+        is_pretrained = self._options.signed.spec.model.checkpoint is not None
+        shows_changes = is_pretrained and self._evaluations.has_small_curve
+        return with_changes(evaluation) if shows_changes else evaluation
+
+    def expected_result_s(self) -> float:
+        """Estimates the time from the final model until its export, in a run with a deadline."""
+        limit = self._options.time_limit
+        assert limit
+        if self.conclusion.results:  # Each member evaluates the base and the final model.
+            losses_s = 2 * own_result_budget_s(limit.deadline.due_at - limit.deadline.set_at)
+            return losses_s + limit.work.answers_s + limit.work.trained_answers_s
+        return self._evaluations.expected_result_s() if self._is_on else 0.0
+
+    def skip_evaluation(self) -> None:
+        self.conclusion.skip_evaluation()
+
+    def _time_left_s(self) -> float:
+        return self._deadline.time_left_s() if self._deadline else math.inf
+
+    def _general(self) -> GeneralResult | None:
+        return self.conclusion.own_general() or self._evaluator.general()
+
+    def _meters(self) -> list[Meter]:
+        """Returns the meters of the evaluation or the export. Uncounted parts show their time."""
+        has_evaluation_meter = self._learner.work.meter is not None
+        label = None if has_evaluation_meter else _REMAINING_LABELS.get(self.conclusion.remaining())
+        self._remaining_timer.take(Count(label) if label else None)
+        followers = (self._remaining_timer, self._learner.work, self.export)
+        return [each.meter for each in followers if each.meter]
+
+    async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
+        """Evaluates unwitnessed work for the core, or returns None if that is impossible."""
+        return await self._evaluate_now(anchors) if self.workload.evaluates_loss else None
+
+    async def _evaluate_now(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
+        return await self._evaluations.check(anchors) if self._is_on else None
+
+    async def _stop_early(self, patience: int) -> None:
+        """Orders the run to finish after `patience` evaluations without a new best model.
+
+        The order is given once, and only upon a new evaluation. A run that the owner has extended
+        therefore gets a chance to improve.
+        """
+        num_since_best = self._evaluator.num_evaluations_since_best
+        while True:
+            await asyncio.sleep(POLL_S)
+            num_before = num_since_best
+            num_since_best = self._evaluator.num_evaluations_since_best
+            is_patience_spent = num_since_best > num_before and num_since_best >= patience
+            if is_patience_spent and not self._shell.node.read.progress().is_ending:
+                with logging_store_errors():
+                    await asyncio.to_thread(self._options.issue, Finish())
+                    evaluations = plural(num_since_best, "evaluation")
+                    logger.warning("stopping early: no new best in %s", evaluations)
+                    await asyncio.Event().wait()  # for ever, so that no second order follows
+
+
+def _choose_workload(
+    peer: BootstrapPeer,
+    shell: NodeShell,
+    curves: CurveWriter,
+    evaluate: Callable[[Sequence[Vector]], Awaitable[object]],
+) -> BootstrapWorkload:
+    if peer.options.signed.spec.traits.rolls_out:
+        return RlBootstrapWorkload(peer, shell, curves, evaluate)
+    return BootstrapWorkload()
