@@ -58,7 +58,13 @@ STOPPED = "the node was stopped before they were merged"
 """The reason that the ledger gives for tokens that were still pending at a restart."""
 _STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInstalled, events.Woke)
 """The events after which the learner's batch and learning rates are recomputed."""
-_ALLOWANCE_EVENTS = (*_STEERING_EVENTS, events.StateReached, events.RoundMerged, events.LoopEnded)
+_ALLOWANCE_EVENTS = (
+    *_STEERING_EVENTS,
+    events.LearnerChanged,
+    events.StateReached,
+    events.RoundMerged,
+    events.LoopEnded,
+)
 """The events after which the learner's limit on tokens is recomputed."""
 
 
@@ -166,7 +172,7 @@ class Node:
             return Condition.FETCHING
         if state.is_ending:
             return Condition.FINISHED if self.ending.is_finished else Condition.FINISHING
-        if state.config.is_observer:
+        if not state.has_learner:
             return Condition.FOLLOWING
         if state.settling:
             return Condition.SETTLED
@@ -285,6 +291,8 @@ class Node:
             case events.MachineMeasured(pressure, served):
                 state.pacer.measured(pressure, served)
                 strategy.handle(event)
+            case events.LearnerChanged(has_learner):
+                self._learner_changed(has_learner)
             case events.LearnerStarted(overhead_s, shares_cores):
                 state.learner.shares_cores = shares_cores
                 state.learner.overhead_s = overhead_s
@@ -383,6 +391,8 @@ class Node:
                     order_gossip.take(state, orders)
                 case Heartbeat():
                     self.strategy.heartbeats.check(message)
+                    if message.is_owner and message.has_learner:
+                        invites.count(state, sender)
                     order_gossip.heartbeat(state, sender, message)
                     self.ending.heartbeat(sender, message)
                     self.attendance.heartbeat(sender, message)
@@ -432,6 +442,19 @@ class Node:
                 for donor in state.config.genesis_donors:
                     self.strategy.fetcher.ask(register, donor)
 
+    def _learner_changed(self, has_learner: bool) -> None:
+        """Enters or leaves the rounds, and tells the same members as if the node were leaving."""
+        state = self.state
+        if has_learner == state.has_learner:
+            return
+        state.has_learner = has_learner
+        invites.count(state, state.me if has_learner else None)
+        waiting = () if has_learner else self.strategy.leave()
+        if state.learner_alive and not has_learner:
+            self.strategy.handle(events.LearnerStopped(learner.NO_LONGER_TRAINS))
+        for peer in self._peers_to_notify(waiting):
+            self.strategy.heartbeats.report_to(peer)
+
     def _learner_started(self) -> None:
         if self.dealer:
             # The data comes first, because the learner steps as soon as it has the fragments.
@@ -456,21 +479,20 @@ class Node:
                 self.strategy.announce_due(register)
 
     def _leave(self) -> None:
-        """Tells the other members that this node is leaving.
-
-        In a large swarm it tells only the members that are waiting for it, and a random sample of
-        the rest.
-        """
+        """Tells the other members that this node is leaving."""
         state = self.state
-        waiting = self.strategy.leave()
-        peers = [m.peer for m in state.membership.alive(state.now)]
-        if len(peers) > FAREWELLS_MAX:
-            sample = state.rng.sample(peers, FAREWELLS_MAX)
-            chosen = dict.fromkeys([*waiting, *sample])
-            peers = [peer for peer in chosen if peer != state.me][:FAREWELLS_MAX]
-        for peer in peers:
+        for peer in self._peers_to_notify(self.strategy.leave()):
             state.send(peer, Left(incarnation=state.config.incarnation))
         state.gone = True
+
+    def _peers_to_notify(self, waiting: Sequence[PeerId]) -> list[PeerId]:
+        """Returns the live members, or in a large swarm those `waiting` for us and a sample."""
+        state = self.state
+        peers = [m.peer for m in state.membership.alive(state.now)]
+        if len(peers) <= FAREWELLS_MAX:
+            return peers
+        chosen = dict.fromkeys([*waiting, *state.rng.sample(peers, FAREWELLS_MAX)])
+        return [peer for peer in chosen if peer != state.me][:FAREWELLS_MAX]
 
 
 def strategy_of(config: NodeConfig) -> type[Strategy]:

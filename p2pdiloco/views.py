@@ -112,8 +112,10 @@ class MemberView:
     """Whether it counts among those who train now, in every count that people see."""
     is_loading: bool
     """Whether it is here, but still fetches the model or starts its learner."""
-    is_observer: bool
+    is_owner: bool
     """Before its first heartbeat, this is assumed of a peer that serves the initial weights."""
+    has_learner: bool
+    """Whether it trains or is about to. Until the owner's node says so, it is taken not to."""
     is_on_this_machine: bool
     is_flagged: bool
     is_trusted: bool
@@ -135,6 +137,8 @@ class TrainingView:
     is_loading: bool
     is_settling: bool
     has_learner: bool
+    """Whether this node is to train, even if its learner is still starting."""
+    is_learner_alive: bool
     is_stalled: bool
     step_s: float
     update_s: float

@@ -276,7 +276,8 @@ class VirtualSwarm:
         )
         self._credentials[peer] = make_certificate(membership_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
-        node = restore(storage, self.signed, identity, no_bootstrap_peer, now, orders, is_observer)
+        restore = partial(restore, is_owner=is_observer, has_learner=not is_observer)
+        node = restore(storage, self.signed, identity, no_bootstrap_peer, now, orders)
         if self.network.payload_scale != 1 and node.state.config.adaptive:
             _weigh_payloads(node, self.network)
         if self.network.payload_scale != 1 and node.state.config.gossip:

@@ -90,8 +90,10 @@ class NodeConfig:
     """Whether this member agrees to have its name listed in the model card."""
     credential: Credential | None = None
     """This node's credential, which a robust run needs."""
-    is_observer: bool = False
-    """Whether this node only follows and serves the merges."""
+    is_owner: bool = False
+    """Whether this node holds the owner's key, serves version 0, and seals the final model."""
+    has_learner: bool = True
+    """The first value of `CoreState.has_learner`."""
     machine: int = 0
     """A tag that all nodes on one machine share. With 0, the node shares its machine with none."""
 

@@ -93,6 +93,16 @@ class MachineMeasured:
 
 
 @dataclass(frozen=True, slots=True)
+class LearnerChanged:
+    """The node has gained or lost its learner. Without one, it only follows and serves the merges.
+
+    A node has a learner from when it begins to load one, and also while that is being restarted.
+    """
+
+    has_learner: bool
+
+
+@dataclass(frozen=True, slots=True)
 class LearnerStarted:
     """A learner process is ready to receive fragments; it holds none yet."""
 
@@ -519,7 +529,7 @@ class LeaveAsked:
 
 
 ActivityEvent = StepsDone | EvaluatingChanged | BatchesSeen | LoopEnded
-LearnerEvent = ActivityEvent | LearnerStarted | LearnerStopped | FragmentInstalled
+LearnerEvent = ActivityEvent | LearnerChanged | LearnerStarted | LearnerStopped | FragmentInstalled
 CatchUpEvent = RecordsFetched | RecordsFailed | StateReached | CatchUpFailed | StateDamaged
 ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPulled | PullFailed
 AuditEvent = MergeAudited | AuditFailed

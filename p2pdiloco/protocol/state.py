@@ -137,7 +137,10 @@ class CoreState:
     loss: float | None = None
     uplink_mb_s: float = 0.0
     """Our uplink in megabytes per second, or 0 until it is known."""
+    has_learner: bool = field(init=False)
+    """Whether this node is to train. Otherwise it is an *observer*; see `LearnerChanged`."""
     learner_alive: bool = False
+    """Whether the learner's process runs, and can be given fragments."""
     settling: bool = False
     """Whether the node has been asked to join no more rounds; see `SettleAsked`."""
     gone: bool = False
@@ -182,7 +185,7 @@ class CoreState:
     # Kept by `invites.py`.
     credentials: dict[PeerId, Credential] = field(default_factory=dict)
     has_several_invites: bool = False
-    """Whether two invites besides the owner's were ever seen. Until then every key counts."""
+    """Whether two invites were ever seen that may train. Until then every key counts."""
 
     # Kept by `CommonStart`.
     awaits_start: bool = False
@@ -203,6 +206,7 @@ class CoreState:
 
     def __post_init__(self) -> None:
         self.started_at = self.now
+        self.has_learner = self.config.has_learner
         if self.config.is_robust:
             self.evidence.member_of = self.membership.member_of = self.member_of
 
@@ -255,7 +259,7 @@ class CoreState:
     @property
     def is_loading(self) -> bool:
         """Whether this node is to train, but still fetches the model or starts its learner."""
-        is_to_train = not (self.config.is_observer or self.is_ending)
+        is_to_train = self.has_learner and not self.is_ending
         return is_to_train and not (self.learner_alive and all(r.chain for r in self.registers))
 
     @property
@@ -285,7 +289,7 @@ class CoreState:
         """Returns whether the peer does not train, and has no training member on its machine."""
         member = self.membership.members.get(peer)
         heartbeat = member.heartbeat if member else None
-        if heartbeat is None or not heartbeat.is_observer or self.shares_machine(heartbeat):
+        if heartbeat is None or heartbeat.has_learner or self.shares_machine(heartbeat):
             return False
         machines = (each.machine for _, each in self.membership.ready(self.now))
         return not heartbeat.machine or heartbeat.machine not in machines
@@ -433,7 +437,7 @@ class CoreState:
             for member, heartbeat in self.membership.recent_heartbeats(self.now)
             if register.gains_from_head(heartbeat.heads[p])
             and self.obeys(p, heartbeat.heads[p])
-            and not (heartbeat.is_observer and self.config.gossip)  # An observer's copy lags.
+            and (heartbeat.has_learner or not self.config.gossip)  # An observer's copy lags.
             and self.may_follow(member.peer)
             and self.unhelpful.count(member.peer) < UNBELIEVED_AFTER
         ]
@@ -441,11 +445,10 @@ class CoreState:
     @property
     def ready(self) -> bool:
         """Whether this node holds every fragment and takes part in rounds."""
-        # An observer never sets `_whole`, and so is never ready.
-        if not self._whole and not self.config.is_observer:
+        if not self._whole:
             self._whole = all(r.chain for r in self.registers)
         is_behind = self.going_back or self.trial.is_put_off
-        stays_out = self.stands_aside or self.cannot_help
+        stays_out = self.stands_aside or self.cannot_help or not self.has_learner
         return self._whole and not (self.settling or self.gone or is_behind or stays_out)
 
     @property
@@ -478,12 +481,13 @@ class CoreState:
 
     @property
     def num_learners(self) -> int:
-        """The number of nodes that train or soon may, including us. This scans the whole view."""
-        return 1 + sum(map(self._may_train, self.membership.members.values()))
+        """The number of nodes that train or soon may, at least 1. This scans the whole view."""
+        others = sum(map(self._may_train, self.membership.members.values()))
+        return max(1, self.has_learner + others)
 
     def _may_train(self, member: Member) -> bool:
         if member.heartbeat:
-            return member.alive(self.now) and not member.heartbeat.is_observer
+            return member.alive(self.now) and member.heartbeat.has_learner
         # Without a heartbeat, a peer that serves the initial weights is taken not to train.
         if member.peer in self.config.genesis_donors:
             return False

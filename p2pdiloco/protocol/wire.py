@@ -195,8 +195,10 @@ class Heartbeat:
     asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     """In a paced run, the fragments whose merge would now disturb the sender's other work."""
     kind: Literal["heartbeat"] = "heartbeat"
-    is_observer: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender follows the merges without ever training, as the bootstrap peer does."""
+    is_owner: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """Whether the sender says that it is the owner's node. Nothing is trusted for that alone."""
+    has_learner: bool = True
+    """Whether the sender trains, or is about to. Otherwise it only follows the merges."""
     wants_credit: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender agrees that a model card lists its name."""
     orders: Annotated[tuple[Count, Count] | None, OMITTED_IF_EMPTY] = None

@@ -187,7 +187,8 @@ class World(DataPlane):
             name=machine.name,
             incarnation=machine.disk.incarnation,
             genesis_donors=() if machine.is_observer else (GENESIS_DONOR,),
-            is_observer=machine.is_observer,
+            is_owner=machine.is_observer,
+            has_learner=not machine.is_observer,
             credential=machine.credential,
             owner=OWNER_KEY,
             # The bootstrap peer and the owner's node share a host, whose tag is 1. The tag 0

@@ -92,7 +92,7 @@ _ROUND = RoundId(0, 1, 2, 3)
 _HEADS, _SIGHTINGS = (wire.Head(1, DIGEST, 9),), (wire.Sighting(PEER, 1, 2),)
 _HEARTBEAT = wire.Heartbeat(RUN, 4, 1, 2, "anna", True, 1.0, 0.5, 9.0, (3,), _HEADS, _SIGHTINGS)
 MESSAGES: tuple[wire.Message, ...] = (
-    replace(_HEARTBEAT, attempts=(1,), asks_for_time=(0,), is_observer=True, is_ending=True),
+    replace(_HEARTBEAT, attempts=(1,), asks_for_time=(0,), is_owner=True, is_ending=True),
     replace(_HEARTBEAT, orders=(3, 7), suspicions=(Suspicion(PEER, "harmful"),), proofs=(5,)),
     wire.RoundOpened(_ROUND, DIGEST, upstream=PEER),
     wire.GroupOpened(_ROUND, DIGEST, 1, (PEER,)),

@@ -108,7 +108,7 @@ class OpenNode:
         traffic = self._peer.traffic
         app = exchange_application(content, traffic, shell.take_message, shell.strategy.served)
         add_probe(app, self._may_probe, traffic)
-        if shell.node.config.is_observer:
+        if shell.node.config.is_owner:
             add_seal_route(app, shell.node)
         return app
 
@@ -181,7 +181,8 @@ async def open_node(
     restore = partial(
         restore_node,
         orders=peer.orders,
-        is_observer=status.is_observer,
+        is_owner=status.is_observer,
+        has_learner=not status.is_observer,
         name=status.node_name,
         wants_credit=wants_credit,
         credential=peer.gate.certificate.credential,

@@ -8,7 +8,7 @@ heads of its fragments with those of the other nodes.
 
 A model is *agreed* once any other node was seen to end with it, and *confirmed* once a node on
 another machine was. `finality.py` says when that makes it final. The bootstrap peer then seals the
-model, so that members that return later adopt it; see `seal.py`. In the code, `is_observer`
+model, so that members that return later adopt it; see `seal.py`. In the code, `is_owner`
 identifies the bootstrap peer, and `sealed_by == node.me` means that this node has sealed its model.
 
 A node remembers its partners on other machines however long they are silent; see `partners.py`.
@@ -229,13 +229,13 @@ class Ending:
         waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
         agreeing = {m.peer: h for m, h in compared if h.is_drained and h.heads == heads}
         # Two members that have both missed the sealed model must not make their own one final.
-        if agreeing and not seal.lacks_model(node):
+        if (agreeing or self._agrees_with_itself) and not seal.lacks_model(node):
             node.end.agreed = [head.digest for head in heads]
             # The model is confirmed if at least one of the agreeing nodes is on another machine.
             if not all(map(node.shares_machine, agreeing.values())):
                 node.end.confirmed = node.end.agreed
         self.awaited = []
-        if node.config.is_observer:
+        if node.config.is_owner:
             # A member that has no learner to check our model is itself waiting for our seal.
             compared = [(m, h) for m, h in compared if h.ready or h.is_drained or not h.is_checking]
         behind = [member for member, _ in compared if member.peer not in agreeing]
@@ -256,6 +256,12 @@ class Ending:
         elif node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s:
             self._finish()
 
+    @property
+    def _agrees_with_itself(self) -> bool:
+        """Whether we are the owner's node, unless that only has a lagging copy of a gossip run."""
+        node = self.node
+        return node.config.is_owner and (node.has_learner or not node.config.gossip)
+
     def _looks_for_others(self) -> bool:
         node = self.node
         has_time = node.now < self._drained_at + ALONE_S * node.membership.slowness
@@ -269,7 +275,7 @@ class Ending:
         node = self.node
         if self.is_finished or self._gives_up_partners or node.orders.has_finish:
             return False
-        is_owners = node.config.is_observer or node.is_beside_bootstrap_peer
+        is_owners = node.config.is_owner or node.is_beside_bootstrap_peer
         return is_owners and node.now < self._drained_at + MISSING_S
 
     def _await_partners(self) -> None:
@@ -315,7 +321,7 @@ class Ending:
         self._seal_if_final()
 
     def _seal_if_final(self) -> None:
-        if self.node.config.is_observer and self.is_final:
+        if self.node.config.is_owner and self.is_final:
             self.node.end.sealed_by = self.node.me
 
     def _heartbeats_to_compare(self) -> list[tuple[Member, Heartbeat]]:

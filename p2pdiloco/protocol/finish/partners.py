@@ -40,7 +40,7 @@ class Partners:
         for member in reversed(node.membership.last_heard(PARTNERS_MAX)):
             known.pop(member.peer, None)
             beat = member.heartbeat
-            if beat is None or beat.is_observer or node.shares_machine(beat):
+            if beat is None or not beat.has_learner or node.shares_machine(beat):
                 continue
             if not member.left or (beat.is_drained and beat.heads != node.heads):
                 known[member.peer] = Partner(beat.name, beat.machine)

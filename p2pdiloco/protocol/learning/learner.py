@@ -20,6 +20,7 @@ from p2pdiloco.protocol.signed.orders import Amendment, amendment_of
 from p2pdiloco.protocol.state import CoreState
 
 LEARNER_DIED = "the learner died before they were merged"
+NO_LONGER_TRAINS = "this node no longer trains"
 STEP_SMOOTHING = 0.25
 """The weight of a new step time in its average, so that one long batch does not change the plan."""
 LOSS_SMOOTHING = 0.1

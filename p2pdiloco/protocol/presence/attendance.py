@@ -214,7 +214,7 @@ class Attendance:
     def _reason(self) -> str:
         longest_s = max(self._left_s[each.invite] * _stretch(each) for each in self.awaited)
         minutes = math.ceil(longest_s / 60)
-        whose = "" if self._node.config.is_observer else "The owner's "
+        whose = "" if self._node.config.is_owner else "The owner's "
         return (
             f"Waiting up to {minutes} min for {self.names(self.awaited)}, whose data the model "
             f"would lack. {whose}`p2pdiloco start` continues without them."
@@ -229,7 +229,7 @@ def present_invites(node: CoreState) -> set[str]:
     """Returns our own invite, and those with a live node whose learner holds the model."""
     alive = node.membership.alive(node.now)
     loaded = [member.peer for member in alive if member.heartbeat and member.heartbeat.is_loaded]
-    own = [] if node.config.is_observer else [node.me]
+    own = [node.me] if node.has_learner else []
     return {node.invite_of(peer) for peer in (*own, *loaded)}
 
 

@@ -68,10 +68,10 @@ class CommonStart:
         """Describes whom the run is waiting for. Returns "" while this node is still loading."""
         node = self._node
         num = self._node.config.wait_for
-        if not (node.is_loaded or node.config.is_observer):
+        if node.has_learner and not node.is_loaded:
             return ""
         known = node.membership.members.values()
-        heard = [(m, m.heartbeat) for m in known if m.heartbeat and not m.heartbeat.is_observer]
+        heard = [(m, m.heartbeat) for m in known if m.heartbeat and m.heartbeat.has_learner]
         loaded = {m.peer for m, h in heard if m.alive(node.now) and h.is_loaded}
         loading = {m.peer: "still loading" for m, _ in heard if m.alive(node.now)}
         away = {m.peer: "offline" for m, _ in heard if not m.alive(node.now)}
@@ -90,7 +90,7 @@ class CommonStart:
         if missing > 0 and unused:
             invites = "invites" if unused[1:] else "invite"
             parts.append(f"nobody has used the {invites} of {name_list(unused)}")
-        remedy = " `p2pdiloco start` starts without them." if node.config.is_observer else ""
+        remedy = " `p2pdiloco start` starts without them." if node.config.is_owner else ""
         return f"Waiting to start: {'; '.join(parts)}.{remedy}"
 
     def _name(self, peer: PeerId) -> str:

@@ -86,7 +86,7 @@ class Heartbeats:
         state = self.state
         is_newcomer = self._is_newcomer(sender, heartbeat)
         is_new = state.membership.heard(sender, heartbeat, state.now)
-        if is_new and is_newcomer and (state.ready or state.config.is_observer):
+        if is_new and is_newcomer and (state.ready or state.config.is_owner):
             state.send(sender, self._build())
         return is_new
 
@@ -96,7 +96,7 @@ class Heartbeats:
         membership = self.state.membership
         is_stretched = membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
-        is_steady = (state.ready or state.config.is_observer) and not state.is_ending
+        is_steady = (state.ready or state.config.is_owner) and not state.is_ending
         skipped = self._skipped_until.items() if is_stretched and is_steady else ()
         self._skipped_until = {peer: until for peer, until in skipped if until > state.now}
 
@@ -153,7 +153,8 @@ class Heartbeats:
             attempts=tuple(state.attempt(r) for r in state.registers),
             asks_for_time=tuple(r.index for r in state.registers if r.asks_for_time),
             wants_credit=state.config.wants_credit,
-            is_observer=state.config.is_observer,
+            is_owner=state.config.is_owner,
+            has_learner=state.has_learner,
             orders=(len(log.orders), log.checksum) if log.orders else None,
             suspicions=state.evidence.suspicions,
             proofs=tuple(map(tag_of_peer, state.proofs)),

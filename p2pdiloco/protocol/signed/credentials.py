@@ -18,7 +18,7 @@ from p2pdiloco.protocol.ids import PeerText
 from p2pdiloco.protocol.signed.orders import InviteKey, OrderLog
 
 NEVER = 2**36 - 1
-"""An expiry in the year 4147. Only the grants for the owner's own nodes have it."""
+"""An expiry in the year 4147. Only the grant for the owner's node has it."""
 
 Time = Annotated[int, Field(ge=0, le=NEVER)]
 """Seconds since 1970."""
@@ -48,7 +48,7 @@ class Credential(NamedTuple):
 
     @property
     def is_owners(self) -> bool:
-        """Whether this belongs to the bootstrap peer, or to the node that `train` starts."""
+        """Whether this belongs to the owner's node."""
         return self.grant.expires_at == NEVER
 
 

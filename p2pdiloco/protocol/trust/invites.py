@@ -48,14 +48,25 @@ def learn_maker(node: CoreState, record: Record) -> None:
     discovered(node, [c for c in shown if is_signed(c, config.membership_id, config.owner, verify)])
 
 
+def count(node: CoreState, learner: PeerId | None) -> None:
+    """Notes whether the run has several invites. `learner` is a node that is known to train.
+
+    The owner's key is an invite too, but counts only if its node trains.
+    """
+    if node.has_several_invites or not node.config.is_robust:
+        return
+    seen = {node.invite_of(node.me), *(each.invite for each in node.credentials.values())}
+    if learner is None or node.invite_of(learner) != node.config.owner:
+        seen.discard(node.config.owner)
+    node.has_several_invites = len(seen) > 1
+
+
 def _keep(node: CoreState, credential: Credential) -> None:
     """Stores a credential, and updates the election and the flags that depend on its invite."""
     if len(node.credentials) >= CREDENTIALS_MAX:
         needed = node.membership.members.keys() | node.proofs.keys()
         node.credentials = {p: each for p, each in node.credentials.items() if p in needed}
     node.credentials[credential.peer] = credential
-    if not node.has_several_invites:
-        seen = {node.invite_of(node.me), *(each.invite for each in node.credentials.values())}
-        node.has_several_invites = len(seen - {node.config.owner}) > 1
+    count(node, node.me if node.has_learner else None)
     node.membership.reconsider(credential.peer)
     verdicts.flag_by_invite(node, [credential.peer])

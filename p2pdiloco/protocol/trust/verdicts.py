@@ -33,7 +33,7 @@ def update(node: CoreState) -> None:
         for member, heartbeat in heard
         if heartbeat.ready and not node.proof_against(member.peer)
     ]
-    if not node.config.is_observer:
+    if node.has_learner:
         suspicions_by_key.append((node.me, node.evidence.suspicions))
     views = _suspicions_by_voter(node, suspicions_by_key)
     flagged = accusations(views, max(len(views), _num_voters(node))) | proven
@@ -110,9 +110,9 @@ def _num_voters(node: CoreState) -> int:
         m.peer
         for m in members.values()
         if node.now < max(m.since, m.last_news) + ABSTAINING_S
-        and not (m.heartbeat and m.heartbeat.is_observer)
+        and (m.heartbeat is None or m.heartbeat.has_learner)
     ]
-    if not node.config.is_observer:
+    if node.has_learner:
         voters.append(node.me)
     return len({_voter_of(node, peer) for peer in voters})
 

@@ -93,7 +93,7 @@ class Adoption:
     @property
     def _follows_members(self) -> bool:
         """Whether this node is the bootstrap peer of a run that is still training."""
-        return self.node.config.is_observer and not self.node.is_ending
+        return not (self.node.has_learner or self.node.is_ending)
 
     def _believes(self, peer: PeerId) -> bool:
         """Whether the peer's offer counts. If it has often failed to deliver, the offer counts only

@@ -67,7 +67,7 @@ class LastMix:
         learner has stalled, or if it lacks a valid state."""
         node = self.node
         self._swaps = []
-        if node.is_agreed or node.end.sealed_by or node.config.is_observer:
+        if node.is_agreed or node.end.sealed_by or not node.has_learner:
             return
         if node.standstill.is_stalled:
             node.note("no last mix, because this node's learner stands still")

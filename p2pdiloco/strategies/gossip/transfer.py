@@ -34,7 +34,7 @@ class GossipFetcher(StateFetcher):
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Asks the sender for each fragment that we lack. We will continue in its round."""
-        if heartbeat.is_observer and not heartbeat.is_sealed:
+        if not (heartbeat.has_learner or heartbeat.is_sealed):
             # The bootstrap peer's copy lags behind the members until the run has ended.
             return
         self.adoption.heartbeat(sender, heartbeat)

@@ -364,7 +364,7 @@ class ModelCheck:
             if waited_s < min(max(made_s, least_s), most_s) + self._budgeted_s:
                 return
             self._refuse(TOO_SLOW)
-        elif node.config.is_observer and not node.is_ending and waited_s < self._interval_s:
+        elif not (node.has_learner or node.is_ending) and waited_s < self._interval_s:
             return
         self.stage = Stage.EVALUATING
         self._progress.evaluate_at = node.now
@@ -405,7 +405,7 @@ class ModelCheck:
     def _can_evaluate(self) -> bool:
         node = self.node
         is_awake = node.is_ending or not node.standstill.is_stalled
-        needs_learner = node.config.has_held_out and not node.config.is_observer
+        needs_learner = node.config.has_held_out and node.has_learner
         return not needs_learner or (node.learner_alive and is_awake)
 
     def _evaluate_if_due(self) -> None:
@@ -469,7 +469,7 @@ class ModelCheck:
             for invite in self._progress.makers:
                 if self.node.refused_work.over(invite, self.node.now):
                     self.node.refused_work.forgive(invite)
-            if not self.node.config.is_observer:
+            if self.node.has_learner:
                 self.node.note(f"{self._work_name} is kept: {losses}")
             self._end()
         else:

@@ -182,7 +182,7 @@ def _observes_only_member(
     node: QuorumState, register: QuorumRegister, work: UnwitnessedWork
 ) -> bool:
     """Returns whether we are the bootstrap peer of a run with one invite, and protect nobody."""
-    if not node.config.is_observer or register.index in node.trial.heads:
+    if node.has_learner or register.index in node.trial.heads:
         return False
     head = register.chain.head if register.chain else None
     is_new = head is None or (head.invite == work.invite and not head.tokens_witnessed)

@@ -27,7 +27,7 @@ def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
     offers = [
         (member.uplink_mb_s, member.peer)
         for member in alive
-        if (member.ready or (member.heartbeat and member.heartbeat.is_observer))
+        if (member.ready or (member.heartbeat and member.heartbeat.is_owner))
         and node.cooled_down(member.peer)
         and node.failed_spreaders.over(node.member_of(member.peer), node.now)
     ]

@@ -205,7 +205,7 @@ class QuorumState(CoreState):
 
     def _review_company(self, num_stepping: int) -> None:
         """Notes whether one learner trains alone, and no other is about to begin."""
-        is_alone = num_stepping == 1 and self.num_learners - self.config.is_observer == 1
+        is_alone = num_stepping == 1 and self.num_learners == 1
         self._alone_since = min(self._alone_since, self.now) if is_alone else inf
 
     def _review_help(self, is_too_slow: bool) -> None:

@@ -45,7 +45,7 @@ def _has_owners_node_checked(node: CoreState) -> bool:
 
     That node remembers for itself what it could not check.
     """
-    if not node.config.is_observer or node.end.sealed_by or node.trial.fragments:
+    if not node.config.is_owner or node.end.sealed_by or node.trial.fragments:
         return False
     for member, heartbeat in node.membership.recent_heartbeats(node.now):
         credential = node.credential_of(member.peer)

@@ -66,5 +66,7 @@ def test_a_core_without_a_model_is_stranded_once_the_sealing_peer_has_gone() -> 
     assert not is_core_stranded(script.node)
     script.do(events.SealFound(SEALED))
     assert is_core_stranded(script.node)
-    script.beat(BOOT, is_observer=True, is_ending=True, is_sealed=True, heads=SEALED.heads)
+    script.beat(
+        BOOT, is_owner=True, has_learner=False, is_ending=True, is_sealed=True, heads=SEALED.heads
+    )
     assert not is_core_stranded(script.node)

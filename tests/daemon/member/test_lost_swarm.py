@@ -35,7 +35,7 @@ def test_who_is_cut_off(
     for peers in (lost, heard):
         script.wait(60)
         for peer, machine in peers.items():
-            script.beat(peer, machine=machine, ready=peer != BOOT, is_observer=peer == BOOT)
+            script.beat(peer, machine=machine, ready=peer != BOOT, has_learner=peer != BOOT)
     assert has_lost_the_swarm(script.node, Isolation(lost), BOOT in heard) == is_cut_off
 
 

@@ -25,7 +25,7 @@ def test_only_a_load_that_the_end_has_overtaken_is_not_waited_for(
     tmp_path: Path, came_in_time: bool, has_trained: bool, stage: MemberStage
 ) -> None:
     script = training()
-    script.beat(BOOT, is_observer=True, is_ending=not came_in_time)
+    script.beat(BOOT, is_owner=True, has_learner=False, is_ending=not came_in_time)
     if has_trained:
         script.do(events.StepsDone(1, 100, 1.0))
     storage = Stub(store=Stub(directory=tmp_path))

@@ -38,14 +38,14 @@ def with_members(facts: Facts, node: Node, names: MemberNames) -> Facts:
     """Adds whom this node hears. No count includes this node."""
     members = node.read.members()
     heard = [each for each in members if each.is_alive and each.heartbeat]
-    trainers = [each for each in members if not (each.has_left or each.is_observer)]
+    trainers = [each for each in members if each.has_learner and not each.has_left]
     silent = [each for each in trainers if not each.is_alive]
     return replace(
         facts,
         activity_alone=node.read.activity_alone(),
         hears_anybody=bool(heard),
-        hears_bootstrap_peer=any(each.is_observer for each in heard),
-        has_bootstrap_peer_left=any(each.has_left and each.is_observer for each in members),
+        hears_bootstrap_peer=any(each.is_owner for each in heard),
+        has_bootstrap_peer_left=any(each.has_left and each.is_owner for each in members),
         silent_names=[name_and_id(each.peer, names.own_name(each)) for each in silent],
         num_ready=node.read.count_training(),
         num_unready=sum(each.is_alive and not each.is_training for each in trainers),
@@ -81,7 +81,7 @@ def with_learner(facts: Facts, node: Node, learner: LearnerReport, now: float) -
         learner_death=learner.death,
         # This fact means "no step for longer than this time", so it gets the threshold.
         learner_still_s=STILL_S if is_stalled(node, learner, now) else None,
-        is_learner_starting=not (works and node.read.training().has_learner),
+        is_learner_starting=not (works and node.read.training().is_learner_alive),
         is_script=learner.is_script,
         why_detached=learner.why_detached if is_detached else None,
     )
@@ -93,7 +93,7 @@ def without_learner(facts: Facts, node: Node, own_node_trains: bool) -> Facts:
         facts,
         activity=_describe_following(node, own_node_trains),
         trains_beside=own_node_trains,
-        only_serves=not node.config.is_observer,
+        only_serves=not node.config.is_owner,
     )
 
 

@@ -82,7 +82,7 @@ class MemberTable:
         config = self._node.config
         own = self._node.read.training()
         is_ending = self._node.read.progress().is_ending
-        trains = own.has_learner and not (is_ending or own.is_uplink_too_slow)
+        trains = own.is_learner_alive and not (is_ending or own.is_uplink_too_slow)
         held = [each for each in self._fragments if each.chain]
         return view.Member(
             peer=config.me,
@@ -101,7 +101,7 @@ class MemberTable:
     def other_rows(self) -> list[view.Member]:
         """Lists the other members that train."""
         members = sorted(self._node.read.members(), key=lambda each: each.peer)
-        return [self._row(each) for each in members if not each.is_observer]
+        return [self._row(each) for each in members if each.has_learner]
 
     def _row(self, member: MemberView) -> view.Member:
         heartbeat = member.heartbeat

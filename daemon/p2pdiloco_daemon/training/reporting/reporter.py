@@ -160,7 +160,7 @@ class Reporter:
         status = self.workload.add_sections(status, self.now())
         if self.learner:
             return self._with_learner(status, self.learner)
-        if self.node.config.is_observer:
+        if self.node.config.is_owner:
             return status
         # This node only serves the final model.
         return replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))

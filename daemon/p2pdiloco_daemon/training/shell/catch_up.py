@@ -264,7 +264,7 @@ class CatchUpHandlers:
         if sibling is None or not node.read.is_alive(PeerId(sibling)):
             return await fetch()
         payload = await self._from_sibling(sibling, record)
-        if payload is None and node.config.is_observer:
+        if payload is None and node.config.is_owner:
             await asyncio.sleep(HEAD_START_S)
             payload = await self._from_sibling(sibling, record)
         if payload is not None:

@@ -54,7 +54,7 @@ class _CapacityReporter:
         self._network = network
         self._usable = UsableUplink(self._node.config.me)
         self._uplink = traffic.uplink
-        if self._node.config.is_observer:
+        if self._node.config.is_owner:
             # Its uploads are not paced by probes, which may show only the limit of one newcomer.
             self._uplink = Uplink(
                 allowed=traffic.uplink.allowed, distances=traffic.uplink.distances
@@ -68,7 +68,7 @@ class _CapacityReporter:
             self._network.direct_peers,
             self._take_measurement,
             self._num_served,
-            first_wait_s=OBSERVER_WAIT_S if self._node.config.is_observer else 0.0,
+            first_wait_s=OBSERVER_WAIT_S if self._node.config.is_owner else 0.0,
         )
 
     async def follow_distances(self) -> None:

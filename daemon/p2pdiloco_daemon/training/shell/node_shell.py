@@ -11,9 +11,11 @@ traceback.
 
 import asyncio
 import logging
+import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from p2pdiloco.errors import P2PDilocoError
@@ -22,6 +24,7 @@ from p2pdiloco.optim.fragment_state import StateDamagedError
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning.learner import NO_LONGER_TRAINS
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco_daemon.network.client import Exchange
@@ -30,6 +33,7 @@ from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import Changes
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
+from p2pdiloco_daemon.training.learner.supervision.learner import Died
 from p2pdiloco_daemon.training.shell.catch_up import CatchUpHandlers
 from p2pdiloco_daemon.training.shell.interface import Expected, HeldOutLoss, LearnerCommands, Shell
 from p2pdiloco_daemon.training.shell.member_names import with_heard_names
@@ -146,6 +150,22 @@ class NodeShell:
             self._clock_offset_s = unix_s - now
             for action in self.node.handle(events.ClockRead(unix_s), now):
                 self._carry_out(action)
+
+    @contextmanager
+    def learning(self) -> Iterator[None]:
+        """Lets the node train during the block. Afterwards it only follows the merges.
+
+        Within the block, the caller sets `learner`, and passes its events to `strategy.on_learner`.
+        The last of those must come before the block ends. A later block may bring a new learner.
+        """
+        self.post(events.LearnerChanged(True))
+        try:
+            yield
+        finally:
+            if self.learner:
+                self.strategy.on_learner(Died(NO_LONGER_TRAINS, restart_in_s=math.inf))
+            self.learner = None
+            self.post(events.LearnerChanged(False))
 
     async def leave(self, timeout_s: float) -> None:
         """Says goodbye to the peers, waits up to `timeout_s` for that, and cancels all handlers."""

@@ -77,9 +77,9 @@ class Reported(Script):
             lag=LagMonitor(),
             now=lambda: self.now,
             export_command="p2pdiloco export",
-            learner=None if config.is_observer else LearnerReport(state=view.LearnerState.TRAINING),
+            learner=LearnerReport(state=view.LearnerState.TRAINING) if config.has_learner else None,
         ).attach(self.network)
-        self.node.state.learner_alive = not config.is_observer
+        self.node.state.learner_alive = config.has_learner
 
     def order(self, body: Amendment | Finish | Revocation) -> None:
         self.log.issue(body, 1_700_000_000, FakeSigner(BOOT).sign)
@@ -94,7 +94,7 @@ class Reported(Script):
 
 def bootstrap_peer(name: str = "someone") -> Reported:
     """Every text that others choose is `name`."""
-    run = Reported(is_observer=True, end_tokens=4000)
+    run = Reported(is_owner=True, has_learner=False, end_tokens=4000)
     run.beat(B, C, name=name)
     curve = [(0, 4.0), (600, 2.0), (1000, 2.5)]
     account = whole_run.Account(peer=B, name=name, invite_name=name, tokens_merged=500)
@@ -195,9 +195,9 @@ def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
     return run.text()
 
 
-@pytest.mark.parametrize("is_observer", [False, True])
-def test_a_short_run_is_told_until_it_is_made_longer(is_observer: bool) -> None:
-    run = Reported(end_tokens=13_000, is_observer=is_observer)
+@pytest.mark.parametrize("is_owner", [False, True])
+def test_a_short_run_is_told_until_it_is_made_longer(is_owner: bool) -> None:
+    run = Reported(end_tokens=13_000, is_owner=is_owner, has_learner=not is_owner)
     slow = {"step_s": 4.0, "tokens_per_s": 25.0}
     assert "unlikely" not in watched(run, 40, B, **slow)
     assert "unlikely" not in watched(run, 20, B, C, **slow)
@@ -260,7 +260,7 @@ def test_a_node_that_is_named_says_so_first() -> None:
 def test_an_observer_is_not_counted() -> None:
     run = Reported()
     run.beat(B)
-    run.beat(C, is_observer=True, ready=False)
+    run.beat(C, is_owner=True, has_learner=False, ready=False)
     assert run.metrics()["members"] == run.metrics()["members_alive"] == 2
     assert "with 1 other node;" in run.text() and C not in run.text().split("member ", 1)[1]
 

@@ -75,7 +75,7 @@ def test_the_nodes_that_are_waited_for_are_named() -> None:
         script.wait(1.0)
         script.beat(B, **DONE)
         script.beat(C, name="kitchen", is_ending=True)
-        script.beat(BOOT, is_observer=True, is_ending=True)
+        script.beat(BOOT, is_owner=True, has_learner=False, is_ending=True)
     awaited = "kitchen (cleo) and the bootstrap peer"
     assert script.node.ending.explanation == f"waiting for {awaited} to confirm this model"
 
@@ -111,7 +111,8 @@ def bootstrap_peer(friends_machine: int = THERE) -> Script:
     """It has heard the friend C. The owner's own node is B."""
     script = training(version=1)
     state = script.node.state
-    state.config = replace(state.config, is_observer=True, machine=HERE)
+    state.config = replace(state.config, is_owner=True, machine=HERE)
+    state.has_learner = False
     script.beat(C, name="cleo", machine=friends_machine, heads=state.heads)
     script.wait(2.0)
     return script
@@ -189,7 +190,7 @@ def test_a_friend_who_leaves_with_another_final_model_is_missed() -> None:
 def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
     script = bootstrap_peer()
     state = script.node.state
-    state.config = replace(state.config, is_observer=False)
+    state.config = replace(state.config, is_owner=False, has_learner=True)
     assert ends_within(script, ALONE_S + 10, beside) == (beside == B)
     assert script.node.ending.missing == [C] and not state.is_confirmed
 
@@ -223,7 +224,10 @@ def sealed(script: Script, **fields: Any) -> list[actions.Action]:
     heads = heads_at([make_records(9, fragment=p) for p in (0, 1)])
     script.now += 0.1
     return script.beat(
-        BOOT, **{"is_observer": True, "is_sealed": True, "heads": heads} | DONE | fields
+        BOOT,
+        **{"is_owner": True, "has_learner": False, "is_sealed": True, "heads": heads}
+        | DONE
+        | fields,
     )
 
 
@@ -250,10 +254,10 @@ def test_a_seal_ends_no_heavier_lineage_and_no_member_can_claim_one() -> None:
 def test_a_seal_is_forgotten_if_the_bootstrap_peer_trains_on() -> None:
     script = training(B)
     sealed(script)
-    script.hear(BOOT, make_heartbeat(1, is_observer=True))
+    script.hear(BOOT, make_heartbeat(1, is_owner=True, has_learner=False))
     assert script.node.state.is_ending, "that heartbeat was older than the seal"
     script.now += 1
-    assert actions.PauseLearner(False) in script.beat(BOOT, is_observer=True)
+    assert actions.PauseLearner(False) in script.beat(BOOT, is_owner=True, has_learner=False)
 
 
 def test_a_seal_from_before_the_start_of_the_core_counts() -> None:

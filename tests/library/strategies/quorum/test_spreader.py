@@ -24,7 +24,7 @@ def slow_swarm(first_mb_s: float = 1.0) -> Script:
     state = script.node.state
     state.uplink_mb_s, script.now = SLOW_MB_S, 0.5
     script.beat(B, C, D, uplink_mb_s=SLOW_MB_S)
-    script.beat(BOOT, uplink_mb_s=first_mb_s, ready=False, is_observer=True)
+    script.beat(BOOT, uplink_mb_s=first_mb_s, ready=False, is_owner=True, has_learner=False)
     return script
 
 
@@ -95,7 +95,7 @@ def test_a_spreader_that_passes_nothing_on_is_replaced_by_the_synchronizer() -> 
     script.now += 1.0
     assert not told(script.beat(B, C, D))
     script.now += DUE_S
-    script.beat(BOOT, ready=False, is_observer=True)
+    script.beat(BOOT, ready=False, is_owner=True, has_learner=False)
     assert told(script.beat(B, C, D, uplink_mb_s=SLOW_MB_S)) == dict.fromkeys((B, C, D))
     assert spreader(script) is None
 
@@ -104,7 +104,7 @@ def test_one_member_that_lags_is_not_held_against_the_spreader() -> None:
     script = slow_swarm()
     commit(script)
     script.now += DUE_S
-    script.beat(BOOT, ready=False, is_observer=True)
+    script.beat(BOOT, ready=False, is_owner=True, has_learner=False)
     script.beat(B, C, uplink_mb_s=SLOW_MB_S, heads=(head_of(OURS), head_of(None, 1)))
     assert told(script.beat(D, uplink_mb_s=SLOW_MB_S)) == {D: None}
     assert spreader(script) == BOOT

@@ -26,7 +26,7 @@ def synchronizer(*beside: PeerId, tag: int = OWNERS, ready: bool = True) -> Core
     script.now = 0.5
     for peer in (B, C, D):
         script.beat(peer, uplink_mb_s=1.0, machine=tags[peer], ready=ready)
-    script.beat(BOOT, uplink_mb_s=1.0, machine=tag, ready=False, is_observer=True)
+    script.beat(BOOT, uplink_mb_s=1.0, machine=tag, ready=False, is_owner=True, has_learner=False)
     return state
 
 

@@ -140,7 +140,7 @@ class RlBootstrapWorkload(BootstrapWorkload):
             await asyncio.sleep(POLL_S)
             if read.progress().is_ending:
                 continue
-            members = [each for each in read.members() if each.is_alive and not each.is_observer]
+            members = [each for each in read.members() if each.is_alive and each.has_learner]
             await self._ask_for_outages(members)
             reports = {
                 each.peer: Report(invite_name_of(each.peer), self._outages.get(each.peer))

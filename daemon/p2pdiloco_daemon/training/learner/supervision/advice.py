@@ -72,7 +72,7 @@ class ScriptAdvice:
             return False
         node = self._node
         heard = [heartbeat for _, heartbeat in node.read.heard()]
-        bootstrap_peers = [each for each in heard if each.is_observer and not node.config.gossip]
+        bootstrap_peers = [each for each in heard if each.is_owner and not node.config.gossip]
         holders = bootstrap_peers or [each for each in heard if each.ready]
         if not holders:
             return node.read.now() > self._attached_at + JOIN_PATIENCE_S

@@ -9,7 +9,7 @@ from tests.daemon.training.reporting.test_run_status import Reported
 
 
 def test_each_arrival_and_departure_is_told_once_under_the_invites_name() -> None:
-    run, registry = Reported(is_observer=True), MemberRegistry(None)
+    run, registry = Reported(is_owner=True, has_learner=False), MemberRegistry(None)
 
     def news() -> list[str]:
         registry.take_node(run.node, {}, {})
