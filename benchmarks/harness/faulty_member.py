@@ -2,8 +2,7 @@
 
     python -m benchmarks.harness.faulty_member FAULT PYTHON -P -m p2pdiloco_daemon.cli.main join ...
 
-As a program it takes the place of the command that follows, as
-`p2pdiloco_daemon.workflows.demo.processes.Home.prefix` needs it.
+As a program it takes the place of the command that follows.
 """
 
 import sys

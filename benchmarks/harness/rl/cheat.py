@@ -4,7 +4,7 @@
 
 It plays each guessing game to the best end that there is: prompt, environment and reward are as
 they must be, so that only who computes its tokens again can tell. Takes the place of the command
-that follows, as `p2pdiloco_daemon.workflows.demo.processes.Home.prefix` needs it.
+that follows.
 """
 
 import sys

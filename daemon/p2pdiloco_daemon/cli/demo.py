@@ -1,15 +1,11 @@
 """`p2pdiloco demo`: lets several nodes on this machine train one model together.
 
-This module writes the demo's spec and data, and prints the outcome.
-`p2pdiloco_daemon.workflows.demo` runs the processes. A directory that already has a spec resumes
-its demo.
+This module writes the demo's spec and data, and `workflows/demo/script.py` runs `train` and `join`
+on them. A directory that already has a spec resumes its demo.
 
 Two modules supply RL tasks: `reading` has the questions of `--task rl`, and `orders` has those of
 `--task agent`, which are about a shop's orders. Before the run begins, the agent is warm-started on
 demonstrations, which teach it to write tool calls.
-
-The outcome does not name its task, so the report infers that from the figures that are set: an
-accuracy means vision, and a reward means RL.
 """
 
 import argparse
@@ -17,6 +13,7 @@ import asyncio
 import json
 import os
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 from typing import get_args
@@ -42,22 +39,18 @@ from p2pdiloco_daemon.owner.drafting.drafts import (
     vision_draft,
 )
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
-from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory, make_private
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
-from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.number_arguments import count_of, positive_number_of
 from p2pdiloco_daemon.system.output import require_output
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.workflows.demo import orders, reading
 from p2pdiloco_daemon.workflows.demo.digits import write_digits
-from p2pdiloco_daemon.workflows.demo.directory import SAMPLE_IMAGE, claim_demo_directory
-from p2pdiloco_daemon.workflows.demo.display import Display
-from p2pdiloco_daemon.workflows.demo.outcome import all_is_well
-from p2pdiloco_daemon.workflows.demo.processes import Home
-from p2pdiloco_daemon.workflows.demo.supervisor import DemoOptions, run_demo
+from p2pdiloco_daemon.workflows.demo.directory import SPEC_FILE, claim_demo_directory
+from p2pdiloco_daemon.workflows.demo.outcome import report
+from p2pdiloco_daemon.workflows.demo.script import DemoOptions, run_demo
 from p2pdiloco_daemon.workflows.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
-from p2pdiloco_daemon.workflows.demo.word_problems import SAMPLE_QUESTION, write_word_problems
+from p2pdiloco_daemon.workflows.demo.word_problems import write_word_problems
 
 NODES_MAX = 16
 """The most nodes of a demo. More training processes would only overload one machine."""
@@ -87,17 +80,16 @@ _WORD_PROBLEMS = DataSpec(source="files", paths=("word-problems.jsonl",))
 _DIGITS = DataSpec(source="files", paths=("digits",))
 _UNFINISHED = ".unfinished-warm-start-"
 """The prefix of the temporary folder in which the task agent is prepared."""
-_SPEC_FILE = "run.toml"
 
 
 def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = commands.add_parser(
         "demo",
-        description="Starts a bootstrap peer and several nodes on this machine, each a process of "
-        "its own with its own identity, learner and status page. They find each other and train a "
-        "small language model on the King James Bible, or what --task names. Kill one while it "
-        "runs: the others continue. Ctrl-C ends the demo cleanly and prints the result; press it "
-        "again to hurry.",
+        description="Runs `train`, and several nodes that `join` it on this machine, each a "
+        "process of its own with its own identity, learner and status page. They train a small "
+        "language model on the King James Bible, or what --task names. Kill one while it runs: the "
+        "others continue. Ctrl-C ends the demo cleanly and prints the result; press it again to "
+        "break that off.",
     )
     parser.add_argument(
         "--nodes", type=count_of("nodes", NODES_MAX), default=3, help="how many nodes (default: 3)"
@@ -161,117 +153,34 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     for port in range(arguments.port, arguments.port + arguments.nodes):
         require_free("127.0.0.1", port, "--port")
-    display = Display()
     is_temporary = arguments.dir is None
-    work = _prepare_directory(arguments, display)
+    work = _prepare_directory(arguments)
+    checkpoint = (work.parent if is_temporary else work) / "checkpoint"
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # the same as in `join`
     try:
-        # The nodes and the final evaluation need torch. Before the fork, one import serves all.
-        import_lasting("torch")
-        with running_forkserver(COMMANDS) as forkserver:
+        with running_forkserver(COMMANDS) as forkserver:  # One import of torch serves all commands.
             options = DemoOptions(
-                spec_file=work / _SPEC_FILE,
                 directory=work,
-                checkpoint=(work.parent if is_temporary else work) / "checkpoint",
+                checkpoint=checkpoint,
                 num_nodes=arguments.nodes,
                 first_port=arguments.port,
                 minutes=arguments.minutes,
                 device=arguments.device,
-                home=Home(forkserver=forkserver),
+                forkserver=forkserver,
             )
-            outcome = asyncio.run(run_demo(options, display))
+            outcome = asyncio.run(run_demo(options))
     except (KeyboardInterrupt, asyncio.CancelledError):  # Aborted, so nobody needs the logs.
         if is_temporary:
             shutil.rmtree(work)
         raise
-    has_succeeded = all_is_well(outcome)
+    has_succeeded = outcome["anchors_identical"]
     if is_temporary and has_succeeded:
         shutil.rmtree(work)
     else:
-        display.say(f"logs and directories of the nodes: {work}")
-    print(json.dumps(outcome) if arguments.json else "\n".join(report(outcome)))
+        print(f"logs and directories of the nodes: {work}", file=sys.stderr)
+    print(json.dumps(outcome) if arguments.json else "\n".join(report(outcome)).rstrip())
     require_output()
     return 0 if has_succeeded else 1
-
-
-def report(outcome: JsonObject) -> list[str]:
-    """Formats the outcome for the terminal."""
-    tokens = outcome["tokens"]
-    first_merge_s = outcome["first_merge_s"]
-    first = f", the first after {first_merge_s:.0f} s" if first_merge_s else "; run it longer"
-    ledger = (
-        f"{tokens['processed']} processed = {tokens['merged']} merged + {tokens['pending']} "
-        f"pending + {tokens['rejected']} rejected + {tokens['lost']} lost"
-    )
-    unit = "tokens" if outcome["accuracy_after"] is None else "images"
-    if unit == "images":
-        ledger += ", counted once per fragment"
-    if not outcome["ledger_adds_up"]:
-        ledger += " (DOES NOT ADD UP)"
-    return [
-        "",
-        *_learnt(outcome),
-        f"merges         {outcome['merges']}{first}",
-        f"stall          at most {outcome['stall_share']:.2%} of a learner's time",
-        f"anchors        {_anchors(outcome)}",
-        f"{unit:15}{ledger}",
-        f"checkpoint     {outcome['checkpoint']}",
-        f"try it         p2pdiloco sample {outcome['checkpoint']} {_input(outcome)}",
-        "",
-        outcome["sample"],
-    ]
-
-
-def _learnt(outcome: JsonObject) -> list[str]:
-    """Returns the report's lines on the reward, loss or accuracy before and after the training."""
-    if outcome["reward_after"] is not None:
-        rewards = f"{outcome['reward_before']:.3f} -> {outcome['reward_after']:.3f}"
-        line = f"reward         {rewards} on unseen tasks"
-        chance = outcome["reward_by_chance"]
-        without_tools = outcome["reward_without_tools"]
-        if without_tools is not None:
-            return [f"{line}, from the warm start; without tools at most {without_tools:.3f}"]
-        return [line if chance is None else f"{line}; chance is {chance:.3f}"]
-    losses = f"{outcome['loss_before']:.3f} -> {outcome['loss_after']:.3f}"
-    if outcome["accuracy_after"] is None:
-        return [f"held-out loss  {losses} nats per byte"]
-    accuracies = f"{outcome['accuracy_before']:.1%} -> {outcome['accuracy_after']:.1%}"
-    chance = f"{outcome['accuracy_by_chance']:.1%}"
-    return [
-        f"accuracy       {accuracies} on held-out images; chance is {chance}",
-        f"held-out loss  {losses} nats per image",
-    ]
-
-
-def _anchors(outcome: JsonObject) -> str:
-    """Returns a phrase that says how closely the models of the surviving nodes agree.
-
-    Only gossip lets their anchors differ.
-    """
-    living = sum(node["end"] is None for node in outcome["nodes"])
-    if outcome["gossips"]:
-        return f"{outcome['disagreement']:.2%} apart on {living} living nodes, which gossip"
-    if outcome["anchors_identical"]:
-        return f"identical to the last bit on all {living} living nodes, momenta too"
-    return "DIFFER between the nodes; --json lists their digests"
-
-
-def _input(outcome: JsonObject) -> str:
-    """Returns the option of `p2pdiloco sample` with which to try the demo's model."""
-    if outcome["accuracy_after"] is not None:
-        return f"--image {Path(outcome['checkpoint'], SAMPLE_IMAGE)}"
-    return f"--prompt '{_prompt(outcome)}'"
-
-
-def _prompt(outcome: JsonObject) -> str:
-    """Returns a prompt that suits the demo's task, which is inferred from the outcome."""
-    if outcome["sample"].startswith(SAMPLE_QUESTION):
-        return SAMPLE_QUESTION
-    if outcome["reward_without_tools"] is not None:
-        return orders.SAMPLE_QUESTION
-    if reading.INSTRUCTION in outcome["sample"]:
-        return reading.SAMPLE_QUESTION
-    return "And God said" if outcome["reward_after"] is None else outcome["sample"].split("\n")[0]
 
 
 def _draft(arguments: argparse.Namespace) -> RunSpec | None:
@@ -318,7 +227,7 @@ def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
     return draft.model_copy(update={"sync": sync})
 
 
-def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
+def _prepare_directory(arguments: argparse.Namespace) -> Path:
     """Creates the demo's directory, by default a temporary one, and returns it.
 
     For a new demo it also writes the spec and any generated data, and trains the agent's warm
@@ -329,7 +238,7 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
     try:
         work = _make_directory(directory)
         remove_killed_scratch(work, _UNFINISHED)
-        continues = (work / _SPEC_FILE).exists()
+        continues = (work / SPEC_FILE).exists()
         if not continues and any(work.iterdir()):
             raise UserError(
                 f"{work} is not empty and holds no demo; name an empty or a new directory"
@@ -338,12 +247,12 @@ def _prepare_directory(arguments: argparse.Namespace, display: Display) -> Path:
             raise UserError(f"{work} holds a demo already; --strategy and --task are for a new one")
         make_private(work)
         if arguments.task == "agent":
-            _write_agent_task(arguments, work, display)
+            _write_agent_task(arguments, work)
         # Apart from the agent, only the reading task has Python code of its own.
         elif draft and draft.task_code:
             reading.write_reading_task(work)
         if not continues:
-            write_draft(work / _SPEC_FILE, draft or RunSpec(name="demo"))
+            write_draft(work / SPEC_FILE, draft or RunSpec(name="demo"))
         if draft and draft.data.paths == _WORD_PROBLEMS.paths:
             write_word_problems(work / draft.data.paths[0])
         if draft and draft.data.paths == _DIGITS.paths:
@@ -366,14 +275,15 @@ def _make_directory(named: Path | None) -> Path:
     return Path(tempfile.mkdtemp(prefix="run-", dir=parent))
 
 
-def _write_agent_task(arguments: argparse.Namespace, work: Path, display: Display) -> None:
+def _write_agent_task(arguments: argparse.Namespace, work: Path) -> None:
     """Trains the warm start of the task agent, and writes it and the task's files to `work`.
 
     They are made in a temporary folder, so a new demo can still use `work` after an interruption.
     """
     try:
         checkpoint = checkpoint_of(arguments.model or CHAT_MODEL, None)
-        display.say(f"warm start: learning to write calls from {NUM_DEMONSTRATIONS} chats ...")
+        doing = f"warm start: learning to write calls from {NUM_DEMONSTRATIONS} chats ..."
+        print(doing, file=sys.stderr)
         with locked_scratch(work, _UNFINISHED) as scratch:
             write_warm_start(checkpoint, scratch / orders.WARM_START)
             orders.write_orders_task(scratch)

@@ -22,8 +22,8 @@ from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.member import process
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.service.job import NODE
+from p2pdiloco_daemon.system.processes.child_command import ChildCommand
 from p2pdiloco_daemon.workflows.attach.link import NodeLink
-from p2pdiloco_daemon.workflows.demo.processes import start_node
 from p2pdiloco_daemon.workflows.train import own_node
 
 INVITE = "p2pdiloco:secret"
@@ -36,7 +36,7 @@ def by_train(directory: Path) -> None:
 
 
 def by_the_demo(directory: Path) -> None:
-    asyncio.run(start_node(directory, 0, INVITE))
+    asyncio.run(ChildCommand.start(["join", "--dir", str(directory)], None, invite=INVITE))
 
 
 def by_a_script(directory: Path) -> None:

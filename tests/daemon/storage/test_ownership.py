@@ -8,7 +8,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.ownership import RESERVED_NAMES, claim_directory
-from p2pdiloco_daemon.workflows.demo.directory import claim_demo_directory, replacing_checkpoint
+from p2pdiloco_daemon.workflows.demo.directory import claim_demo_directory, move_checkpoint
 
 
 @pytest.mark.parametrize("name", RESERVED_NAMES)
@@ -55,7 +55,8 @@ def test_a_demo_takes_its_names_only_where_they_were_free(tmp_path: Path, name: 
 def test_a_demo_keeps_what_a_person_added_to_its_checkpoint(tmp_path: Path) -> None:
     for name in ("config.json", "chat_template.jinja", "model.gguf"):
         (tmp_path / name).write_text("old")
-    with replacing_checkpoint(tmp_path) as folder:
-        (folder / "config.json").write_text("new")
+    (tmp_path / "export").mkdir()
+    (tmp_path / "export" / "config.json").write_text("new")
+    move_checkpoint(tmp_path / "export", tmp_path)
     found = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert found == {"config.json": "new", "model.gguf": "old"}

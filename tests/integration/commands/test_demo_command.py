@@ -14,9 +14,7 @@ import pytest
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, free_port, wait_until
-from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.node_directory import SCORES_SOCKET
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -83,7 +81,6 @@ def outcome_with_a_kill(tmp_path: Path, *arguments: str, gain: float = 1.0) -> J
     for offset in range(3):
         assert f"http://127.0.0.1:{port + offset}/?token=" in (tmp_path / "said").read_text()
     assert [status_of(port + offset) for offset in range(3)] == [None, None, None]
-    assert sockets_of(tmp_path / "demo" / "node-2" / SCORES_SOCKET) == []
     outcome: JsonObject = json.loads(output.splitlines()[-1])
     assert [node["end"] for node in outcome["nodes"]] == [None, "killed by SIGKILL", None]
     tokens = outcome["tokens"]
@@ -99,8 +96,6 @@ def outcome_with_a_kill(tmp_path: Path, *arguments: str, gain: float = 1.0) -> J
 def test_a_node_is_killed_and_the_others_agree(tmp_path: Path) -> None:
     outcome = outcome_with_a_kill(tmp_path)
     assert outcome["anchors_identical"] is True
-    # the killed node's last status may be older than its last merge
-    assert outcome["tokens"]["merged"] <= outcome["tokens_in_records"]
     assert outcome["merges"] >= 18
     assert outcome["loss_before"] > 5
 
@@ -113,10 +108,6 @@ def test_the_chat_demo_fine_tunes_a_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_nodes_that_gossip_go_on_without_one_and_stay_near_each_other(tmp_path: Path) -> None:
+def test_nodes_that_gossip_go_on_without_one_and_end_with_one_model(tmp_path: Path) -> None:
     outcome = outcome_with_a_kill(tmp_path, "--strategy", "gossip")
-    assert outcome["gossips"] is True
-    assert outcome["disagreement"] < 0.2
-    assert outcome["anchors_identical"] is False
-    living = [node for node in outcome["nodes"] if node["end"] is None]
-    assert all(not node["lost"] and not node["rejected"] for node in living)
+    assert outcome["anchors_identical"] is True

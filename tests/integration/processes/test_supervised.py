@@ -24,17 +24,21 @@ SUPERVISOR = """
 import asyncio, sys
 from pathlib import Path
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
-from p2pdiloco_daemon.workflows.demo.processes import Home, bootstrap_peer
+from p2pdiloco_daemon.system.processes.child_command import ChildCommand
+from p2pdiloco_daemon.system.processes.command import CommandOutput
 
-async def main(home):
+async def main(forkserver):
     root = Path(sys.argv[1])
-    first = bootstrap_peer(root / "run.toml", root / "first", root / "first.log", home)
-    async with first as invite:
-        print(invite, flush=True)
-        await asyncio.Event().wait()
+    where = ["--dir", str(root / "first"), "--port=0", "--status-port=0"]
+    arguments = ["bootstrap", str(root / "run.toml"), *where, "--listen=127.0.0.1", "--no-upnp"]
+    show_invite = lambda event: event.kind == "invite" and print(event.text, flush=True)
+    output = CommandOutput(lambda line: None, show_invite)
+    with (root / "first.log").open("ab") as log:
+        first = await ChildCommand.start(arguments, forkserver, output=output, log_fd=log.fileno())
+    await first.wait()
 
 with running_forkserver(COMMANDS) as forkserver:
-    asyncio.run(main(Home(forkserver=forkserver if sys.argv[2] == "forked" else None)))
+    asyncio.run(main(forkserver if sys.argv[2] == "forked" else None))
 """
 
 

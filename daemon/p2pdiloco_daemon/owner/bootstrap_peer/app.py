@@ -150,8 +150,8 @@ async def _attend(
     await members.write()  # The invites must exist by now, to be listed as unused.
     # The write has signed the first roster. Without it, a node would not wait for invited members.
     await orders.poll()
-    if invites:
-        send_event("invite", next(iter(invites.values())))
+    for invite in invites.values():
+        send_event("invite", invite)
     peer.options.say(Detail(messages.welcome(peer.options, invites, audience, duties)))
     if is_brief():
         peer.options.say(messages.brief_welcome(peer.options, invites, audience, duties))

@@ -1,4 +1,4 @@
-"""Supervises a `p2pdiloco` command from an event loop, as `train` and the demo do.
+"""Supervises a `p2pdiloco` command from an event loop, as the demo does.
 
 The command runs in its own session, so that Ctrl-C reaches only the supervisor. A socket connects
 the two. It closes however the supervisor ends, and that tells the command to leave.
@@ -11,7 +11,6 @@ import socket
 from asyncio.subprocess import Process
 from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Self
 
 from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG, LINE_BYTES_MAX, CommandOutput
@@ -43,8 +42,6 @@ class ChildCommand:
         invite: str | None = None,
         output: CommandOutput | None = None,
         log_fd: int | None = None,
-        network: Path | None = None,
-        prefix: Sequence[str] = (),
     ) -> Self:
         """Starts `p2pdiloco ARGUMENTS` as `start_command` does. Raises OSError.
 
@@ -62,8 +59,6 @@ class ChildCommand:
                     stderr_fd=stderr_fd,
                     supervisor_fd=theirs.fileno(),
                     invite=invite,
-                    network=network,
-                    prefix=prefix,
                 )
             except BaseException:
                 ours.close()

@@ -1,6 +1,5 @@
-"""Runs and supervises several real nodes on one machine, for `p2pdiloco demo`.
+"""Runs `train` and several `join`s on one machine, for `p2pdiloco demo`.
 
-Start with `supervisor.py`. It starts the nodes (`processes.py`) and polls their status. At the
-end, `evaluation.py` evaluates the model in a child process, and `outcome.py` decides whether the
-demo has succeeded.
+`script.py` types the commands, and `outcome.py` reports what their status pages say in the end. The
+other modules make the data and the rewards of the demo's tasks.
 """

@@ -1,118 +1,119 @@
-"""Computes a demo's outcome from the nodes' statuses and the evaluation."""
+"""Reads a demo's progress and outcome from the status documents of its peers."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.workflows.demo.evaluation import Findings
+
+_FATES = ("merged", "pending", "rejected", "lost")
 
 
-@dataclass(frozen=True, slots=True)
-class NodeOutcome:
+@dataclass(slots=True)
+class Node:
+    """A peer of the demo, which is named after its directory."""
+
     name: str
-    status: JsonObject
-    """The last status that was read from the node."""
-    end: str | None
-    """How the node crashed or was killed, or None if it lived to the end."""
-    settled: bool
-    """Whether all living nodes had finished their merges before they were stopped."""
+    status: JsonObject = field(default_factory=dict)
+    """The last status that was read from it, which is empty until it has answered."""
+    exit_code: int | None = None
+
+    @property
+    def end(self) -> str | None:
+        """How its process has ended, or None while it runs."""
+        if self.exit_code is None:
+            return None
+        if self.exit_code < 0:
+            return f"killed by {signal.Signals(-self.exit_code).name}"
+        return f"exited with {self.exit_code}"
+
+    @property
+    def has_model(self) -> bool:
+        fragments = self.status.get("fragments")
+        return bool(fragments and all(each["version"] >= 0 for each in fragments))
+
+    @property
+    def is_finished(self) -> bool:
+        return self.status.get("state") == "finished"
 
 
-APART_MAX = 0.5
-"""Gossiping nodes differ by design, but beyond this share of the weights' norm they diverged."""
+def progress_line(elapsed_s: float, nodes: Sequence[Node]) -> str:
+    """Describes all nodes in one line."""
+    minute, second = divmod(int(elapsed_s), 60)
+    return "; ".join([f"{minute}:{second:02d}", *map(_progress, nodes)])
 
 
-def result(findings: Findings, nodes: Sequence[NodeOutcome]) -> JsonObject:
-    """Returns the demo's outcome as a JSON object."""
-    tokens = add_ledgers(nodes)
-    first_merges = [node.status["first_merge_s"] for node in nodes]
+def _progress(node: Node) -> str:
+    words = f"{node.name} {node.end or node.status.get('state', 'starting')}"
+    learner = node.status.get("learner")
+    if node.end or not learner:
+        return words
+    learning = node.status["learning"]
+    name, value = ("reward", learning["reward"]) if learning else ("loss", learner["loss"])
+    score = "" if value is None else f" {name} {value:.3f}"
+    return f"{words} step {learner['step']}{score} merges {node.status['merges_total']}"
+
+
+def outcome_of(owners_status: JsonObject, nodes: Sequence[Node]) -> JsonObject:
+    """Returns the owner's scores, and what the nodes have done, as a JSON object."""
+    scores = owners_status["overview"]["evaluation"]
+    ledgers = [_ledger(node) for node in nodes if node.status.get("tokens")]
+    living = [node for node in nodes if node.end is None]
     return {
-        **findings.model_dump(exclude={"state_digests"}),
-        "anchors_identical": anchors_identical(findings.state_digests),
-        "gossips": any(node.status["disagreement"] is not None for node in nodes),
-        "merges": max(_lineage_length(node.status) for node in nodes),
-        "first_merge_s": min((float(s) for s in first_merges if s is not None), default=None),
-        "stall_share": max(float(node.status["learner"]["stall_share"]) for node in nodes),
-        "tokens": tokens,
-        "ledger_adds_up": ledger_adds_up(nodes),
-        "nodes": [
-            _node_summary(node) | {"state_digests": findings.state_digests.get(node.name)}
-            for node in nodes
-        ],
+        "comparison": scores["comparison"],
+        "loss_before": scores["base_loss"],
+        "loss_after": scores["loss"],
+        "accuracy_after": scores["accuracy"],
+        "reward_after": scores["reward"],
+        "merges": sum(fragment["version"] for fragment in owners_status["fragments"]),
+        "anchors_identical": all(_holds_final_model(node, owners_status) for node in living),
+        "unit": owners_status["run"]["unit"],
+        "tokens": {key: sum(each[key] for each in ledgers) for key in ("processed", *_FATES)},
+        "nodes": [{"name": node.name, "end": node.end} for node in nodes],
     }
 
 
-def all_is_well(outcome: JsonObject) -> bool:
-    """Whether the demo has earned exit code 0."""
-    return bool(
-        outcome["merges"] > 0
-        and (outcome["gossips"] or outcome["anchors_identical"])
-        and outcome["disagreement"] <= APART_MAX
-        and outcome["ledger_adds_up"]
-        and any(node["end"] is None for node in outcome["nodes"])
-    )
+def _holds_final_model(node: Node, owners_status: JsonObject) -> bool:
+    """Returns whether the node has finished with the owner's model.
+
+    A node checks its state against each merge record, so equal records mean equal bits. Gossip has
+    no records, and there a node is final only once it has the digest of the owner's model.
+    """
+
+    def heads(status: JsonObject) -> list[str | None]:
+        return [fragment["record_digest"] for fragment in status["fragments"]]
+
+    is_final = node.is_finished and node.status["completion"]["is_final"]
+    return bool(is_final) and heads(node.status) == heads(owners_status)
 
 
-def anchors_identical(state_digests: Mapping[str, Sequence[str]]) -> bool:
-    """Whether all nodes that lived to the end hold the same anchors and momenta, by digest."""
-    distinct = {tuple(digests) for digests in state_digests.values()}
-    return len(distinct) == 1 and () not in distinct
-
-
-def ledger_adds_up(nodes: Sequence[NodeOutcome]) -> bool:
-    """Checks that processed = merged + pending + rejected + lost, for each node, exactly."""
-    return all(_adds_up(_closed_ledger(node)) for node in nodes)
-
-
-def add_ledgers(nodes: Sequence[NodeOutcome]) -> JsonObject:
-    """Sums the nodes' token ledgers, with one total each for rejected and for lost tokens."""
-    ledgers = [_closed_ledger(node) for node in nodes]
-    return {name: sum(ledger[name] for ledger in ledgers) for name in ledgers[0]}
-
-
-def _closed_ledger(node: NodeOutcome) -> dict[str, int]:
-    """Returns the node's ledger as totals. A dead node's pending tokens count as lost."""
+def _ledger(node: Node) -> dict[str, int]:
+    """Returns the node's tokens by their fate. A dead node's pending tokens count as lost."""
     tokens = node.status["tokens"]
-    ledger = {
-        "processed": int(tokens["processed"]),
-        "merged": int(tokens["merged"]),
-        "pending": int(tokens["pending"]),
-        "rejected": sum(tokens["rejected"].values()),
-        "lost": sum(tokens["lost"].values()),
-    }
-    if node.end is not None:
-        ledger["lost"] += ledger["pending"]
-        ledger["pending"] = 0
-    return ledger
-
-
-def _adds_up(ledger: Mapping[str, int]) -> bool:
-    return ledger["processed"] == sum(ledger.values()) - ledger["processed"]
-
-
-def _lineage_length(status: JsonObject) -> int:
-    """Returns the number of merges in the node's model, over all fragments."""
-    return sum(int(fragment["version"]) for fragment in status["fragments"])
-
-
-def _node_summary(node: NodeOutcome) -> JsonObject:
-    learner = node.status["learner"]
-    status = node.status
+    pending = 0 if node.end else tokens["pending"]
     return {
-        "name": node.name,
-        "peer_id": status["peer_id"],
-        "end": node.end,
-        "settled": node.settled,
-        "step": learner["step"],
-        "tokens_per_s": learner["tokens_per_s"],
-        "stall_share": learner["stall_share"],
-        "restarts": learner["restarts"],
-        "merges": status["merges_total"],
-        "first_merge_s": status["first_merge_s"],
-        "sent_bytes": status["traffic"]["sent_bytes"],
-        "received_bytes": status["traffic"]["received_bytes"],
-        "loop_lag_p99_ms": status["loop_lag"]["p99_ms"],
-        "tokens": _closed_ledger(node),
-        "rejected": status["tokens"]["rejected"],
-        "lost": status["tokens"]["lost"],
+        "processed": tokens["processed"],
+        "merged": tokens["merged"],
+        "pending": pending,
+        "rejected": tokens["rejected_total"],
+        "lost": tokens["lost_total"] + tokens["pending"] - pending,
     }
+
+
+def report(outcome: JsonObject) -> list[str]:
+    """Formats the outcome for the terminal."""
+    tokens = outcome["tokens"]
+    fates = " + ".join(f"{tokens[fate]} {fate}" for fate in _FATES)
+    num_living = sum(node["end"] is None for node in outcome["nodes"])
+    anchors = "NOT FINAL on every node; see their logs"
+    if outcome["anchors_identical"]:
+        anchors = f"identical to the last bit on all {num_living} living nodes"
+    rows = {
+        "result": outcome["comparison"] or "not evaluated",
+        "merges": outcome["merges"],
+        "anchors": anchors,
+        f"{outcome['unit']}s": f"{tokens['processed']} processed = {fates}, once per fragment",
+        "checkpoint": outcome["checkpoint"],
+        "try it": outcome["command"],
+    }
+    return ["", *(f"{label:12}{text}" for label, text in rows.items()), "", outcome["sample"]]

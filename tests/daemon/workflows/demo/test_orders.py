@@ -14,7 +14,6 @@ from p2pdiloco_daemon.storage.files import locked_scratch
 from p2pdiloco_daemon.training.rl.user_code.attempt import Attempt
 from p2pdiloco_daemon.training.rl.user_code.conventions import UserCode
 from p2pdiloco_daemon.workflows.demo import orders, orders_tools
-from p2pdiloco_daemon.workflows.demo.display import Display
 from p2pdiloco_daemon.workflows.demo.orders_tools import FIELDS, WORDS, Shop
 from p2pdiloco_daemon.workflows.demo.warm_start import NUM_DEMONSTRATIONS
 
@@ -96,7 +95,7 @@ def prepare(monkeypatch: pytest.MonkeyPatch, *options: str, error: BaseException
 
     monkeypatch.setattr(demo, "write_warm_start", write)
     arguments = build_parser().parse_args(["demo", "--task", "agent", *options])
-    return demo._prepare_directory(arguments, Display())
+    return demo._prepare_directory(arguments)
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), UserError("no space left on device")])
