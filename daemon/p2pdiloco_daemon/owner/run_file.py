@@ -29,12 +29,10 @@ def read_owner(spec_path: Path) -> Identity:
 def bootstrap_peer_directory(name: str, owner: str) -> Path:
     """Returns the default directory of the run with this name and this owner's public key.
 
-    Many runs are called "run", so only the first gets the plain name. The directories of the others
-    also have the start of the key in their name.
+    Many runs are called "run", so the directory is also named after the key. A run that is stored
+    under its plain name stays there.
     """
     plain = bootstrap_directory(name)
     with_key = bootstrap_directory(f"{name}-{owner[:ID_CHARS]}")
-    if with_key.exists():
-        return with_key
-    started = read_signed_spec(plain) if plain.is_dir() else None
-    return with_key if started and started.owner != owner else plain
+    stored = read_signed_spec(plain) if plain.is_dir() and not with_key.exists() else None
+    return plain if stored and stored.owner == owner else with_key

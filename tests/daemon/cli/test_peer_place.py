@@ -22,11 +22,13 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     write_members,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
+from p2pdiloco_daemon.owner.run_file import read_owner
 from p2pdiloco_daemon.owner.tries import directory_for, owner_of
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.workflows.attach.owner import new_run
 
 LOCAL = "127.0.0.1"
+FILES = (Path("a/run.toml"), Path("b/run.toml"))
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +37,7 @@ def two_runs_of_one_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
     set_default_port(monkeypatch, BootstrapOptions, probe_port(LOCAL, 0))
-    for path in (Path("a/run.toml"), Path("b/run.toml")):
+    for path in FILES:
         new_run(torch.nn.Linear(4, 4), path)
         path.write_text(re.sub('name = ".*"', 'name = "run"', path.read_text()))
 
@@ -50,8 +52,9 @@ def start(folder: str, line: str = f"--listen {LOCAL}") -> BootstrapPeerOptions:
 
 
 def test_runs_of_one_name_have_a_directory_each_and_find_it_again() -> None:
+    before = [directory_for(read_spec_file(each), read_owner(each), None)[0] for each in FILES]
     a, b, a_again, b_again = map(start, "abab")
-    assert a.directory.name == "run" and b.directory.name.startswith("run-")
+    assert before == [a.directory, b.directory]  # They differ before either run is signed.
     assert a.signed.run_id == a_again.signed.run_id != b.signed.run_id == b_again.signed.run_id
 
 
