@@ -2,6 +2,7 @@
 
     P2PDilocoError
     ├── UserError      the user's input is wrong; shown as one sentence, with exit code 2
+    │   ├── NoConsentError        a member has not agreed to run the owner's code
     │   ├── DirectoryInUseError   another daemon has locked the directory
     │   ├── OutdatedError         this p2pdiloco may be too old for a run or an invite
     │   ├── TooLittleMemoryError  even the smallest way to run a model does not fit the device
@@ -31,6 +32,10 @@ class P2PDilocoError(Exception):
 
 class UserError(P2PDilocoError):
     """A mistake in a configuration, invite, spec, file or argument, which the user can fix."""
+
+
+class NoConsentError(UserError):
+    """A member has not agreed to run the owner's code."""
 
 
 class DirectoryInUseError(UserError):

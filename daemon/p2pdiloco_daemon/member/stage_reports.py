@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
 
-from p2pdiloco.errors import StoreError, TooLittleMemoryError, UnsupportedRunError
+from p2pdiloco.errors import NoConsentError, StoreError, TooLittleMemoryError, UnsupportedRunError
 from p2pdiloco.learn.member_result import MemberResult
 from p2pdiloco_daemon.member.context import NodeContext
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
@@ -200,6 +200,8 @@ def obstacle_of(error: Exception) -> MemberObstacle:
             return MemberObstacle.DISK_FULL
         case StoreError() | Exception(__cause__=StoreError()):
             return MemberObstacle.DISK_ERROR
+        case NoConsentError():
+            return MemberObstacle.NO_CONSENT
         case OwnDataError():
             return MemberObstacle.OWN_DATA
         case Exception(__cause__=UnsupportedRunError()):

@@ -102,7 +102,7 @@ class MemberObstacle(Enum):
     NO_CONSENT = (
         "no_consent",
         "its user has not yet agreed to run your code",
-        "The question is in their terminal.",
+        "Their terminal says how to agree.",
     )
     OWN_DATA = "own_data", "its own data is missing or cannot be read"
     LEARNER_DEAD = "learner_dead", "its learner has crashed"

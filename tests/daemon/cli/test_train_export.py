@@ -99,13 +99,18 @@ def test_the_suggested_exports_can_be_pasted_and_name_free_folders(tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("invite_name", "connected_relays", "is_named"),
-    [("anna", (), True), ("relay", (), False), ("anna", ("peer",), False)],
+    ("invite_name", "name", "connected_relays", "is_named"),
+    [
+        ("anna", "a", (), True),
+        ("anna", "", (), False),  # She has sent no heartbeat.
+        ("relay", "a", (), False),
+        ("anna", "a", ("peer",), False),
+    ],
 )
-def test_only_a_member_that_is_no_relay_may_hold_the_final_model(
-    invite_name: str, connected_relays: tuple[str, ...], is_named: bool, tmp_path: Path
+def test_only_a_member_that_has_had_the_model_may_hold_the_final_one(
+    invite_name: str, name: str, connected_relays: tuple[str, ...], is_named: bool, tmp_path: Path
 ) -> None:
-    member = MemberEntry(peer="peer", invite_name=invite_name, last_seen=1.0)
+    member = MemberEntry(peer="peer", name=name, invite_name=invite_name, last_seen=1.0)
     write_members(tmp_path, MembersFile(members=(member,), relays=connected_relays))
     export = train_export.FinalExport(file=tmp_path / "a.toml", directory=tmp_path, out=None)
     warning = "".join(export._absent())

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco.errors import StoreError, UnsupportedRunError, UserError
+from p2pdiloco.errors import NoConsentError, StoreError, UnsupportedRunError, UserError
 from p2pdiloco_daemon.member.stage_reports import StageSender, obstacle_of, report_of
 from p2pdiloco_daemon.network.client import Refused
 from p2pdiloco_daemon.status.findings import Cause
@@ -104,6 +104,7 @@ def test_a_report_has_none_of_the_members_text() -> None:
         (UserError(), OSError(errno.EDQUOT, ""), MemberObstacle.DISK_FULL),
         (StoreError(), OSError(errno.EROFS, ""), MemberObstacle.DISK_ERROR),
         (UserError(), StoreError(), MemberObstacle.DISK_ERROR),
+        (NoConsentError(), None, MemberObstacle.NO_CONSENT),
         (KeyError(), None, MemberObstacle.ERROR),
     ],
 )

@@ -284,9 +284,7 @@ class FinalExport:
         if any(each.has_final_model for each in others):
             return []
         names = dict.fromkeys(
-            each.invite_name or each.peer[-ID_CHARS:]
-            for each in others
-            if each.tokens_merged or each.last_seen
+            each.invite_name or each.peer[-ID_CHARS:] for each in others if each.has_taken_part
         )
         line = (
             f"these members were not seen with this model: {printable(', '.join(names))}. If they "

@@ -66,9 +66,14 @@ class MemberEntry(BaseModel, frozen=True):
         return bool(self.invite or self.last_seen or self.tokens_merged)
 
     @property
+    def has_taken_part(self) -> bool:
+        """Whether the peer has ever held the model. Its name comes with its first heartbeat."""
+        return bool(self.name or self.tokens_merged)
+
+    @property
     def is_relay(self) -> bool:
         """Whether the peer only relays. A member that poses as a relay still has a name or work."""
-        return self.has_relayed and not (self.name or self.tokens_merged)
+        return self.has_relayed and not self.has_taken_part
 
 
 class MembersFile(BaseModel, frozen=True):

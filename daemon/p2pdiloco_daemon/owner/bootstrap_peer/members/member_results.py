@@ -82,7 +82,7 @@ class MemberResults:
         if self._final_model() is None:
             return []
         entries = self._registry.entries.values()
-        return [entry for entry in entries if entry.tokens_merged or entry.name or entry.result]
+        return [entry for entry in entries if entry.has_taken_part or entry.result]
 
     def _awaited(self) -> list[str]:
         pending = (entry for entry in self._members() if not self._result(entry))

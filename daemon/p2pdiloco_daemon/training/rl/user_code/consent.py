@@ -8,14 +8,14 @@ import termios
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import NoConsentError, UserError
 
 AGREED_FILE = "allowed-code"
 _ANSWER_BYTES = 1024
 
 
 async def require_consent(directory: Path, code: Path, digest: str, allowed: str | None) -> None:
-    """Returns once the member has agreed to the code with this digest, or raises UserError.
+    """Returns once the member has agreed to the code with this digest, or raises NoConsentError.
 
     Consent comes from an earlier record, from `allowed` (a prefix of the digest), or from a
     question on the terminal.
@@ -25,15 +25,15 @@ async def require_consent(directory: Path, code: Path, digest: str, allowed: str
         f"on this machine. It has not been started.\n  read it: {code}\n  SHA-256: {digest}"
     )
     if allowed and not digest.startswith(allowed):
-        raise UserError(f"--allow-code {allowed} is not the digest of the code; {notice}")
+        raise NoConsentError(f"--allow-code {allowed} is not the digest of the code; {notice}")
     record = directory / AGREED_FILE
     if await asyncio.to_thread(_read, record) == digest:
         return
     how = f"to agree, join again with --allow-code {digest}"
     if not allowed and not _has_terminal():
-        raise UserError(f"{notice}\n{how}")
+        raise NoConsentError(f"{notice}\n{how}")
     if not allowed and not await _says_yes(f"\n{notice.replace('this', 'This', 1)}\nRun it?"):
-        raise UserError(f"the code was not run, and a node cannot take part without it; {how}")
+        raise NoConsentError(f"the code was not run, and a node cannot take part without it; {how}")
     await asyncio.to_thread(_write, record, digest)
 
 
