@@ -3,6 +3,7 @@
     python -m benchmarks.finetuning.real_clock FOLDER sft --seeds 0 --cores 0 &
     python -m benchmarks.finetuning.real_clock FOLDER members --seeds 0 --cores 1; wait
     python -m benchmarks.finetuning.real_clock FOLDER members --seeds 0 --cores 0 1
+    python -m benchmarks.finetuning.real_clock FOLDER sft --seeds 0 --cores 0 1
 
 Repeat these for the seeds 1 and 2, so that the arms are interleaved. SmolLM2-135M-Instruct does two
 jobs, with the same adapter in all arms. transformers then scores the saved model on the test rows.
@@ -18,9 +19,9 @@ namespace with an uplink of 20 Mbit/s and no added delay. That needs root. The t
 base model in its cache beforehand, and the hub is not asked. The report also sets the time that
 `train` forecasts beside the time that it takes.
 
-`SFTTrainer` is pinned to one core too. It has the machine's fastest precision, no checkpointing and
-no evaluation. The part `tune` screens its attention and padding by the CPU time of a few steps, and
-makes a run with seed 0 for each RATE:BATCH of `--try`.
+`SFTTrainer` has a thread on each core that it is given. It has the faster of bf16 and float32, no
+checkpointing and no evaluation. The part `tune` screens its attention and padding by the CPU time
+of a few steps, and makes a run with seed 0 for each RATE:BATCH of `--try`.
 
 The cores must be otherwise idle, but arms on different cores may run side by side. Each run is
 stored as it ends, and is not repeated; delete its entry in the `.json` to repeat it.
@@ -54,7 +55,6 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 SEEDS = (0, 1, 2)
-SFT = "SFTTrainer"
 NUM_PARAMETERS = 135_000_000
 
 
@@ -63,30 +63,37 @@ def report(stored: Mapping[str, Any]) -> str:
     for job in sorted({run["job"] for run in stored.values()}):
         runs = [run for run in stored.values() if run["job"] == job]
         sections += [f"The job `{job}`:", _arms_table(runs)]
-        settings = sorted({_setting_of(run) for run in runs if run["arm"] == SFT})
+        settings = sorted({_setting_of(run) for run in runs if "setting" in run})
         sections += [f"`SFTTrainer` had {setting}." for setting in settings]
     return "\n\n".join([*sections, forecast_report(stored)])
 
 
 def _arms_table(runs: Sequence[Mapping[str, Any]]) -> str:
     arms: dict[str, list[Mapping[str, Any]]] = {}
-    for run in sorted(runs, key=lambda each: (each["arm"] != SFT, each["arm"], each["seed"])):
+    for run in sorted(runs, key=lambda each: ("setting" not in each, each["arm"], each["seed"])):
         arms.setdefault(run["arm"], []).append(run)
     means_s = {arm: mean(run["total_s"] for run in own) for arm, own in arms.items()}
+    baselines = [arm for arm, own in arms.items() if "setting" in own[0]]
     rows = [
         (
             arm,
             f"{means_s[arm]:.0f} s",
-            f"{means_s[SFT] / means_s[arm]:.2f}" if SFT in arms else "",
+            *(f"{means_s[sft] / means_s[arm]:.2f}" for sft in baselines),
             f"{mean(run['loss'] for run in own):.3f}",
             f"{mean(map(_accuracy, own)):.1%}",
             *(f"{mean(run[key] for run in own):.0f} s" for key in PHASES),
+            f"{1 - mean(run['training_s'] for run in own) / means_s[arm]:.0%}",
             "; ".join(f"{r['seed']}: {r['total_s']:.0f} s, {r['loss']:.3f}" for r in own),
         )
         for arm, own in arms.items()
     ]
-    columns = ("arm", "mean time", "speed over SFTTrainer's", "loss", "exact answers")
-    return table((*columns, *PHASES.values(), "time and loss by seed"), rows)
+    speeds = (f"speed over {sft}" for sft in baselines)
+    columns = ("arm", "mean time", *speeds, "loss", "exact answers", *PHASES.values())
+    return table((*columns, "start and end", "time and loss by seed"), rows)
+
+
+def _sft_on(num_cores: int) -> str:
+    return f"SFTTrainer on {plural(num_cores, 'core')}"
 
 
 def _setting_of(run: Mapping[str, Any]) -> str:
@@ -101,16 +108,17 @@ def _measure(options: argparse.Namespace, job: str, workload: Workload) -> None:
     """Makes and stores those runs of an arm that are not stored yet."""
     path = options.output / "real_clock"
     settings = workload.facts() | {"uplink_mbit": UPLINK_MBIT}
-    arm = SFT if options.part == "sft" else plural(len(options.cores), "member")
+    num_cores = len(options.cores)
+    arm = _sft_on(num_cores) if options.part == "sft" else plural(num_cores, "member")
     for seed in options.seeds:
         name = f"{job}, {arm}, seed {seed}"
         if name in read_json(path):
             continue
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as scratch:
             work = Path(scratch)
-            if arm == SFT:
+            if options.part == "sft":
                 sft = SftArm(_precision(), *CHOSEN[job])
-                figures = sft.run(workload, seed, options.cores[0], work) | asdict(sft)
+                figures = sft.run(workload, seed, options.cores, work) | asdict(sft)
             else:
                 figures = run_members(workload, seed, options.cores, work)
             figures |= machine() | score(work / "model", workload.test)
@@ -141,7 +149,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("folder", type=Path)
     parser.add_argument("part", choices=("tune", "sft", "members"))
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=JOBS)
-    parser.add_argument("--cores", nargs="+", type=int, default=[0], help="one for each member")
+    parser.add_argument(
+        "--cores", nargs="+", type=int, default=[0], help="one for each member or thread"
+    )
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument(
         "--try", dest="tried", nargs="+", type=_rate_and_batch, default=[], metavar="RATE:BATCH"

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -71,8 +72,13 @@ class SftArm:
     rate: float
     setting: TrlSetting
 
-    def run(self, workload: Workload, seed: int, core: int | None, work: Path) -> dict[str, Any]:
-        """Saves a model as `work`/model, and returns the times. It has one thread, on that core."""
+    def run(
+        self, workload: Workload, seed: int, cores: Sequence[int], work: Path
+    ) -> dict[str, Any]:
+        """Saves a model as `work`/model, and returns the times.
+
+        It has a thread on each of the cores, or one thread anywhere if none is named.
+        """
         data, model, adapter = work / "chats.json", work / "model", AdapterSpec()
         data.write_text(json.dumps([each.chat() for each in workload.train]))
         job = sft_script.Job(
@@ -87,8 +93,8 @@ class SftArm:
             setting=self.setting,
             seed=seed,
         )
-        command = [*(pinned_to(core) if core is not None else ()), *job.command()]
-        env = os.environ | {"OMP_NUM_THREADS": "1"}
+        command = [*(pinned_to(*cores) if cores else ()), *job.command()]
+        env = os.environ | {"OMP_NUM_THREADS": str(len(cores) or 1)}
         log = work / "sft.log"
         began_at = time.monotonic()
         with log.open("wb") as file:
@@ -102,9 +108,9 @@ class SftArm:
         return phases(began_at, **times) | {"cpu_s": cpu_s}
 
 
-def pinned_to(core: int) -> tuple[str, ...]:
-    """Returns the words that confine a command, and all that it starts, to one core."""
-    return ("taskset", "--cpu-list", str(core))
+def pinned_to(*cores: int) -> tuple[str, ...]:
+    """Returns the words that confine a command, and all that it starts, to these cores."""
+    return ("taskset", "--cpu-list", ",".join(map(str, cores)))
 
 
 def phases(

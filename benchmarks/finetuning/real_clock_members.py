@@ -103,7 +103,9 @@ class _Home:
 
     def start(self, kind: type[PagedDaemon], words: list[str], stack: ExitStack) -> PagedDaemon:
         """Starts a command, which ends with `stack`. It is verbose, so that it names its page."""
-        daemon = kind(self._directory, [*words, "--verbose"], self._host, self._launcher)
+        daemon = kind(
+            self._directory, [*words, "--no-upnp", "--verbose"], self._host, self._launcher
+        )
         stack.callback(daemon.end)
         return daemon
 

@@ -48,7 +48,7 @@ def tune(
             continue
         arm = SftArm(precision, rate, replace(fastest, batch_size=batch_size))
         with TemporaryDirectory(prefix="p2pdiloco-benchmark-") as work:
-            figures = asdict(arm) | arm.run(workload, 0, None, Path(work)) | machine()
+            figures = asdict(arm) | arm.run(workload, 0, (), Path(work)) | machine()
             yield name, figures | score(Path(work, "model"), workload.test)
 
 
