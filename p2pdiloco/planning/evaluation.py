@@ -11,13 +11,15 @@ A sample is always the first of the held-out examples. Checks and members use th
 sample, which costs a few steps and is the same on every node. Any other sample is given as a
 `sample_share` of that one, which may be above 1. `curve_share` and `result_share` choose it.
 
-The bootstrap peer asks `next_evaluation` about the merged model, and each member asks
-`next_local_evaluation` about its own model. The bootstrap peer has no learner. It borrows that of
-the owner's node, or else evaluates in a child process.
+The owner's node asks `next_evaluation` about the merged model, and each learner's node asks
+`next_local_evaluation` about its own model. Without a learner, the owner's node evaluates in a
+process that takes no steps, within the same share of its time.
 """
 
 import enum
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -27,7 +29,7 @@ duration of training."""
 FORWARD_SHARE = 0.5
 """The cost of evaluating a token, relative to training on it. Without an adapter it is a third."""
 CHILD_START_S = 10.0
-"""The time that a forecast allows a child process for loading the model."""
+"""The time that a forecast allows an evaluation process for loading the model."""
 
 CURVE_POINTS = 20
 """The curve's sample is sized for this many points, which is as many as early stopping counts."""
@@ -70,12 +72,10 @@ LOCAL_PERIOD_S = 120.0
 """A member's own evaluation is due after this long, even if it has taken only a few steps."""
 
 CHECK_PERIOD_MIN_S = 30.0
-CHECK_SHARE_OF_LEARNER = TIME_SHARE / 2
-CHECK_SHARE_OF_CHILD = 0.1
-"""The bootstrap peer checks a member's work repeatedly while that member trains alone.
+CHECK_SHARE = 0.1
+"""An owner's node without a learner checks a member's work repeatedly while it trains alone.
 
-These three constants limit how often: by a shortest period, and by the share of the time that
-checks may take in a learner or in a child process.
+These constants limit how often: by a shortest period, and by the share of the time for checks.
 """
 
 
@@ -145,7 +145,7 @@ UNKNOWN_SIZE = HeldOutSize(1, 1, can_cut=True)
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """The time that a learner or child has spent on evaluation, and that it would need for more."""
+    """The time that a process has spent on evaluation, and that it would need for more."""
 
     elapsed_s: float
     """The time since the learner's first step, from which the budget follows."""
@@ -165,7 +165,7 @@ class Costs:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What the bootstrap peer knows when it decides."""
+    """What the owner's node knows when it decides."""
 
     costs: Costs | None
     """None while evaluations have to wait for the learner."""
@@ -210,8 +210,8 @@ class TimeAccount:
     def __init__(self) -> None:
         self.sample_tokens = 0
         """The size of the standard sample, with tokens counted in the same way as a step's."""
-        self._first_step_at = math.inf
-        """When the first step began. Until then it is infinite, so that no time has elapsed."""
+        self._began_at = math.inf
+        """When the budget began to grow. Until then it is infinite, so that no time has elapsed."""
         self._trained_s = 0.0
         self._trained_tokens = 0
         self._spent_s = 0.0
@@ -219,24 +219,38 @@ class TimeAccount:
         self._timed_share = 0.0
         """The sample from whose time `_standard_sample_s` follows."""
 
+    def begin(self, now: float) -> None:
+        """Lets the budget grow from now on, as the first step does."""
+        self._began_at = min(self._began_at, now)
+
     def add_steps(self, now: float, seconds: float, tokens: int) -> None:
         """Counts steps that have just ended."""
-        self._first_step_at = min(self._first_step_at, now - seconds)
+        self.begin(now - seconds)
         self._trained_s += seconds
         self._trained_tokens += tokens
 
     def charge(self, seconds: float, sample_share: float | None) -> None:
-        """Charges a pause in training to the budget.
+        """Charges a pause in training to the budget. The time before the first step is free.
 
         A pause for generating answers, or for a failed evaluation, has no `sample_share` and so
         predicts nothing.
         """
-        self._spent_s += seconds
+        if math.isfinite(self._began_at):
+            self._spent_s += seconds
         # The few examples of a check may be untypical of the curve's larger sample.
         is_less_telling = sample_share == STANDARD_SAMPLE and self._timed_share > STANDARD_SAMPLE
         if sample_share is not None and not is_less_telling:
             self._timed_share = sample_share
             self._standard_sample_s = seconds / sample_share
+
+    @contextmanager
+    def uncharged(self) -> Iterator[None]:
+        """Takes back what is charged during the block. The speed that it has shown is kept."""
+        spent_s = self._spent_s
+        try:
+            yield
+        finally:
+            self._spent_s = spent_s
 
     def costs(self, now: float) -> Costs:
         """Returns the time used so far, and the expected time of the next evaluation."""
@@ -244,11 +258,11 @@ class TimeAccount:
         if standard_sample_s is None:
             token_s = self._trained_s / max(1, self._trained_tokens)
             standard_sample_s = FORWARD_SHARE * self.sample_tokens * token_s
-        return Costs(max(0.0, now - self._first_step_at), self._spent_s, standard_sample_s)
+        return Costs(max(0.0, now - self._began_at), self._spent_s, standard_sample_s)
 
 
 def next_evaluation(facts: Facts, now: float) -> Decision:
-    """Returns what the bootstrap peer evaluates now. An idle learner needs no budget."""
+    """Returns what the owner's node evaluates now. An idle learner needs no budget."""
     if facts.costs is None:
         return Decision(None, "evaluations wait for this machine's learner")
     if facts.is_check_waiting:
@@ -332,17 +346,9 @@ def expected_points(run_s: float, evaluation_s: float) -> int:
     return int(max(0, min(num_due, num_paid) - 1))
 
 
-def learner_check_period_s(check_s: float) -> float:
-    """Returns the time between checks of unwitnessed work that the owner's learner can afford."""
-    return check_s / CHECK_SHARE_OF_LEARNER
-
-
-def check_period_s(check_s: float, learner_period_s: float) -> float:
-    """Returns the time between the bootstrap peer's checks of unwitnessed work that still grows.
-
-    `learner_period_s` is 0 unless a learner does the evaluating.
-    """
-    return max(CHECK_PERIOD_MIN_S, learner_period_s or check_s / CHECK_SHARE_OF_CHILD)
+def check_period_s(check_s: float) -> float:
+    """Returns the time between checks of unwitnessed work that still grows."""
+    return max(CHECK_PERIOD_MIN_S, check_s / CHECK_SHARE)
 
 
 def _next_on_curve(facts: Facts, costs: Costs, now: float) -> Decision:

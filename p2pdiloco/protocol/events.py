@@ -255,8 +255,6 @@ class ModelEvaluated:
     failure: str = ""
     precision: str = "float32"
     """Losses of different precisions cannot be compared."""
-    interval_s: float = 0.0
-    """The time between two checks that the evaluation budget allows, or 0 without a budget."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.storage.files import disk_access, write_whole
 
 logger = logging.getLogger(__name__)
 
@@ -92,3 +92,16 @@ def genesis_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
         unpack_state(genesis_path(directory, p.index).read_bytes(), p.index, p.size, digest).anchor
         for p, digest in zip(fragments_of(spec), spec.genesis.state_digests, strict=True)
     ]
+
+
+def base_anchors(directory: Path, spec: RunSpec) -> list[Vector]:
+    """Returns the untrained weights as mapped files, since another copy may not fit in memory."""
+    assert spec.genesis
+    digests = spec.predecessor.base_digests if spec.predecessor else spec.genesis.state_digests
+    anchors = []
+    for p, digest in zip(fragments_of(spec), digests, strict=True):
+        path = base_path(directory, p.index, spec)
+        with disk_access(path), path.open("rb") as file:
+            data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        anchors.append(unpack_state(data, p.index, p.size, digest).anchor)
+    return anchors

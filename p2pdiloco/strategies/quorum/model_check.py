@@ -361,7 +361,7 @@ class ModelCheck:
         if is_fetching:
             made_s = self._progress.following_since - self._progress.work_since
             least_s, most_s = FOLLOW_S
-            if waited_s < min(max(made_s, least_s), most_s) + self._budgeted_s:
+            if waited_s < min(max(made_s, least_s), most_s):
                 return
             self._refuse(TOO_SLOW)
         elif not (node.has_learner or node.is_ending) and waited_s < self._interval_s:
@@ -373,16 +373,7 @@ class ModelCheck:
     def _interval_s(self) -> float:
         """How long the bootstrap peer follows before it evaluates; 0 once the makers have gone."""
         is_growing = not self.node.training_invites().isdisjoint(self._progress.makers)
-        return check_period_s(self._evaluation_s, self._budgeted_s) if is_growing else 0.0
-
-    @property
-    def _budgeted_s(self) -> float:
-        """The time between checks that the learner which evaluates for the bootstrap peer allows.
-
-        A fragment's first unwitnessed merge may come at any moment in that time, so it is added to
-        the time for fetching.
-        """
-        return self._last_evaluation.interval_s
+        return check_period_s(self._evaluation_s) if is_growing else 0.0
 
     def _is_on_offer(self, register: QuorumRegister) -> bool:
         """Returns whether a member that is worth waiting for announces a better head."""

@@ -24,7 +24,6 @@ from p2pdiloco.spec.files import listed
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.cli.runs.saved_status import show_saved
 from p2pdiloco_daemon.member.next_run import enter_next_run, lead_to_report, take_spec
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import base_anchors
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
@@ -34,7 +33,7 @@ from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, served_fi
 from p2pdiloco_daemon.owner.run_file import read_owner
 from p2pdiloco_daemon.owner.tries import changes_to
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.storage.genesis_states import base_anchors, genesis_anchors
 from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.node_directory import open_directory

@@ -1,4 +1,4 @@
-"""The bootstrap peer's child scores base and merged model, and has both answer held-out prompts."""
+"""The evaluation process scores base and merged model, and has both answer held-out prompts."""
 
 import asyncio
 import json
@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -24,19 +25,24 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_child
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (
+    NotEnoughMemory,
+    ProcessOptions,
+    running_evaluation_process,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import (
     EvaluationOptions,
-    EvaluationRequest,
-    evaluate,
+    Findings,
+    HeldOutEvaluation,
 )
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
 from p2pdiloco_daemon.training.learner.answers import sample_prompts
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 
-EVERYTHING = EvaluationOptions(base=True, answers=True, is_urgent=True)
+EVERYTHING = EvaluationOptions(base=True, answers=True)
 LENGTH = 40
 
 
@@ -65,6 +71,7 @@ class Run:
         owner, packed = Identity.generate(), canonical_bytes(self.spec)
         signed = SignedSpec(packed, owner.public_key, owner.sign(bytes_to_sign(packed)))
         (self.directory / SIGNED_SPEC_FILE).write_bytes(signed.pack())
+        self.account = LocalEvaluations(every_steps=0, has_own_data=False)
         self.task: Task = open_task(self.spec, RunFiles.in_directory(self.directory))
         self.base, rng = genesis_anchors(self.directory, self.spec), np.random.default_rng(0)
         self.trained = [a + rng.normal(0, 0.1, a.size).astype(np.float32) for a in self.base]
@@ -72,6 +79,20 @@ class Run:
     def model(self, anchors: Sequence[Vector]) -> torch.nn.Module:
         set_weights(model := self.task.model(), self.spec, anchors)
         return model
+
+    def evaluate(
+        self, anchors: Sequence[Vector], *wanted: EvaluationOptions, **options: Any
+    ) -> list[Findings]:
+        """Evaluates in one real process, without a node."""
+
+        async def main() -> list[Findings]:
+            evaluation = HeldOutEvaluation(self.spec, self.directory)
+            async with running_evaluation_process(
+                self.spec, self.directory, ProcessOptions(**options), self.account
+            ) as process:
+                return [await evaluation.evaluate(process, anchors, each) for each in wanted]
+
+        return asyncio.run(main())
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +104,15 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Run:
 @pytest.mark.loopback
 @pytest.mark.essential
 def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:
-    found = asyncio.run(evaluate(chat.spec, chat.directory, chat.trained, EVERYTHING))
+    part = EvaluationOptions(base=True, loss=False, sample_share=0.2)
+    on_part, found = chat.evaluate(chat.trained, part, EVERYTHING)
+    expected = chat.task.score_part(chat.model(chat.base), 0.2).nats_per_token
+    assert on_part.base.loss == pytest.approx(expected) and on_part.sample_share == 0.2
+    assert not (on_part.merged or on_part.samples or on_part.problem)
+    num_examples = len(chat.task.held_out)
+    assert found.base[1:4] == (0.0, "float32", num_examples)
+    assert len(found.base.examples) == chat.account.held_out.num_examples == num_examples
+    assert chat.account.account.costs(0.0).standard_sample_s
     assert len(found.samples) == 3 and not found.problem
     sample, prompt = found.samples[0], sample_prompts(chat.task)[0]
     assert sample.prompt == prompt.text and sample.before != sample.after
@@ -100,7 +129,7 @@ def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
     run = Run(tmp_path, "text")
     genesis_path(run.directory, 0).unlink()
     diverged = [np.full_like(anchor, np.nan) for anchor in run.base]
-    found = asyncio.run(evaluate(run.spec, run.directory, diverged, EVERYTHING))
+    found = run.evaluate(diverged, EVERYTHING)[0]
     assert math.isnan(found.merged.loss) and "0.state" in found.problem
     assert found.base is None and not found.samples
 
@@ -109,20 +138,11 @@ def test_a_failure_after_the_score_does_not_lose_it(tmp_path: Path) -> None:
 @pytest.mark.exhaustive
 def test_the_child_gives_the_general_chats_without_the_held_out_loss(tmp_path: Path) -> None:
     run = Run(tmp_path, "chat", preamble="Let me think. " * 8)
-    wanted = EvaluationOptions(answers=True, loss=False, is_urgent=True)
-    found = asyncio.run(evaluate(run.spec, run.directory, run.trained, wanted))
+    wanted = EvaluationOptions(answers=True, loss=False)
+    found = run.evaluate(run.trained, wanted)[0]
     expected = mean_loss(run.task.general_losses(run.model(run.trained)))
     assert found.merged is None and len(found.samples) == 2
     assert (found.general.loss, found.general.num_chats) == (pytest.approx(expected), 20)
-
-
-def test_the_base_is_scored_without_a_merged_model(chat: Run) -> None:
-    request = EvaluationRequest(chat.directory, EvaluationOptions(base=True, is_urgent=True))
-    loss = chat.task.score(chat.model(chat.base)).nats_per_token
-    found = evaluation_child._evaluate_here(request, lambda _: None)
-    assert found.base[:4] == (pytest.approx(loss), 0.0, "float32", len(chat.task.held_out))
-    assert len(found.base.examples) == found.held_out.num_examples == len(chat.task.held_out)
-    assert found.standard_sample_s and not (found.merged or found.samples or found.problem)
 
 
 @pytest.mark.parametrize("kind", ["chat", "text"])
@@ -175,15 +195,6 @@ def test_a_part_of_the_sample_is_fixed_and_costs_that_part_of_the_tokens(
     assert run.task.score(model).nats_per_token == full
 
 
-def test_the_child_evaluates_the_part_that_is_asked_for(chat: Run) -> None:
-    wanted = EvaluationOptions(base=True, is_urgent=True, sample_share=0.2)
-    found = evaluation_child._evaluate_here(
-        EvaluationRequest(chat.directory, wanted), lambda _: None
-    )
-    expected = chat.task.score_part(chat.model(chat.base), 0.2)
-    assert found.base.loss == pytest.approx(expected.nats_per_token) and found.sample_share == 0.2
-
-
 def test_a_chat_is_prompted_up_to_its_answer_and_shown_without_the_template(chat: Run) -> None:
     for prompt in chat.task.prompts():
         whole = f"<turn>user\n{prompt.text}<end>\n<turn>assistant\n"
@@ -224,21 +235,17 @@ def test_an_answer_ends_with_its_turn_or_is_cut_by_length_or_time(chat: Run) -> 
     assert chat.task.answer(model, prompt, math.inf) == ("zz", False)
 
 
-def test_the_child_evaluates_on_the_device_that_is_asked_for(chat: Run) -> None:
-    request = EvaluationRequest(chat.directory, EvaluationOptions(is_urgent=True), device="cuda:99")
-    with pytest.raises(UserError, match="--device cuda:99 cannot be used"):
-        evaluation_child._evaluate_here(request, lambda _: None)
-
-
-def test_the_child_keeps_to_the_memory_limit(chat: Run) -> None:
-    wanted = EvaluationOptions(is_urgent=True)
-    request = EvaluationRequest(chat.directory, wanted, device="cpu", limit_bytes=10**6)
-    assert "`--memory` allows 1.0 MB" in evaluation_child._evaluate_here(request, print).problem
-
-
-def test_the_child_counts_its_examples(chat: Run) -> None:
-    updates: list[evaluation_child.Update] = []
-    request = EvaluationRequest(chat.directory, EvaluationOptions(base=True, is_urgent=True))
-    evaluation_child._evaluate_here(request, updates.append)
-    total = len(chat.task.held_out)
-    assert updates[-1].progress[:4] == ("Evaluating the base model", "example", total, total)
+@pytest.mark.loopback
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("options", "kind", "words"),
+    [
+        ({"device": "cuda:99"}, UserError, "--device cuda:99 cannot be used"),
+        ({"device": "cpu", "limit_bytes": 10**6}, NotEnoughMemory, "`--memory` allows 1.0 MB"),
+    ],
+)
+def test_the_process_keeps_to_the_device_and_the_memory_limit(
+    chat: Run, options: dict[str, object], kind: type[Exception], words: str
+) -> None:
+    with pytest.RaisesGroup(pytest.RaisesExc(kind, match=words)):
+        chat.evaluate(chat.trained, EVERYTHING, **options)

@@ -1,12 +1,9 @@
 """An evaluation leads to no further ones, and the bootstrap peer keeps to its budget."""
 
-from dataclasses import replace
-from itertools import pairwise
-
 import pytest
 from cases import exhaustive
 
-from p2pdiloco.protocol.events import EvaluatingChanged, ModelEvaluated
+from p2pdiloco.protocol.events import EvaluatingChanged
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.night import new_night
 from p2pdiloco.simulation.world import World
@@ -52,19 +49,3 @@ def test_a_learner_that_dies_in_a_score_is_not_waited_for() -> None:
     assert own.node.state.learner.excused_until > world.now
     world.training.kill(own)
     assert own.node.state.learner.excused_until < world.now
-
-
-def test_the_bootstrap_peer_checks_as_often_as_the_budget_allows(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    world, _, friend = evening(1)
-    score, evaluated_at = world.model_checks._evaluate, []
-
-    def in_a_learner(machine: Machine) -> ModelEvaluated:
-        evaluated_at.append(world.now)
-        return replace(score(machine), interval_s=100.0)
-
-    monkeypatch.setattr(world.model_checks, "_evaluate", in_a_learner)
-    world.leave(friend)
-    world.run(world.now + 260)
-    assert len(evaluated_at) == 3 and all(b - a >= 100 for a, b in pairwise(evaluated_at))

@@ -56,7 +56,6 @@ class Shell(Protocol):
     exchange: Exchange
     learner: LearnerCommands | None
     held_out_loss: HeldOutLoss
-    check_interval_s: Callable[[], float]
     processed_per_target: float | None
 
     def post(self, event: events.Event) -> None: ...

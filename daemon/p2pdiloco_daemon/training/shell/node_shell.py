@@ -82,8 +82,6 @@ class NodeShell:
         """Returns the checked credential of a peer that was admitted."""
         self.held_out_loss: HeldOutLoss = self._evaluate_in_learner
         """Evaluates a model, by default in the learner. A node without a learner sets its own."""
-        self.check_interval_s: Callable[[], float] = lambda: 0.0
-        """Returns `events.ModelEvaluated.interval_s`. Only the bootstrap peer sets its own."""
         self.processed_per_target: float | None = None
         """The tokens of this node's data for each one that the run counts, if that is known."""
         self.wall_clock: Callable[[], float] = time.time

@@ -45,7 +45,6 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, row_files, sha256_of
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Score, Task
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import base_anchors
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     Scale,
     ScoredModel,
@@ -65,6 +64,7 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
+from p2pdiloco_daemon.storage.genesis_states import base_anchors
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory

@@ -1,8 +1,10 @@
-"""Evaluates the merged model on the held-out data.
+"""Evaluates the merged model on the held-out data, and concludes the run.
 
-`evaluation_loop.py` runs one evaluation at a time, and `evaluator.py` records each result. The
-model runs in the learner of the owner's node (`own_learner.py`), or else in `evaluation_child.py`.
+Start at `run_evaluation.py`, which builds the parts. `evaluation_loop.py` runs one evaluation at a
+time, and `evaluator.py` records each result. `sample_sizes.py` chooses the number of examples. The
+result of a run comes from `final_evaluation.py`, after `preparation.py` has done what it can
+beforehand, and `conclusion.py` tells it to the owner.
 
-`sample_sizes.py` chooses the number of examples, by the speed in `executor_costs.py`. The result of
-a run comes from `final_evaluation.py`, after `preparation.py` has done what it can beforehand.
+`model_process.py` evaluates in the node's learner, or else in `evaluation_process.py`. That one and
+`held_out_evaluation.py`, which compares a model with the base, need no node.
 """

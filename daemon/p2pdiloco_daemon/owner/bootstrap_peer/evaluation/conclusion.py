@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 
 from p2pdiloco.learn.member_result import model_tag
+from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
@@ -19,9 +20,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import GeneralResult
-from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, read_general, write_general
+from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, read_general
 from p2pdiloco_daemon.training.shell.finish import final_model_saved
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
@@ -45,6 +45,8 @@ class Conclusion:
         """Is called whenever the owner has been told a result, so that warnings can follow it."""
         self.results: MemberResults | None = None
         """The members' results, in a run on own data."""
+        self.own_result: OwnResult | None = None
+        """What computes this node's result in such a run, while it has a learner."""
         spec = peer.options.signed.spec
         if spec.data.source == "own" and spec.traits.has_held_out:
             accuracy_name = spec.traits.accuracy_name
@@ -91,7 +93,7 @@ class Conclusion:
             return Remaining.RESUME
         if has_last_check:
             return Remaining.CHECK
-        if lacks_result:
+        if lacks_result or (self.own_result and self.own_result.remaining()):
             return Remaining.EVALUATION
         if self.results and self.results.is_waiting:
             return Remaining.RESULTS
@@ -101,15 +103,6 @@ class Conclusion:
         """Returns what this machine has found on the general chats, in a run on own data."""
         stored = self._own_general
         return stored.result if stored and stored.model == self._final_model_tag() else None
-
-    async def _take_own_general(self) -> None:
-        """Copies the result of this machine's node, for the terminal, the page and the card."""
-        options = self._peer.options
-        if options.node_directory:
-            self._own_general = await asyncio.to_thread(read_general, options.node_directory)
-        if self._own_general:
-            with logging_store_errors():
-                await asyncio.to_thread(write_general, options.directory, self._own_general)
 
     def _is_training_over(self) -> bool:
         """Whether this node sees that the run is ending, or a member reports that it has ended.
@@ -186,12 +179,18 @@ class Conclusion:
         if tokens != self._told_at_tokens:
             await final_model_saved(self._shell)
             if self.results:
-                await self.results.wait(self._say, self.is_skipping)
-                await self._take_own_general()
+                await self._until_members_evaluated(self.results)
             await self._evaluator.save_choice()
             self._tell_result(tokens)
         self.concluded.set()
         await self._shell.changes.until(lambda: not self._is_evaluated)
+
+    async def _until_members_evaluated(self, results: MemberResults) -> None:
+        """Waits for the results on own data, of this node and of the members."""
+        if self.own_result:
+            await first_of(self.own_result.until_evaluated(), self.until_skipping())
+        await results.wait(self._say, self.is_skipping)
+        self._own_general = await asyncio.to_thread(read_general, self._peer.options.directory)
 
     @property
     def _is_evaluated(self) -> bool:

@@ -1,4 +1,4 @@
-"""Runs the bootstrap peer's evaluations one at a time, in the order that the schedule decides.
+"""Runs the owner's evaluations one at a time, in the order that the schedule decides.
 
 The schedule is `p2pdiloco.planning.evaluation`. This module gathers the facts for it, and hands its
 jobs to the `Evaluator`.
@@ -9,9 +9,6 @@ base model, prepare the final result (`preparation.py`) or compute it (`final_ev
 The most urgent job is a check. Work that a member did alone is "unwitnessed", since no other member
 has seen it merged. The node keeps such work only after it has checked the model's loss. A check
 needs only the standard sample, and is done even if all other evaluations are skipped.
-
-Evaluations run in the owner's learner, or else in a child process. Either has a budget, which is a
-small part of the run's time; see `executor_costs.py`.
 
 A `share` is the size of a sample; see `sample_sizes.py`. A model's `anchors` are its weights.
 """
@@ -28,16 +25,16 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.duration import Work
 from p2pdiloco.planning.evaluation import Costs, Decision, Facts, Job, next_evaluation
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
-    EvaluationHangs,
-    EvaluationOptions,
-    Findings,
-    GaveWay,
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.executor_costs import ExecutorCosts, Executors
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.final_evaluation import FinalEvaluation
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
+    EvaluationHangs,
+    GaveWay,
+    ModelProcess,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.preparation import Preparation
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.sample_sizes import SampleSizes
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
@@ -47,6 +44,9 @@ from p2pdiloco_daemon.training.shell.interface import Expected
 
 POLL_S = 1.0
 """How often the schedule is consulted, unless something wakes the loop earlier."""
+
+_UNDER_WAY = (Condition.TRAINING, Condition.ISOLATED, Condition.SETTLED, Condition.FOLLOWING)
+"""The conditions of a node that holds the model, in a run that is not ending."""
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class EvaluationLoop:
         self,
         node: Node,
         evaluator: Evaluator,
-        executors: Executors,
+        model: ModelProcess,
         forecast: EvaluationForecast | None = None,
         time_left_s: Callable[[], float] = lambda: math.inf,
         durations: Work | None = None,
@@ -82,19 +82,11 @@ class EvaluationLoop:
         """While it is set, only unwitnessed work is evaluated, and the result is cut short."""
         self._node = node
         self._evaluator = evaluator
-        self._executors = executors
-        self._costs = ExecutorCosts(node, executors, forecast)
-        self._sizes = SampleSizes(node, evaluator, executors, self._costs, forecast, time_left_s)
-        self._preparation = Preparation(node, evaluator, executors, self._sizes)
+        self._model = model
+        self._sizes = SampleSizes(node, evaluator, model, forecast, time_left_s)
+        self._preparation = Preparation(node, evaluator, model, self._sizes)
         self._final = FinalEvaluation(
-            node,
-            evaluator,
-            executors,
-            self._costs,
-            self._sizes,
-            self._preparation,
-            time_left_s,
-            durations,
+            node, evaluator, model, self._sizes, self._preparation, time_left_s, durations
         )
         self._checks: deque[_Check] = deque()
         self._wake_up = asyncio.Event()
@@ -102,7 +94,6 @@ class EvaluationLoop:
         self._last_point_at = 0.0
         self._last_point_tokens = 0
         self._last_point_epoch = 0
-        self._was_interrupted = False
 
     async def check(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates unwitnessed work before all other jobs, or returns None if it cannot."""
@@ -119,12 +110,12 @@ class EvaluationLoop:
     @property
     def is_paused(self) -> bool:
         """Whether the owner has paused this machine, so that nothing is evaluated."""
-        return self._executors.is_paused
+        return self._model.is_paused
 
     @property
     def has_small_curve(self) -> bool:
         """Whether the curve's sample is below the minimum for a final result."""
-        return self._evaluator.scores.sample_share < self._executors.held_out.least_result_share
+        return self._evaluator.scores.sample_share < self._model.held_out.least_result_share
 
     def expected_result_s(self) -> float:
         """Estimates how long the evaluation at the end of a run with a deadline will take."""
@@ -151,7 +142,7 @@ class EvaluationLoop:
             self.changes.notify()
 
     async def _follow_schedule(self) -> None:
-        costs = await self._costs.refresh()
+        costs = self._model.costs()
         if costs is None:  # The learner is starting, perhaps not for the first time.
             self._preparation.reset()
         decision = next_evaluation(self._facts(costs), _now())
@@ -172,18 +163,18 @@ class EvaluationLoop:
     async def _until_skipped_in_pause(self) -> None:
         """Returns once evaluations are skipped on a paused machine, where a check would wait."""
         await self.skipping.wait()
-        while not self._executors.is_paused:  # noqa: ASYNC110 (the pause is polled for too)
+        while not self._model.is_paused:  # noqa: ASYNC110 (the pause is polled for too)
             await asyncio.sleep(POLL_S)
 
     def _skip(self) -> None:
         """Cuts the result short, unless unwitnessed work still needs it and can get it."""
         self.reason = "the evaluation is skipped"
-        if self._executors.is_paused:
+        if self._model.is_paused:
             while self._checks:
                 answer = self._checks.popleft().answer
                 if not answer.done():
                     answer.set_result(None)
-        if self._executors.is_paused or not self._has_unchecked_work:
+        if self._model.is_paused or not self._has_unchecked_work:
             self._evaluator.cut_short()
 
     @property
@@ -196,12 +187,9 @@ class EvaluationLoop:
         self._wake_up.clear()
 
     def _count_time(self, seconds: float) -> None:
-        """Adds to the run's length, and to the time that earns the child its budget."""
+        """Adds to the run's length."""
         if self._is_training() and not self._node.read.progress().awaits_start:
             self._evaluator.trained_s += seconds
-        has_begun = self._is_training() or self._node.read.progress().tokens_merged > 0
-        if has_begun:
-            self._costs.add_run_time(seconds)
 
     def _facts(self, costs: Costs | None) -> Facts:
         evaluator = self._evaluator
@@ -233,8 +221,8 @@ class EvaluationLoop:
         beats = self._node.read.ready_heartbeats().values()
         # `is_loaded` is not always sent, but a step time also proves that the model is loaded.
         has_loaded = any(beat.step_s or beat.is_loaded for beat in beats)
-        # The bootstrap peer is FOLLOWING while it holds the model and the run is not ending.
-        return has_loaded and self._node.condition is Condition.FOLLOWING
+        is_loaded_here = self._model.has_learner and self._model.costs() is not None
+        return (has_loaded or is_loaded_here) and self._node.condition in _UNDER_WAY
 
     async def _carry_out(self, decision: Decision) -> None:
         match decision.job:
@@ -242,7 +230,7 @@ class EvaluationLoop:
                 await self._answer_check(self._checks[0])
                 self._checks.popleft()
             case Job.FINAL if self.skipping.is_set():
-                await self._evaluator.evaluate_briefly(self._executors.evaluate)
+                await self._evaluator.evaluate_briefly(self._model.evaluate)
                 self._evaluator.cut_short()
             case Job.FINAL:
                 await self._final.run()
@@ -260,8 +248,7 @@ class EvaluationLoop:
         """Evaluates a check's model, and passes the result or the error to the waiting caller."""
         score = None
         try:
-            wanted = EvaluationOptions(is_urgent=True)
-            score = (await self._executors.evaluate(check.anchors, wanted)).merged
+            score = await self._model.check(check.anchors)
         except (NotEnoughMemory, EvaluationHangs) as error:
             # Trying again would not help, so the caller gets no loss instead of an error.
             logger.warning("the loss of unwitnessed work cannot be checked: %s", error)
@@ -272,47 +259,16 @@ class EvaluationLoop:
             check.answer.set_result(score)
 
     async def _add_base(self, sample_share: float) -> None:
-        await self._evaluator.evaluate_base(self._evaluate_interruptibly, sample_share)
+        await self._evaluator.evaluate_base(self._model.evaluate, sample_share)
         self._has_base_failed = self._evaluator.scores.base is None
 
     async def _add_point(self, sample_share: float) -> None:
-        """Adds a point to the curve, and notes when that was done and what it cost."""
-        began_at = _now()
+        """Adds a point to the curve, and notes when that was done."""
         before = self._node.read.progress()
-        uses_child = self._executors.uses_child
-        await self._evaluator.evaluate_model(self._evaluate_interruptibly, sample_share)
-        if uses_child:
-            self._costs.charge_child(_now() - began_at)
+        await self._evaluator.evaluate_model(self._model.evaluate, sample_share)
         self._last_point_at = _now()
         self._last_point_tokens = before.tokens_merged
         self._last_point_epoch = before.epoch
-
-    async def _evaluate_interruptibly(
-        self, anchors: Sequence[Vector], wanted: EvaluationOptions
-    ) -> Findings:
-        """Evaluates the anchors, and raises GaveWay if an urgent job comes up meanwhile.
-
-        Only a child of low priority is interrupted, since it can take minutes. The evaluation after
-        an interrupted one counts as urgent, so that checks cannot starve the curve.
-        """
-        if self._was_interrupted:
-            self._was_interrupted = False
-            wanted = wanted._replace(is_urgent=True)
-        if wanted.is_urgent or not self._executors.uses_child:
-            return await self._executors.evaluate(anchors, wanted)
-        task = asyncio.create_task(self._executors.evaluate(anchors, wanted))
-        task.add_done_callback(lambda _: self._wake_up.set())
-        try:
-            while not task.done():
-                if self._checks or self._lacks_result():
-                    self._was_interrupted = True
-                    self.wake_up()
-                    raise GaveWay("a more urgent one needs the memory")
-                await self._until_next_poll()
-            return task.result()
-        finally:
-            if task.cancel():
-                await asyncio.wait((task,))
 
 
 def _now() -> float:

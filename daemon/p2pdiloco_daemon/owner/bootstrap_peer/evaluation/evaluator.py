@@ -36,10 +36,12 @@ from p2pdiloco.planning.answers import answers_budget_s
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.best_keeper import BestKeeper, is_tainted
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (
+    NotEnoughMemory,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import (
     EvaluationOptions,
     Findings,
-    NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel, on_sample
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
@@ -69,13 +71,13 @@ JUMP_MIN = 0.05
 CUT_SHORT = "the evaluation was cut short"
 
 EvaluationFunction = Callable[[Sequence[Vector], EvaluationOptions], Awaitable[Findings]]
-"""Evaluates a model, given as its fragments' anchors. See `evaluation_child.evaluate`."""
+"""Evaluates a model, given as its fragments' anchors. See `ModelProcess.evaluate`."""
 
 logger = logging.getLogger(__name__)
 
 
 class Evaluator:
-    """Evaluates the model that the observer holds, and keeps the results and the best model.
+    """Evaluates the model that the node holds, and keeps the results and the best model.
 
     While a running `average` of recent models is in use, that is evaluated instead. The constructor
     reads the directory, and blocks.
@@ -375,11 +377,8 @@ class Evaluator:
         return self._node.condition is Condition.FINISHED
 
     def _options(self, sample_share: float) -> EvaluationOptions:
-        """Returns the options of an evaluation now, which is urgent once the run has finished."""
-        is_final = self._is_finished
         return EvaluationOptions(
-            is_urgent=is_final,
-            is_final=is_final,
+            is_final=self._is_finished,
             sample_share=sample_share,
             answers_s=self.answers_limit_s,
         )

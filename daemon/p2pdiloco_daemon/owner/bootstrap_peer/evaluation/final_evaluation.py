@@ -5,9 +5,6 @@ with the base model, by their losses and by their answers to the sample prompts.
 examples than the point; otherwise one evaluation serves both. If an earlier model may have been
 better than the final one, that "contender" is evaluated as well.
 
-Evaluations run in an executor: the owner's learner, which remembers each example's loss, or else a
-child process, which loads the model each time and remembers nothing.
-
 A `share` is the size of a sample, as a multiple of the task's standard sample. `standard_sample_s`
 is the time that one model takes for that sample, or 0 while it is unknown. A model's `anchors` are
 its weights.
@@ -28,12 +25,14 @@ from p2pdiloco.planning.evaluation import (
     UNKNOWN_SIZE,
     result_share,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import (
     EvaluationOptions,
     Findings,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.executor_costs import ExecutorCosts, Executors
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
+    ModelProcess,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.preparation import Preparation
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.sample_sizes import SampleSizes
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import ResultTiming
@@ -51,8 +50,7 @@ class FinalEvaluation:
         self,
         node: Node,
         evaluator: Evaluator,
-        executors: Executors,
-        costs: ExecutorCosts,
+        model: ModelProcess,
         sizes: SampleSizes,
         preparation: Preparation,
         time_left_s: Callable[[], float],
@@ -60,8 +58,7 @@ class FinalEvaluation:
     ) -> None:
         self._node = node
         self._evaluator = evaluator
-        self._executors = executors
-        self._costs = costs
+        self._model = model
         self._sizes = sizes
         self._preparation = preparation
         self._time_left_s = time_left_s
@@ -76,12 +73,12 @@ class FinalEvaluation:
         if training_left_s is None:
             training_left_s = math.inf
         run_s = self._evaluator.trained_s + min(training_left_s, self._time_left_s())
-        standard_sample_s = self._costs.standard_sample_s or self._durations.standard_sample_s
+        standard_sample_s = self._sizes.standard_sample_s or self._durations.standard_sample_s
         # A longer run gets a larger sample.
-        share = result_share(run_s, standard_sample_s, self._executors.held_out)
+        share = result_share(run_s, standard_sample_s, self._model.held_out)
         missing_base_share = max(0.0, share - self._evaluated_base_share())
         losses_s = standard_sample_s * (share + missing_base_share)
-        return self._expected_loading_s() + losses_s + self._expected_answers_s()
+        return self._model.loading_s(self._durations.load_s) + losses_s + self._expected_answers_s()
 
     async def run(self) -> None:
         """Evaluates the final model for the curve's last point, and for the result.
@@ -94,9 +91,7 @@ class FinalEvaluation:
         planned_share = self._sizes.for_result()
         curve_share = self._evaluator.scores.sample_share
         point_share = curve_share if self._can_continue_curve() else planned_share
-        is_plan_a_guess = (
-            not self._costs.standard_sample_s or self._executors.held_out == UNKNOWN_SIZE
-        )
+        is_plan_a_guess = not self._sizes.standard_sample_s or self._model.held_out == UNKNOWN_SIZE
 
         def share_of_result() -> float:
             # The last point reveals the speed and the number of examples, which corrects a guess.
@@ -107,20 +102,20 @@ class FinalEvaluation:
         await self._evaluator.evaluate_final(self._evaluate, point_share, share_of_result)
 
     def _can_continue_curve(self) -> bool:
-        """Returns whether there is a curve, and the executor is fast enough for its sample.
+        """Returns whether there is a curve, and evaluation is fast enough for its sample.
 
         If not, the last point begins a new curve, since losses on different samples do not compare.
         An unknown speed counts as fast enough.
         """
         scores = self._evaluator.scores
-        point_s = scores.sample_share * self._costs.standard_sample_s
+        point_s = scores.sample_share * self._sizes.standard_sample_s
         return bool(scores.curve) and point_s <= RESULT_S_MAX
 
     async def _measure_speed_if_needed(self) -> None:
-        """Times an executor of unknown speed on the base, before it is given a large sample."""
+        """Times a process of unknown speed on the base, before it is given a large sample."""
         is_curve_large = self._evaluator.scores.sample_share > STANDARD_SAMPLE
-        if is_curve_large and not self._costs.standard_sample_s:
-            base_only = EvaluationOptions(base=True, is_urgent=True, sample_share=STANDARD_SAMPLE)
+        if is_curve_large and not self._sizes.standard_sample_s:
+            base_only = EvaluationOptions(base=True, sample_share=STANDARD_SAMPLE)
             with suppress(*Expected):  # The result then meets the same failure, and reports it.
                 await self._evaluate(anchors=(), wanted=base_only)
 
@@ -131,21 +126,20 @@ class FinalEvaluation:
         sample, because its loss is compared with earlier ones.
         """
         share = wanted.sample_share
-        if self._costs.standard_sample_s:
+        if self._sizes.standard_sample_s:
             self._save_speed()
             compares_with_base = bool(anchors) and wanted.base
             if compares_with_base:
                 share = await self._find_share_in_stages(anchors, wanted)
-        findings = await self._executors.evaluate(anchors, wanted._replace(sample_share=share))
+        findings = await self._model.evaluate(anchors, wanted._replace(sample_share=share))
         if share < wanted.sample_share:
             self._deadline_share = share
-        await self._costs.refresh()
         return findings
 
     def _save_speed(self) -> None:
-        """Stores the executor's speed, so that the result has the same sample after a restart."""
+        """Stores the speed, so that the result has the same sample after a restart."""
         timing = ResultTiming(
-            uses_child=self._executors.uses_child, standard_sample_s=self._costs.standard_sample_s
+            has_learner=self._model.has_learner, standard_sample_s=self._sizes.standard_sample_s
         )
         self._evaluator.save_timing(timing)
 
@@ -156,19 +150,18 @@ class FinalEvaluation:
 
         The speed so far can mislead, since the curve's few examples may be far shorter than the
         rest. Each stage's measured speed therefore sizes the next. The last stage is left to the
-        caller. No work is lost, because the learner remembers each example's loss.
+        caller. No work is lost, because the process remembers each example's loss.
         """
         scores = self._evaluator.scores
         evaluated_share = scores.sample_share if scores.curve else 0.0
-        standard_sample_s = self._costs.standard_sample_s
+        standard_sample_s = self._sizes.standard_sample_s
         while True:
             affordable_share = self._affordable_share(evaluated_share, standard_sample_s)
             if affordable_share >= wanted.sample_share:
                 return wanted.sample_share
-            stage_share = self._executors.held_out.rounded(max(affordable_share, SAMPLE_SHARE_MIN))
+            stage_share = self._model.held_out.rounded(max(affordable_share, SAMPLE_SHARE_MIN))
             adds_little = stage_share < evaluated_share + STANDARD_SAMPLE
-            # Stages would cost a child its work so far, and another loading of the model.
-            if adds_little or self._executors.uses_child:
+            if adds_little:
                 return max(stage_share, evaluated_share)
             stage = wanted._replace(answers=False, sample_share=stage_share)
             measured_s = await self._time_stage(anchors, stage, evaluated_share)
@@ -198,7 +191,7 @@ class FinalEvaluation:
         """Evaluates the base and the final model, and returns the time per standard sample."""
         loop = asyncio.get_running_loop()
         began_at = loop.time()
-        await self._executors.evaluate(anchors, stage)
+        await self._model.evaluate(anchors, stage)
         new_final_share = stage.sample_share - evaluated_share
         known_base_share = max(evaluated_share, self._evaluated_base_share())
         new_base_share = max(0.0, stage.sample_share - known_base_share)
@@ -209,20 +202,11 @@ class FinalEvaluation:
         scores = self._evaluator.scores
         return max(self._preparation.share, scores.sample_share if scores.base else 0.0)
 
-    def _expected_loading_s(self) -> float:
-        """Estimates how long a child takes to load the model.
-
-        Its last point of the curve included the loading, so that duration is an upper bound.
-        """
-        if not self._executors.uses_child:
-            return 0.0
-        return self._costs.last_child_s or (self._durations.load_s if self._durations else 0.0)
-
     def _expected_answers_s(self) -> float:
         """Returns the forecast for the sample answers of all models, or 0 if there is none."""
         if self._durations is None:
             return 0.0
         answers_s = self._durations.answers_s + self._durations.trained_answers_s
         if self._evaluator.has_contender:
-            answers_s += self._expected_loading_s() + self._durations.trained_answers_s
+            answers_s += self._durations.trained_answers_s
         return answers_s

@@ -11,9 +11,13 @@ from contextlib import suppress
 
 from p2pdiloco.node import Node
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import EvaluationOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.executor_costs import Executors
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import (
+    EvaluationOptions,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
+    ModelProcess,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.sample_sizes import SampleSizes
 from p2pdiloco_daemon.training.shell.interface import Expected
 
@@ -24,11 +28,11 @@ class Preparation:
     """Knows how much of the base's result the learner has computed, and adds the next piece."""
 
     def __init__(
-        self, node: Node, evaluator: Evaluator, executors: Executors, sizes: SampleSizes
+        self, node: Node, evaluator: Evaluator, model: ModelProcess, sizes: SampleSizes
     ) -> None:
         self._node = node
         self._evaluator = evaluator
-        self._executors = executors
+        self._model = model
         self._sizes = sizes
         self._last_piece = _NOTHING
         """The last request that has succeeded. Its sample includes those of all earlier ones."""
@@ -49,7 +53,7 @@ class Preparation:
         piece = self._next_piece()
         assert piece
         with suppress(*Expected):
-            findings = await self._executors.evaluate((), piece)
+            findings = await self._model.evaluate((), piece)
             if not findings.problem:
                 self._last_piece = piece
                 return
@@ -77,8 +81,8 @@ class Preparation:
 
     def _may_prepare(self) -> bool:
         progress = self._node.read.progress()
-        # A drained run has merged its last work, so its learner has nothing left to train.
-        is_idle = progress.awaits_start or progress.is_drained
-        has_idle_learner = is_idle and not self._executors.uses_child
+        # A drained run has merged its last work, so its learner has nothing left to train. Before
+        # the start, an evaluation process would take memory from a node that starts beside it.
+        is_idle = progress.is_drained or (progress.awaits_start and self._model.has_learner)
         has_final_answers = self._evaluator.scores.samples is not None
-        return has_idle_learner and not self._has_failed and not has_final_answers
+        return is_idle and not self._has_failed and not has_final_answers

@@ -9,7 +9,6 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
-from typing import NamedTuple
 
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import own_result_budget_s
@@ -18,13 +17,16 @@ from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, Bootstr
 from p2pdiloco_daemon.owner.bootstrap_peer.deadline.keeper import DeadlineKeeper
 from p2pdiloco_daemon.owner.bootstrap_peer.deadline.signer import DeadlineSigner
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.conclusion import Conclusion
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
-    why_no_room,
-    why_not_evaluated,
-)
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (
+    ProcessOptions,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.own_learner import OwnLearner
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
+    ModelProcess,
+    NoLearner,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles, obstacles_of
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import with_changes
@@ -40,6 +42,7 @@ from p2pdiloco_daemon.system.progress import Count, CountFollower, Meter
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.assembly import OpenNode
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
+from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 _REMAINING_LABELS: dict[Remaining | None, str] = {
@@ -53,24 +56,10 @@ _REMAINING_LABELS: dict[Remaining | None, str] = {
 logger = logging.getLogger(__name__)
 
 
-class Obstacles(NamedTuple):
-    """What keeps the owner's node from evaluating, as far as that is known at its start."""
-
-    why_not_evaluated: str | None
-    """Why the node evaluates nothing, or None if it does evaluate."""
-    no_room: str | None
-    """Why this machine lacks the memory to evaluate without a learner. A learner may evaluate all
-    the same, since it can hold the model in fewer bits."""
-
-
 async def find_obstacles(options: BootstrapPeerOptions) -> Obstacles:
-    spec = options.signed.spec
     if options.flags.no_evaluate:
-        return Obstacles("this peer was started with --no-evaluate", None)
-    reason = why_not_evaluated(spec)
-    if reason:
-        return Obstacles(reason, None)
-    return Obstacles(None, await why_no_room(spec, options.directory, options.device))
+        return Obstacles("this peer was started with --no-evaluate")
+    return await obstacles_of(options.signed.spec, options.device)
 
 
 class RunEvaluation:
@@ -105,13 +94,14 @@ class RunEvaluation:
         self.workload = _choose_workload(peer, shell, curves, self._evaluate_now)
         # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
         threads = usable_cores() if options.flags.supervisor_fd is None else 1
-        self._learner = OwnLearner(
-            spec, options.directory, options.node_directory, threads, options.device
-        )
+        process_options = ProcessOptions(device=options.device, threads=threads)
+        self._model = ModelProcess(spec, options.directory, process_options)
+        self._work = CountFollower()
+        """The progress of the evaluation that is under way."""
         forecast = read_forecast(options.directory)
         work = options.time_limit.work if options.time_limit else None
         self._evaluations = EvaluationLoop(
-            shell.node, self._evaluator, self._learner, forecast, self._time_left_s, work
+            shell.node, self._evaluator, self._model, forecast, self._time_left_s, work
         )
         self.conclusion = Conclusion(peer, shell, self._evaluator, self._evaluations, self._is_on)
         self._deadline = None
@@ -120,7 +110,6 @@ class RunEvaluation:
             self._deadline = DeadlineKeeper(options.time_limit, spec, shell, signer, self)
             peer.status.deadline = self._deadline.status
         shell.held_out_loss = self._held_out_loss
-        shell.check_interval_s = self._learner.check_interval_s
         if self.conclusion.results:
             peer.status.results = self.conclusion.results.rows
         peer.status.general = self._general
@@ -133,18 +122,32 @@ class RunEvaluation:
         if self._deadline:
             background["deadline"] = self._deadline.run()
         if self._is_on:
-            concluded = self.conclusion.concluded
-            background["own learner"] = self._learner.watch(concluded, self._options.starts_node)
+            background["evaluation process"] = self._model.run()
             background["evaluation"] = self._evaluations.run()
             if self._options.flags.patience:
                 background["early stopping"] = self._stop_early(self._options.flags.patience)
         return background
 
+    async def use(self, learner: LoadedModel | NoLearner) -> None:
+        """Tells the evaluation of the node's learner, or why it has none; see `ModelProcess`."""
+        await self._model.use(learner)
+        self._evaluations.wake_up()
+        self._shell.changes.notify()
+
+    @property
+    def process_options(self) -> ProcessOptions:
+        """What an evaluation process may use, if the node has no learner."""
+        return self._model.options
+
+    @process_options.setter
+    def process_options(self, options: ProcessOptions) -> None:
+        self._model.options = options
+
     def status(self) -> Evaluation:
         """Returns the evaluation's results and progress, for the status page."""
         evaluation = self._evaluator.status()
         if not self.conclusion.concluded.is_set():
-            scorer = self._learner.presence.value
+            scorer = self._model.sentence
             evaluation = replace(evaluation, scorer=scorer, schedule=self._evaluations.reason)
         # A new model's first loss is the same on any examples, so its change would say no more.
         is_pretrained = self._options.signed.spec.model.checkpoint is not None
@@ -171,11 +174,14 @@ class RunEvaluation:
 
     def _meters(self) -> list[Meter]:
         """Returns the meters of the evaluation or the export. Uncounted parts show their time."""
-        has_evaluation_meter = self._learner.work.meter is not None
-        label = None if has_evaluation_meter else _REMAINING_LABELS.get(self.conclusion.remaining())
+        own_result = self.conclusion.own_result
+        own_meters = own_result.meters() if own_result else []
+        self._work.take(self._model.count())
+        is_counted = bool(self._work.meter or own_meters)
+        label = None if is_counted else _REMAINING_LABELS.get(self.conclusion.remaining())
         self._remaining_timer.take(Count(label) if label else None)
-        followers = (self._remaining_timer, self._learner.work, self.export)
-        return [each.meter for each in followers if each.meter]
+        followers = (self._remaining_timer, self._work, self.export)
+        return [*own_meters, *(each.meter for each in followers if each.meter)]
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates unwitnessed work for the core, or returns None if that is impossible."""

@@ -16,47 +16,56 @@ from p2pdiloco.planning.evaluation import (
     expected_points,
     result_share,
 )
+from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.executor_costs import ExecutorCosts, Executors
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
+    ModelProcess,
+)
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 
 
 class SampleSizes:
-    """Sizes the samples by the length of the run and the speed of the executor."""
+    """Sizes the samples by the length of the run and the speed of evaluation."""
 
     def __init__(
         self,
         node: Node,
         evaluator: Evaluator,
-        executors: Executors,
-        costs: ExecutorCosts,
+        model: ModelProcess,
         forecast: EvaluationForecast | None,
         time_left_s: Callable[[], float],
     ) -> None:
         self._node = node
         self._evaluator = evaluator
-        self._executors = executors
-        self._costs = costs
+        self._model = model
         self._forecast = forecast
         self._time_left_s = time_left_s
+
+    @property
+    def standard_sample_s(self) -> float:
+        """The time that one model takes for the standard sample, or 0 if that is unknown."""
+        costs = self._model.costs()
+        if costs and costs.standard_sample_s:
+            return costs.standard_sample_s
+        # No step has been taken yet from which the speed would follow.
+        is_unpredicted = self._node.read.progress().awaits_start or not self._model.has_learner
+        is_forecast_used = is_unpredicted and self._node.condition is not Condition.FINISHED
+        return self._forecast.full_sample_s if self._forecast and is_forecast_used else 0.0
 
     def for_curve(self) -> float | None:
         """Returns the share for each point of the curve.
 
-        Returns None if the run's length is unknown, or leaves a learner no time for a point.
+        Returns None if the run's length is unknown, or leaves no time for a point.
         """
         if self._is_curve_fixed():
             return self._evaluator.scores.sample_share
-        standard_sample_s = self._costs.standard_sample_s
+        standard_sample_s = self.standard_sample_s
         if not standard_sample_s:
             return STANDARD_SAMPLE
         run_s = self._expected_run_s()
         if run_s is None:
             return None
-        share = curve_share(run_s, standard_sample_s, self._executors.held_out)
-        if self._executors.uses_child:
-            # A child loads the model each time, so a smaller sample would save little.
-            return max(share, STANDARD_SAMPLE)
+        share = curve_share(run_s, standard_sample_s, self._model.held_out)
         return share if expected_points(run_s, share * standard_sample_s) else None
 
     def for_result(self) -> float:
@@ -67,20 +76,20 @@ class SampleSizes:
         run_s = self._evaluator.trained_s
         if self._node.read.progress().awaits_start:
             run_s = self._expected_run_s() or run_s
-        standard_sample_s = self._costs.standard_sample_s
+        standard_sample_s = self.standard_sample_s
         saved = self._evaluator.result_timing  # from before a restart
-        if not standard_sample_s and saved and saved.uses_child == self._executors.uses_child:
+        if not standard_sample_s and saved and saved.has_learner == self._model.has_learner:
             standard_sample_s = saved.standard_sample_s
-        return result_share(run_s, standard_sample_s, self._executors.held_out)
+        return result_share(run_s, standard_sample_s, self._model.held_out)
 
     def _is_curve_fixed(self) -> bool:
         """Returns whether the curve has begun. It keeps its sample, so that its losses compare.
 
-        With a learner, the base model's loss begins it. With a child, the first merged model's loss
-        begins it, because a child's speed is unknown until it has evaluated the base.
+        With a learner, the base model's loss begins it. Without one, the first merged model's loss
+        begins it, because no steps tell the speed before the base has been evaluated.
         """
         scores = self._evaluator.scores
-        return bool(scores.curve or (scores.base and not self._executors.uses_child))
+        return bool(scores.curve or (scores.base and self._model.has_learner))
 
     def _expected_run_s(self) -> float | None:
         """Estimates the run's length, or returns None while nothing tells it."""

@@ -39,8 +39,8 @@ class EarlierAnswers(BaseModel, frozen=True):
 class ResultTiming(BaseModel, frozen=True):
     """The speed by which the result's sample was chosen. Saved examples cannot be timed again."""
 
-    uses_child: bool
     standard_sample_s: float
+    has_learner: bool = True
 
 
 class Scores(BaseModel, frozen=True):

@@ -1,12 +1,19 @@
 """The interfaces through which the learner's loop uses a task's trainer and evaluator."""
 
+import json
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
-from p2pdiloco_daemon.training.learner.messages import LearnerSettings, Responses
+from p2pdiloco_daemon.training.learner.messages import (
+    IncomingScored,
+    LearnerSettings,
+    Responses,
+    ScoreIncoming,
+)
 
 if TYPE_CHECKING:  # these import transformers, which an attached script may not need
     from p2pdiloco.learn.local_model import LocalModel, StepResult
@@ -60,6 +67,32 @@ class Evaluator(Protocol):
         """Returns answers to held-out prompts, or None if this learner cannot generate them."""
 
     def predictions(self) -> bytes: ...
+
+
+def reply_to(command: ScoreIncoming, evaluator: Evaluator, digest: str) -> IncomingScored:
+    """Evaluates the weights that the model holds, whose name is `digest`, as the command asks."""
+    if command.wants_answers:
+        responses = evaluator.answers(command.answers_s)
+        if responses is None:
+            return IncomingScored(math.nan, was_scored=False)
+        # A request for answers computes no held-out loss, so NaN stands in for it.
+        return IncomingScored(
+            math.nan,
+            was_scored=True,
+            answers=json.dumps(responses.answers),
+            examples=json.dumps(responses.general_losses),
+        )
+    score = evaluator.score(command.sample_share, digest)
+    if score is None:
+        return IncomingScored(math.nan, was_scored=False)
+    return IncomingScored(
+        score.nats_per_token,
+        was_scored=True,
+        accuracy=score.accuracy,
+        num_examples=score.num_examples,
+        examples=json.dumps(score.reported_examples()),
+        has_reused=score.has_reused,
+    )
 
 
 def configure(trainer: "LocalModel", settings: LearnerSettings) -> None:

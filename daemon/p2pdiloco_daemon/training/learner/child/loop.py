@@ -8,7 +8,6 @@ The loop waits only while the daemon holds it back, a fragment is missing, or it
 The last happens only in an RL run, whose episodes come from the daemon.
 """
 
-import json
 import math
 import time
 from collections.abc import Callable
@@ -28,7 +27,7 @@ from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.child.feed import Feed
 from p2pdiloco_daemon.training.learner.child.fragment_server import FragmentServer
-from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer
+from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, reply_to
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
 from p2pdiloco_daemon.training.learner.child.stopwatch import Clock, Stopwatch
 
@@ -210,34 +209,12 @@ class LearnerProcess:
 
     def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:
         """Evaluates the weights in `incoming` by swapping them in, which needs no second model."""
-        responses = None
-        score = None
         digest = self._server.incoming_digest()
         self._server.swap_with_incoming()
-        if command.wants_answers:
-            responses = self._evaluator.answers(command.answers_s)
-        else:
-            score = self._evaluator.score(command.sample_share, digest)
+        reply = reply_to(command, self._evaluator, digest)
         self._server.swap_with_incoming()
         self._control.counts = (0, 0)
-        if responses is not None:
-            # A request for answers computes no held-out loss, so NaN stands in for it.
-            return messages.IncomingScored(
-                math.nan,
-                was_scored=True,
-                answers=json.dumps(responses.answers),
-                examples=json.dumps(responses.general_losses),
-            )
-        if score is None:
-            return messages.IncomingScored(math.nan, was_scored=False)
-        return messages.IncomingScored(
-            score.nats_per_token,
-            was_scored=True,
-            accuracy=score.accuracy,
-            num_examples=score.num_examples,
-            examples=json.dumps(score.reported_examples()),
-            has_reused=score.has_reused,
-        )
+        return reply
 
     def _step(self) -> None:
         if not self._has_stepped:  # the first period begins with the first step

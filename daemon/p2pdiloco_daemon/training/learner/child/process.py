@@ -171,10 +171,10 @@ def _as_memory_error() -> Iterator[None]:
 @_as_memory_error()
 def _run_alone(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
     with heartbeats(control.beat):
-        spec, task = _open(start)
+        spec, task = open_run(start)
         choice = choose_fit(spec, start, *_shared_tokens(task))
         fit = choice.fit
-        with _counting_load(control):
+        with counting_load(control):
             model = task.fitted_model(fit, start.device)
         if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
             # This is raised now, before an evaluation can report NaN.
@@ -189,7 +189,7 @@ def _run_alone(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
 
 
 @contextmanager
-def _counting_load(control: LearnerSocket) -> Iterator[None]:
+def counting_load(control: LearnerSocket) -> Iterator[None]:
     """Has the heartbeats carry the count of the tensors that are loaded during the block."""
 
     def note(num_loaded: int, num_tensors: int) -> None:
@@ -235,11 +235,11 @@ def _run_group(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
 
     def join(rank: int) -> tuple[_Rank, Group]:
         own = replace(start, device=devices[rank])
-        spec, task = _open(own)
+        spec, task = open_run(own)
         join_group(rank, len(devices), own.device, store_fd)
         choice = choose_fit(spec, own, *_shared_tokens(task))
         fit = choice.fit
-        with nullcontext() if rank else _counting_load(control):
+        with nullcontext() if rank else counting_load(control):
             trainer = build_trainer(task, own.node_key, own.device, fit, own.is_sharded)
         local = _prepare(replace(own, worker="") if rank else own, spec, task, trainer, choice)
         if rank:  # Sharded ranks evaluate together, so all must know the same examples.
@@ -269,7 +269,7 @@ def _run_group(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
         )
 
 
-def _open(start: Start) -> tuple[RunSpec, Task]:
+def open_run(start: Start) -> tuple[RunSpec, Task]:
     """Sets up this process for its device, and returns the run's spec and task."""
     keep_kernels_in(Path(start.directory))  # bitsandbytes also compiles kernels
     quiet_libraries()

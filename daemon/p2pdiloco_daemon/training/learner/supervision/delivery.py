@@ -124,6 +124,12 @@ class Transfers:
         if not request.answer.cancelled():
             request.answer.set_result(scored)
 
+    def finish_evaluation(self, child: Connection[Command], scored: IncomingScored) -> None:
+        """Answers the oldest requested evaluation, and frees the `incoming` vectors."""
+        self.answer(scored)
+        for p in range(len(self._memory.incoming)):
+            self.was_read(child, p)
+
     def clear(self) -> None:
         """Drops all queued transfers, and answers the requested evaluations with None."""
         self.pending.clear()

@@ -65,7 +65,7 @@ STOP_ASKED_S = 3.5
 """The time that a stopping learner gets for its current step and checkpoint, before SIGTERM."""
 
 FAILING_HANGS = 2
-"""A learner counts as failing after this many hangs since its last evaluation, and a bootstrap peer
+"""A learner counts as failing after this many hangs since its last evaluation, and the owner's node
 then stops waiting for it."""
 FAILING_DEATHS = 6
 """A learner also counts as failing after this many deaths since its last evaluation. A few deaths
@@ -529,11 +529,10 @@ class Learner(Supervisor[Command, Message]):
 
     def _finish_evaluation(self, child: Connection[Command], reply: IncomingScored) -> None:
         """Answers the oldest requested evaluation, and frees the `incoming` vectors."""
-        self._charge(self._transfers.to_evaluate[0].command, reply)
-        self.evaluations.counts = (0, 0)
-        self._transfers.answer(replace(reply, precision=self._evaluation_precision))
-        for p in range(len(self.sizes)):
-            self._transfers.was_read(child, p)
+        self.evaluations.charge(self._transfers.to_evaluate[0].command, reply)
+        self._transfers.finish_evaluation(
+            child, replace(reply, precision=self._evaluation_precision)
+        )
         self._note(reply)
         self._on_event(reply)
 
@@ -541,13 +540,6 @@ class Learner(Supervisor[Command, Message]):
         is_due = self.evaluations.take(message, asyncio.get_running_loop().time())
         if is_due:
             self.evaluate()
-
-    def _charge(self, command: ScoreIncoming, reply: IncomingScored) -> None:
-        """Charges the time of a requested evaluation to the budget for evaluations."""
-        is_timed = reply.times_its_sample and not command.wants_answers
-        if self.evaluations.has_stepped:  # time before the first step is not charged
-            sample_share = command.sample_share if is_timed else None
-            self.evaluations.account.charge(reply.seconds, sample_share)
 
     def _note(self, message: Message) -> None:
         """Updates the learner's health, and the precision in which it evaluates.

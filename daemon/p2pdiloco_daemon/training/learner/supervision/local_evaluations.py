@@ -36,7 +36,7 @@ class LocalEvaluations:
         self._last_point_at = math.inf
 
     @property
-    def has_stepped(self) -> bool:
+    def _has_stepped(self) -> bool:
         return math.isfinite(self._last_point_at)
 
     def take(self, message: messages.Message, now: float) -> bool:
@@ -50,18 +50,30 @@ class LocalEvaluations:
                 self._num_steps += message.steps
                 self._last_point_at = min(self._last_point_at, now - message.step_s)
                 return self._decide(now, lacks_base=False)
-            case messages.SampleCounted():
-                self.account.sample_tokens = message.num_tokens
-                self.held_out = HeldOutSize(*message.held_out)
-                self.is_counted = True
-            case messages.Alive(activity=Activity.SCORING.name):
-                self.counts = (message.num_done, message.num_total)
+            case messages.SampleCounted() | messages.Alive():
+                self.note_progress(message)
             case messages.Evaluated():
                 self.counts = (0, 0)
                 self.account.charge(message.seconds, STANDARD_SAMPLE)
                 self.num_points += 1
                 self._begin_period(now)
         return False
+
+    def note_progress(self, message: messages.SampleCounted | messages.Alive) -> None:
+        """Notes the size of the held-out data, or how far an evaluation has come."""
+        match message:
+            case messages.SampleCounted():
+                self.account.sample_tokens = message.num_tokens
+                self.held_out = HeldOutSize(*message.held_out)
+                self.is_counted = True
+            case messages.Alive(activity=Activity.SCORING.name):
+                self.counts = (message.num_done, message.num_total)
+
+    def charge(self, command: messages.ScoreIncoming, reply: messages.IncomingScored) -> None:
+        """Charges the time of a requested evaluation, which has ended, to the budget."""
+        is_timed = reply.times_its_sample and not command.wants_answers
+        self.account.charge(reply.seconds, command.sample_share if is_timed else None)
+        self.counts = (0, 0)
 
     def _decide(self, now: float, lacks_base: bool) -> bool:
         """Returns whether an evaluation should start now, and if so, begins a new period."""
@@ -78,5 +90,5 @@ class LocalEvaluations:
 
     def _begin_period(self, now: float) -> None:
         self._num_steps = 0
-        if self.has_stepped:  # periods start only with the first step
+        if self._has_stepped:  # periods start only with the first step
             self._last_point_at = now

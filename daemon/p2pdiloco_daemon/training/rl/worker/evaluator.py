@@ -1,7 +1,4 @@
-"""Lets the bootstrap peer on this machine evaluate an RL run's models with this node's worker.
-
-`learner.supervision.lending` receives its requests. In other runs, the learner answers them.
-"""
+"""Evaluates an RL run's models for the owner's node, with its rollout worker."""
 
 from collections.abc import Sequence
 
@@ -15,10 +12,9 @@ from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent, Rollouts
 
 
 class WorkerEvaluator:
-    """Stands in for the learner as the `Evaluator` of a `Lender`, and charges its account."""
+    """Stands in for the learner as a `LoadedModel`, and charges its account."""
 
     def __init__(self, learner: Learner, rollouts: Rollouts) -> None:
-        self.sizes = learner.sizes
         self.evaluations = learner.evaluations
         self._learner = learner
         self._rollouts = rollouts
@@ -51,7 +47,7 @@ class WorkerEvaluator:
         finally:
             self.evaluations.counts = (0, 0)
         has_reused = not evaluated.seconds
-        if self.evaluations.has_stepped and not has_reused:  # Time before the first step is free.
+        if not has_reused:
             self.evaluations.account.charge(evaluated.seconds, STANDARD_SAMPLE)
         return IncomingScored(
             -evaluated.reward,

@@ -131,7 +131,7 @@ def ended(**changes: object) -> Conclusion:
     conclusion = Conclusion.__new__(Conclusion)
     conclusion._shell = Stub(node=Stub(is_finished=facts.is_finished, read=read))
     conclusion._is_evaluated_here = True
-    conclusion.results = None
+    conclusion.results = conclusion.own_result = None
     conclusion.is_exported = facts.is_exported
     conclusion._evaluator = Stub(is_up_to_date=facts.is_evaluated)
     conclusion._evaluations = facts

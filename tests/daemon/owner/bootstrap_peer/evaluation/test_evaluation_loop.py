@@ -27,15 +27,19 @@ from p2pdiloco.planning.evaluation import (
     TimeAccount,
 )
 from p2pdiloco.protocol.state import Condition
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
-    EvaluationHangs,
-    EvaluationOptions,
-    Findings,
-    GaveWay,
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import EvaluationLoop
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (
     NotEnoughMemory,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import (
+    EvaluationOptions,
+    Findings,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
+    EvaluationHangs,
+    GaveWay,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
@@ -51,8 +55,7 @@ STANDARD_SAMPLE_S = 13.0
 """About what SmolLM2-135M takes on one core."""
 PART_BIAS = 0.5
 """A part of the sample has a higher loss, so that a comparison across samples would show."""
-URGENT_S = 10.0
-BACKGROUND_S = 100.0
+CHECK_S = 10.0
 MODEL = [np.ones(1, np.float32)]
 
 
@@ -61,7 +64,7 @@ class TrainingRun(Run):
 
     def __init__(self, directory: Path, curves: CurveWriter) -> None:
         super().__init__(directory, curves)
-        self.uses_child = False
+        self.has_learner = True
         self.standard_sample_s = STANDARD_SAMPLE_S
         self.misjudged_by = 1.0
         """The time that the steps predict for an evaluation, over its true time."""
@@ -104,13 +107,10 @@ class TrainingRun(Run):
         self.members = [(None, SimpleNamespace(step_s=STEP_S, tokens_per_s=speed))]
         self.merge(loss)
 
-    async def learner_costs(self) -> Costs:
-        return self.account.costs(asyncio.get_running_loop().time())
-
     async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         self.asked.append(wanted)
         if self.node.condition is Condition.FOLLOWING:
-            self.costs_before.append(await self.learner_costs())
+            self.costs_before.append(self.costs())
         wants_loss = anchors and wanted.loss
         return Findings(
             merged=await self._evaluate_loss(float(anchors[0][0]), wanted) if wants_loss else None,
@@ -124,7 +124,7 @@ class TrainingRun(Run):
         async with self._learner:
             await asyncio.sleep(seconds)
         self.account.charge(seconds, wanted.sample_share)
-        self.base_at = self.base_at or (await self.learner_costs()).elapsed_s
+        self.base_at = self.base_at or self.costs().elapsed_s
         return HeldOutScore(loss if wanted.sample_share == 1 else self.loss_on_part(loss))
 
 
@@ -440,22 +440,21 @@ def test_the_bar_the_page_and_the_summary_end_with_the_same_figures(chats: LongC
 
 
 @pytest.mark.parametrize("leaves_after_s", [0, 1.5], ids=["before the result", "during it"])
-def test_a_slow_child_does_not_inherit_the_sample_of_a_fast_learner(
+def test_a_slow_process_does_not_inherit_the_sample_of_a_fast_learner(
     chats: LongChats, leaves_after_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
-        used_child = chats.uses_child
+        had_learner = chats.has_learner
         await asyncio.sleep(3)
-        if chats.uses_child != used_child:
+        if chats.has_learner != had_learner:
             raise GaveWay("the learner has left")
         chats.standard_sample_s = 100.0
-        findings = await LongChats.evaluate(chats, anchors, wanted._replace(is_final=True))
-        chats.child_sample_s = chats.standard_sample_s
-        return findings
+        return await LongChats.evaluate(chats, anchors, wanted._replace(is_final=True))
 
     async def leave(*_: object) -> None:
         await asyncio.sleep(leaves_after_s)
-        chats.uses_child = True
+        chats.has_learner = False
+        chats.account = TimeAccount()
         await asyncio.sleep(3 * RESULT_S_MAX)
 
     chats.standard_sample_s = 0.01
@@ -475,6 +474,7 @@ def test_the_wait_for_friends_evaluates_the_base_by_one_standard_sample_at_a_tim
     chats.progress.end_tokens = 10**6
     chats.members = [(None, SimpleNamespace(step_s=0, is_loaded=True, tokens_per_s=0))]
     chats.standard_sample_s = 0.1  # This learner remembers nothing, so it has to be quick.
+    chats.account.charge = lambda *_: None  # That speed must not replace the forecast.
     status = chats.play(lambda *_: asyncio.sleep(200)).status()
     assert (status.base_loss, status.curve_num_examples) == (BASE_LOSS, on_curve)
     counts = [chats.SIZE.count(each.sample_share) for each in chats.asked]
@@ -503,25 +503,26 @@ def test_a_learner_that_waits_for_the_end_prepares_the_answers_and_the_base(
     run: TrainingRun,
 ) -> None:
     run.progress.is_drained = True
+    run.node.condition = Condition.FINISHING
     run.play(lambda *_: asyncio.sleep(60))
     assert [(each.answers, each.base) for each in run.asked] == [(True, False), (True, True)]
 
 
-def test_a_child_chooses_the_curves_sample_once_it_knows_its_speed(chats: LongChats) -> None:
-    chats.uses_child = True
-    chats.child_sample_s = 0.0
+def test_without_a_learner_the_curves_sample_is_chosen_once_the_speed_is_known(
+    chats: LongChats,
+) -> None:
+    chats.has_learner = False
 
     async def scene(*_: object) -> None:
         for loss in falling(100):
             await chats._step(loss)
-            chats.child_sample_s = chats.standard_sample_s * bool(chats.asked)
 
     assert chats.play(scene).status().curve_num_examples == 8
     assert chats.asked[0].sample_share == 1
 
 
 class Children(Run):
-    """Takes ten times as long at low priority, and counts those that run."""
+    """Counts the evaluations that run."""
 
     num_running = 0
     error: Exception | None = None
@@ -530,7 +531,7 @@ class Children(Run):
         self.num_running += 1
         try:
             assert self.num_running == 1
-            await asyncio.sleep(URGENT_S if wanted.is_urgent else BACKGROUND_S)
+            await asyncio.sleep(CHECK_S)
             if self.error:
                 raise self.error
             return Findings(
@@ -548,7 +549,7 @@ def children(run: TrainingRun) -> Children:
 
 
 @pytest.mark.parametrize("delay_s", [0.0, 2.5, 99.5])
-def test_checks_go_first_and_the_score_that_gave_way_still_ends(
+def test_a_check_waits_only_for_the_evaluation_under_way(
     children: Children, delay_s: float
 ) -> None:
     async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
@@ -556,7 +557,7 @@ def test_checks_go_first_and_the_score_that_gave_way_still_ends(
         await asyncio.sleep(delay_s)
         asked_at = now()
         assert await loop.check(MODEL) == HeldOutScore(1.0)
-        assert now() - asked_at == pytest.approx(URGENT_S)
+        assert now() - asked_at <= 2 * CHECK_S
         for _ in range(2):
             await asyncio.sleep(5)
             await loop.check(MODEL)
@@ -605,23 +606,23 @@ def test_a_loop_that_is_cancelled_leaves_no_child(children: Children) -> None:
 
 
 @pytest.mark.parametrize("waits_for", ["the start", "the end", "nothing"])
-@pytest.mark.parametrize("uses_child", [False, True])
-def test_only_an_idle_learner_prepares_the_result_and_only_until_that_fails(
-    run: TrainingRun, waits_for: str, uses_child: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_learner", [False, True])
+def test_only_an_idle_process_prepares_the_result_and_only_until_that_fails(
+    run: TrainingRun, waits_for: str, has_learner: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(_anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         run.asked.append(wanted)
         raise UserError("no memory")
 
     monkeypatch.setattr(run, "evaluate", fail)
-    run.uses_child = uses_child
+    run.has_learner = has_learner
     run.progress.awaits_start = waits_for == "the start"
     run.progress.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
     answers = EvaluationOptions(answers=True, sample_share=0, answers_s=ANSWERS_S_MIN)
     score = EvaluationOptions(base=True)
     expected = {"the start": [score], "the end": [answers], "nothing": []}[waits_for]
-    assert run.asked == ([] if uses_child else expected)
+    assert run.asked == (expected if has_learner or waits_for == "the end" else [])
     assert evaluator.status().comparison_problem is None
 
 
@@ -647,7 +648,7 @@ def test_a_preparation_that_has_not_succeeded_saves_the_result_no_time(
     run.play(scene)
 
 
-@pytest.mark.parametrize("skip_after_s", [0.0, URGENT_S / 2])
+@pytest.mark.parametrize("skip_after_s", [0.0, CHECK_S / 2])
 @pytest.mark.parametrize("is_paused", [False, True])
 def test_a_skip_spares_a_check_unless_the_machine_is_paused(
     children: Children, skip_after_s: float, is_paused: bool
@@ -655,7 +656,7 @@ def test_a_skip_spares_a_check_unless_the_machine_is_paused(
     async def scene(_: Evaluator, loop: EvaluationLoop) -> None:
         clock = asyncio.get_running_loop()
         clock.call_later(skip_after_s, loop.skipping.set)
-        async with asyncio.timeout(URGENT_S + 1):
+        async with asyncio.timeout(CHECK_S + 1):
             assert await loop.check(MODEL) == (None if is_paused else HeldOutScore(1.0))
 
     children.is_paused = is_paused

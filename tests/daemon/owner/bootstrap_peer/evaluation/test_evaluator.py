@@ -32,13 +32,15 @@ from p2pdiloco.planning.evaluation import (
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.suspicion import Accusation
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_child import (
-    EvaluationOptions,
-    Findings,
-    GaveWay,
-)
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import (
+    EvaluationOptions,
+    Findings,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
+    GaveWay,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.files import scores
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, curves_path
@@ -87,13 +89,11 @@ class Run:
         self.average: Any = None
         self.disk = InlineDisk()
         self.num_scores = 0
-        self.finishes_meanwhile = False
         self.members: list[tuple[None, SimpleNamespace]] = []
         self.num_base_scores = 0
-        self.uses_child = True
+        self.has_learner = False
         self.is_paused = False
         self.held_out = UNKNOWN_SIZE
-        self.child_sample_s = 0.0
         self.forecast: EvaluationForecast | None = None
         self.time_left_s: Callable[[], float] = lambda: math.inf
         self.work: Work | None = None
@@ -129,6 +129,9 @@ class Run:
         )
 
         async def main() -> None:
+            if not self.has_learner:
+                self.account = TimeAccount()
+                self.account.begin(asyncio.get_running_loop().time())
             async with asyncio.TaskGroup() as tasks:
                 loop = EvaluationLoop(
                     self.node, evaluator, self, self.forecast, self.time_left_s, self.work
@@ -143,10 +146,16 @@ class Run:
     def lend_learner(self) -> None:
         """Scores go to a learner that trains, and that foresees their time."""
         self.members = [(None, SimpleNamespace(step_s=1, tokens_per_s=50))]
-        self.uses_child = False
+        self.has_learner = True
         self.account.sample_tokens = round(2 * SCORE_S)
 
-    async def learner_costs(self) -> Costs | None:
+    def loading_s(self, _forecast_s: float) -> float:
+        return 0.0
+
+    async def check(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
+        return (await self.evaluate(anchors, EvaluationOptions())).merged
+
+    def costs(self) -> Costs | None:
         now = asyncio.get_running_loop().time()
         return None if self.is_learner_starting else self.account.costs(now)
 
@@ -156,9 +165,6 @@ class Run:
     async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         self.num_scores += 1
         self.num_base_scores += wanted.base
-        if self.finishes_meanwhile and not wanted.is_urgent:
-            self.merge(2)
-            self.node.condition = Condition.FINISHED
         await asyncio.sleep(SCORE_S)
         for _ in range(bool(anchors) + wanted.base):
             self.account.charge(SCORE_S, sample_share=1.0)
@@ -196,9 +202,9 @@ def test_nothing_is_scored_before_a_merge_or_in_the_first_minute(run: Run) -> No
     assert run.num_scores == 0
 
 
-def test_a_child_keeps_to_the_budget_and_pays_for_each_score_afterwards(run: Run) -> None:
+def test_a_process_keeps_to_the_budget_and_pays_for_each_score_afterwards(run: Run) -> None:
     run.follow([3] * 210, every_s=10)
-    assert run.num_scores == 1 + TIME_SHARE * 2100 // SCORE_S
+    assert run.num_scores + run.num_base_scores == 1 + TIME_SHARE * 2100 // SCORE_S
 
 
 def test_the_final_model_is_scored_at_once_and_only_once(run: Run) -> None:
@@ -216,11 +222,6 @@ def test_a_best_model_waits_for_the_budget_or_the_end(
     run.node.condition = Condition.FINISHED
     run.follow([None], every_s=2)
     assert read_best(run.directory, [1])[0].loss == 2 and not run.disk.deferred_writes
-
-
-def test_the_final_model_does_not_wait_for_an_earlier_one(run: Run) -> None:
-    run.finishes_meanwhile = True
-    assert run.follow([3]).status().curve == ((0, BASE_LOSS), (200, 2))
 
 
 def test_the_best_model_and_the_curve_outlive_worse_models_and_restarts(run: Run) -> None:
@@ -415,22 +416,6 @@ def test_nothing_is_scored_while_the_owners_learner_starts(run: Run) -> None:
     assert not run.follow([3]).problem and run.num_scores == 0
 
 
-def test_a_learner_that_starts_does_not_pay_for_the_scores_of_the_child(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def learner_costs() -> Costs:
-        return Costs(elapsed_s=1000, spent_s=0, standard_sample_s=SCORE_S)
-
-    def merge(loss: float) -> None:
-        run.uses_child = loss == 4
-        Run.merge(run, loss)
-
-    monkeypatch.setitem(globals(), "SCORE_S", 20.0)
-    monkeypatch.setattr(run, "merge", merge)
-    monkeypatch.setattr(run, "learner_costs", learner_costs)
-    assert run.follow([4, 2], every_s=POINT_PERIOD_S + 30).status().loss == 2
-
-
 def test_a_diverged_model_is_not_compared(run: Run) -> None:
     run.follow([3])
     run.node.condition = Condition.FINISHED
@@ -567,7 +552,7 @@ def test_a_skip_ends_the_result_after_any_check_and_says_so(run: Run, is_paused:
     run.follow([4])
     run.merge(3)
     run.node.condition = Condition.FINISHED
-    run.uses_child = False
+    run.has_learner = True
     run.is_learner_starting = run.is_paused = is_paused
     status = run.play(scene).status()
     assert status.problem.startswith("the evaluation was cut short; the model at 50% of the run")
@@ -587,6 +572,9 @@ def test_a_restart_keeps_the_results_sample_although_saved_examples_tell_no_spee
     run.merge(3)
     run.node.condition = Condition.FINISHED
     run.held_out = HeldOutSize(num_standard=1, num_examples=100)
-    for run.child_sample_s in (1.0, 0.0):
-        run.play(scene)
+    run.has_learner = True
+    run.account.charge(1.0, sample_share=1.0)
+    run.play(scene)
+    run.account = TimeAccount()
+    run.play(scene)
     assert shares == [100, 100]

@@ -78,9 +78,7 @@ class Checks:
             self._shell.post(events.ModelEvaluated(None, digests))
             return
         loss = score.loss if math.isfinite(score.loss) else math.inf
-        evaluated = events.ModelEvaluated(
-            loss, digests, precision=score.precision, interval_s=self._shell.check_interval_s()
-        )
+        evaluated = events.ModelEvaluated(loss, digests, precision=score.precision)
         self._shell.post(evaluated)
 
     async def _model(self) -> Checkpoint:
