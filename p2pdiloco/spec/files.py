@@ -14,13 +14,13 @@ verified. With `data.source = "own"`, `data/` holds the member's own shards, whi
 not list and the node never serves.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from hashlib import blake2b, sha256
 from pathlib import Path
 
 from p2pdiloco.protocol.deck import Deck
-from p2pdiloco.spec.genesis import CODE_FILE, RunFile
+from p2pdiloco.spec.genesis import CODE_FILE, BaseFiles, RunFile
 from p2pdiloco.spec.run import RunSpec
 
 SHARDS_AHEAD = 2
@@ -85,6 +85,12 @@ class RunFiles:
         """Returns the path of the file's first bytes, while it is downloaded."""
         return self.root / "partial" / file.sha256
 
+    def lacking_bytes(self, files: Iterable[RunFile]) -> int:
+        """Returns how many bytes of these files are not on disk yet. Raises OSError."""
+        missing = [file for file in files if not (self.root / file.name).exists()]
+        begun = [path for path in map(self.partial, missing) if path.exists()]
+        return sum(file.num_bytes for file in missing) - sum(path.stat().st_size for path in begun)
+
     def localized(self, spec: RunSpec) -> RunSpec:
         """Returns the spec with `data.tokenizer` naming this peer's copy, if the run has one.
 
@@ -104,6 +110,12 @@ def listed(spec: RunSpec, prefix: str = "") -> list[RunFile]:
     files = spec.manifest.files if spec.manifest else ()
     matching = [file for file in files if file.name.startswith(prefix)]
     return sorted(matching, key=lambda file: file.name)
+
+
+def base_files(spec: RunSpec) -> BaseFiles:
+    """Returns the files of the run's frozen base. A run without an adapter has none."""
+    hub = spec.manifest.hub if spec.manifest else None
+    return BaseFiles(files=tuple(listed(spec, "base/")), hub=hub)
 
 
 def row_files(spec: RunSpec) -> list[RunFile]:

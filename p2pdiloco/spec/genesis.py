@@ -51,6 +51,13 @@ class HubSource(Section):
     revision: str = Field(pattern=r"^[\w.-]{1,96}$")
 
 
+class BaseFiles(Section):
+    """The files of the frozen base under an adapter, and where the hub has them, if it does."""
+
+    files: tuple[RunFile, ...] = ()
+    hub: HubSource | None = None
+
+
 class HubWeights(Section):
     """The checkpoint on the hub from which a run without an adapter took its initial weights.
 
@@ -184,7 +191,7 @@ class GenesisSpec(Section):
     """The earlier run's model that these weights are, or None if the training begins with them."""
     membership_id: str | None = Field(default=None, pattern=r"^[0-9a-f]{32}$")
     """The membership whose invites, certificates and revocations hold in this run. Without one, the
-    run founds a membership, whose id is the run's."""
+    membership has the run's id."""
     generation: int = Field(default=0, ge=0, lt=2**31)
     """The number of the membership's earlier runs."""
 
@@ -204,7 +211,7 @@ class GenesisSpec(Section):
         return self
 
     @model_validator(mode="after")
-    def _founder_comes_first(self) -> Self:
-        if (self.membership_id is None) != (self.generation == 0):
-            raise ValueError("a run names a membership_id exactly if its generation is above 0")
+    def _successor_names_membership(self) -> Self:
+        if self.generation and self.membership_id is None:
+            raise ValueError("a run whose generation is above 0 must name a membership_id")
         return self

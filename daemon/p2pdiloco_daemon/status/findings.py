@@ -40,6 +40,8 @@ class Cause(Enum):
     LOSS_JUMPED = "loss_jumped", "Loss has jumped", "bad", None
     WORK_REFUSED = "work_refused", "Unwitnessed work refused", "warn", None
     STARTING = "starting", "Starting", "busy", NodeState.STARTING
+    AWAITING_RUN = "awaiting_run", "Waiting for the run", "busy", NodeState.STARTING
+    OWNER_STOPPED = "owner_stopped", "Waiting for the owner", "warn", NodeState.STARTING
     NEEDS_CONSENT = "needs_consent", "Waiting for you", "warn", NodeState.STARTING
     FETCHING_FILES = "fetching_files", "Fetching", "busy", NodeState.FETCHING
     FETCHING_BASE = "fetching_base", "Fetching", "busy", NodeState.FETCHING

@@ -83,7 +83,13 @@ def test_a_download_is_reported_every_ten_seconds() -> None:
 def test_every_state_after_the_start_has_a_stage_of_its_own() -> None:
     stages = {each: report_of([each], ProvisionReport()).stage for each in Cause if each.state}
     starting = {each for each in stages if stages[each] is MemberStage.STARTING}
-    assert starting == {Cause.STARTING, Cause.RUN_NOT_FOUND, Cause.NEEDS_CONSENT}
+    assert starting == {
+        Cause.STARTING,
+        Cause.RUN_NOT_FOUND,
+        Cause.AWAITING_RUN,
+        Cause.OWNER_STOPPED,
+        Cause.NEEDS_CONSENT,
+    }
 
 
 def test_a_report_has_none_of_the_members_text() -> None:

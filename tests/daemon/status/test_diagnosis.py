@@ -39,6 +39,8 @@ PHASES: dict[str, dict[str, Any]] = {
     "files": {"stage": (Cause.FETCHING_FILES, "Fetching the files.")},
     "base": {"stage": (Cause.FETCHING_BASE, "Fetching the base model.")},
     "data": {"stage": (Cause.PREPARING_DATA, "Preparing data.")},
+    "checking": {"stage": (Cause.AWAITING_RUN, "The owner checks.")},
+    "failed": {"stage": (Cause.OWNER_STOPPED, "The check has failed.")},
     "consent": {"stage": (Cause.NEEDS_CONSENT, "Answer the question.")},
     "state": {"condition": Condition.FETCHING, "num_fragments": 3, "num_fragments_held": 1},
     "swarm": {"condition": Condition.TRAINING, **AMONG_OTHERS},
@@ -104,6 +106,8 @@ start no_spec              | starting  | run_not_found                 | Ab12 do
 start no_spec offline      | starting  | run_not_found                 | Cannot reach bootstrap
 start no_spec refused      | starting  | refused                       | its invite has expired
 start paused               | paused    | paused                        | Paused until 18:00.
+checking                   | starting  | awaiting_run                  | The owner checks.
+failed                     | starting  | owner_stopped                 | The check has failed.
 consent                    | starting  | needs_consent                 | Answer the question.
 files                      | fetching  | fetching_files                | Fetching the files.
 files refused no_file      | fetching  | refused fetching_files        | refuse this node

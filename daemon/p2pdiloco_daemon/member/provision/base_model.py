@@ -7,8 +7,8 @@ from rich.filesize import decimal
 
 from p2pdiloco.display import rough_duration
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import RunFile, RunSpec
-from p2pdiloco.spec.files import listed
+from p2pdiloco.spec import RunFile
+from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
 from p2pdiloco_daemon.member.provision.hub_files import HubFetcher, is_weights, matching, name_of
 from p2pdiloco_daemon.member.provision.peers import RELAYED_BASE_BYTES_MAX, PeerFetcher
@@ -29,16 +29,14 @@ class BaseFetcher:
 
     def __init__(
         self,
-        spec: RunSpec,
+        base: BaseFiles,
         store: FileStore,
         peers: PeerFetcher,
         report: ProvisionReport,
         throttle: Throttle,
     ) -> None:
-        self._files = sorted(listed(spec, "base/"), key=lambda file: not is_weights(file))
-        assert spec.genesis
-        hub = spec.genesis.manifest.hub
-        self._hub = HubFetcher(hub, store, report, throttle) if hub else None
+        self._files = sorted(base.files, key=lambda file: not is_weights(file))
+        self._hub = HubFetcher(base.hub, store, report, throttle) if base.hub else None
         self._store = store
         self._peers = peers
         self._report = report
@@ -82,9 +80,9 @@ class BaseFetcher:
             self._report.set_base_source(source)
 
 
-def bulk_files(spec: RunSpec) -> list[RunFile]:
+def bulk_files(base: BaseFiles) -> list[RunFile]:
     """Returns the files that must not pass a free relay: the weights of a large base model."""
-    weights = list(filter(is_weights, listed(spec, "base/")))
+    weights = list(filter(is_weights, base.files))
     is_large = sum(file.num_bytes for file in weights) > RELAYED_BASE_BYTES_MAX
     return weights if is_large else []
 

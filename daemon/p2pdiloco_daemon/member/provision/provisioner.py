@@ -10,6 +10,7 @@ from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import (
     HELD_OUT_SHARD,
     RunFiles,
+    base_files,
     first_shard,
     listed,
     row_files,
@@ -63,7 +64,9 @@ class Provisioner:
         self._reads_data = not options.compute.attach
         self._is_own = self._reads_data and spec.data.source == "own"
         self.store = FileStore(self._files.root, report)
-        self._peers = PeerFetcher(exchange, donors, self.store, report, bulk_files(spec))
+        base = base_files(spec)
+        self._peers = PeerFetcher(exchange, donors, self.store, report, bulk_files(base))
+        self._base = BaseFetcher(base, self.store, self._peers, report, exchange.throttle)
         self._exchange = exchange
         self._unwanted: set[RunFile] = set()
         self.shards: ShardKeeper | None = None
@@ -94,10 +97,9 @@ class Provisioner:
             await self.store.scan(wanted)
         if self._prepare_workload:
             await self._prepare_workload(self._fetch)
-        base = BaseFetcher(spec, self.store, self._peers, self._report, self._exchange.throttle)
         if options.base:
             with stage(Cause.STARTING, f"Checking the base model in {options.base}."):
-                await self._retry(partial(base.take_from, options.base))
+                await self._retry(partial(self._base.take_from, options.base))
         await self._fetch("tokenizer/", "model/")
         if paths:
             with stage(Cause.PREPARING_DATA, "Preparing this machine's data."):
@@ -110,7 +112,7 @@ class Provisioner:
                     options.forkserver,
                 )
         with stage(Cause.FETCHING_BASE, "Fetching the base model."):
-            await self._retry(base.fetch)
+            await self._retry(self._base.fetch)
         if self.shards:
             await self._fetch(f"data/{HELD_OUT_SHARD}")
             with stage(Cause.FETCHING_FILES, FETCHING_FILES):

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -19,6 +19,7 @@ from p2pdiloco.errors import StoreError
 from p2pdiloco.spec import RunFile
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 BLOCK_BYTES = 8 << 20
@@ -46,8 +47,9 @@ class FileStore:
 
     async def scan(self, files: Iterable[RunFile]) -> None:
         """Registers those of `files` that are on disk and intact, and removes the damaged ones."""
+        unchecked = self.missing(files)
         found = await asyncio.to_thread(
-            lambda: [file for file in files if os.path.lexists(self.root / file.name)]
+            lambda: [file for file in unchecked if os.path.lexists(self.root / file.name)]
         )
         for file in found:
             if await self._matches(file, self.root / file.name):
@@ -55,6 +57,23 @@ class FileStore:
             else:
                 logger.warning("%s is damaged and will be fetched again", self.root / file.name)
                 await self.remove(file)
+
+    async def keep_only(self, files: Collection[RunFile]) -> None:
+        """Removes whatever was fetched of a base, whole or in part, and is not among `files`."""
+        for file in self._held.difference(files):
+            await self.remove(file)
+        kept = {self.root / file.name for file in files} | set(map(self.partial, files))
+        for pattern in ("base/*", "partial/*"):
+            for path in await asyncio.to_thread(list, self.root.glob(pattern)):
+                if path not in kept:
+                    await _on_disk(path, _unlink)
+
+    async def has_room_for(self, files: Iterable[RunFile], spare_bytes: int) -> bool:
+        """Returns whether the disk would still have `spare_bytes` free with these files on it."""
+        with disk_access(self.root):
+            lacking_bytes = await asyncio.to_thread(RunFiles(self.root).lacking_bytes, files)
+            free_bytes = await asyncio.to_thread(free_disk_bytes, self.root)
+        return lacking_bytes + spare_bytes <= free_bytes
 
     async def adopt(self, file: RunFile, sources: Iterable[Path]) -> bool:
         """Links or copies the first of `sources` that has the file's digest.

@@ -32,7 +32,9 @@ from p2pdiloco.models.run_model import save_untrained
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.spec import AdapterSpec, GenesisSpec, Manifest, RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco.spec.task import Builder
+from p2pdiloco_daemon.owner.preflight.base_files import name_base_on_hub, write_base
 from p2pdiloco_daemon.owner.preflight.data_writing import has_shards, write_data
 from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -86,8 +88,9 @@ def _build_language_run(
     files = RunFiles.in_directory(directory)
     inputs.workload.write_files(files)
     prepared = _prepare_model(model_kind, inputs)
+    base = write_base(inputs, files, is_kept)
     genesis = _write_initial_weights(draft, prepared.model, directory)
-    manifest, data_facts = _write_manifest_files(inputs, prepared, genesis, files, is_kept)
+    manifest, data_facts = _write_manifest_files(inputs, prepared, genesis, files, base)
     genesis = genesis.model_copy(update={"manifest": manifest})
     return Built(
         spec=completed(draft, genesis, data_facts),
@@ -104,6 +107,7 @@ def _prepare_model(model_kind: LanguageModel, inputs: Inputs) -> _PreparedModel:
     config = presets.build_config(inputs.model, draft.data.sequence_length)
     is_checkpoint_4bit = is_4bit(config)
     _check_before_download(inputs, config)
+    name_base_on_hub(inputs)
 
     with showing_load():
         model = model_kind.load(inputs)
@@ -137,7 +141,7 @@ def _write_initial_weights(draft: RunSpec, model: PreTrainedModel, directory: Pa
 
 
 def _write_manifest_files(
-    inputs: Inputs, prepared: _PreparedModel, genesis: GenesisSpec, files: RunFiles, is_kept: bool
+    inputs: Inputs, prepared: _PreparedModel, genesis: GenesisSpec, files: RunFiles, base: BaseFiles
 ) -> tuple[Manifest, DataFacts | None]:
     """Writes the files that members fetch. Returns their manifest, and the facts about the data."""
     model = prepared.model
@@ -151,7 +155,7 @@ def _write_manifest_files(
 
     # The manifest lists the files that exist by now.
     footprint = probe.measure(written_data.task, written_data.example_tokens_max)
-    manifest = finish_files(inputs, files, model, written_data.task, footprint, is_kept)
+    manifest = finish_files(inputs, files, model, written_data.task, footprint, base)
     manifest = inputs.workload.complete_manifest(manifest, model)
     return manifest, written_data.facts
 

@@ -1,5 +1,6 @@
 """Loads the model, tokenizer and data that a draft names, on the owner's machine."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -20,6 +21,7 @@ from p2pdiloco.models.checkpoint import load_config, refuse_other_formats
 from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import listed
+from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco_daemon.owner.preflight.input_record import InputRecord, save_record, with_digests
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
@@ -46,6 +48,8 @@ class Inputs:
         self._machine = machine
         self.report = DataReport()
         self.warnings: list[str] = []
+        self.on_base: Callable[[BaseFiles], None] | None = None
+        """Is told the files of the base for members who wait, as soon as they are known."""
 
     @cached_property
     def machine(self) -> OwnMachine:

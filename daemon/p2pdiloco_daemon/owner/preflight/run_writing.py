@@ -3,10 +3,9 @@
 `build.py` calls them to complete a draft with its genesis and manifest, so that it can be signed.
 
 The steps check that some device has enough memory, write the initial weights, and add what the run
-keeps of its checkpoint: the files that an export needs, and for an adapter the frozen base model.
+keeps of its checkpoint for an export.
 """
 
-import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,7 +30,7 @@ from p2pdiloco.models.memory.fit import trained_bytes_per_parameter
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, HubSource, Manifest, RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
-from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, HubWeights
+from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, BaseFiles, HubWeights
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files, write_first_states
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -90,13 +89,12 @@ def finish_files(
     model: PreTrainedModel,
     task: TaskName,
     footprint: Footprint,
-    is_kept: bool,
+    base: BaseFiles,
 ) -> Manifest:
     """Adds what the run keeps of its checkpoint to the run's files, and returns the manifest.
 
     It also writes what an export must know of the examples, such as their system message, and adds
-    warnings to `inputs`. `is_kept` says whether the run will be served from these files, and is not
-    only checked.
+    warnings to `inputs`. The `base` is among the files already.
     """
     draft = inputs.draft
     checkpoint = inputs.model.checkpoint
@@ -106,16 +104,13 @@ def finish_files(
     if examples:
         _write_conventions(inputs, examples, files, task)
         inputs.warnings += _tokenizer_warnings(inputs, examples, files, model)
-    hub = None
-    if draft.adapter:
-        hub = _write_base(str(checkpoint), files, is_kept)
-    elif checkpoint:
+    if checkpoint and not draft.adapter:
         _write_hub_weights(checkpoint, files)
     return Manifest(
         task=task,
-        files=_list_files(draft, files),
+        files=(*base.files, *_list_files(draft, files)),
         footprint=footprint,
-        hub=hub,
+        hub=base.hub,
         versions={name: version(name) for name in ("p2pdiloco", "transformers", "peft")},
     )
 
@@ -182,29 +177,6 @@ def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTr
     )
 
 
-def _write_base(checkpoint: str, files: RunFiles, is_kept: bool) -> HubSource | None:
-    """Puts the base's weights among the run's files, and returns their source on the hub, if any.
-
-    A run that is only checked uses symbolic links. Files in the hub's cache never change, so a hard
-    link will do for them. A user's own folder may change, so its files are copied.
-    """
-    folder = checkpoint_folder(checkpoint)
-    is_on_hub = not Path(checkpoint).is_dir()
-    files.base.mkdir()
-    for name in weight_files(folder):
-        source = (folder / name).resolve()
-        target = files.base / name
-        with suppress(OSError):  # links may be unsupported, or cross file systems
-            if not is_kept:
-                target.symlink_to(source)
-            elif is_on_hub:
-                target.hardlink_to(source)
-        if not target.exists():
-            shutil.copyfile(source, target)
-    # In the hub's cache, a checkpoint's folder is named after its revision.
-    return HubSource(repository=checkpoint, revision=folder.name) if is_on_hub else None
-
-
 def _write_hub_weights(checkpoint: str, files: RunFiles) -> None:
     """Records where members can download the first weights, if the checkpoint is on the hub."""
     if Path(checkpoint).is_dir():
@@ -222,8 +194,9 @@ def _write_hub_weights(checkpoint: str, files: RunFiles) -> None:
 
 
 def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
-    """Returns the manifest's entries. The owner's sample is left out if members bring own data."""
+    """Lists the files beside the base. The owner's sample is left out if members bring own data."""
     paths = [path for path in sorted(files.root.rglob("*")) if path.is_file()]
+    paths = [path for path in paths if files.base not in path.parents]
     if draft.data.source == "own":
         record = files.root / OWN_CONVENTIONS_FILE
         paths = [path for path in paths if path.parent != files.data and path != record]

@@ -14,6 +14,7 @@ from p2pdiloco.models.images import vision
 from p2pdiloco.models.images.image_processing import ImageProcessing
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.owner.preflight.base_files import write_base
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.report import DataFacts, ImageFacts
 from p2pdiloco_daemon.owner.preflight.run_writing import (
@@ -45,7 +46,8 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     vision.save_untrained_classifier(model, draft, files)
     processing.save(files.model)
     footprint = probes.measure_image_footprint(model, processing.size)
-    manifest = finish_files(inputs, files, model, draft.task_name, footprint, is_kept)
+    base = write_base(inputs, files, is_kept)
+    manifest = finish_files(inputs, files, model, draft.task_name, footprint, base)
     data = _data_facts(inputs, written)
     images = ImageFacts(
         classes=written.counts,

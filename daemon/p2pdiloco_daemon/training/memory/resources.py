@@ -317,8 +317,7 @@ def _require_disk(spec: RunSpec, directory: Path) -> str | None:
     with disk_access(directory):
         if any(directory.glob("fragments/*/*.snapshot")):
             return None
-        root = RunFiles.in_directory(directory).root
-        lacking = sum(f.num_bytes for f in first_files(spec) if not (root / f.name).exists())
+        lacking = RunFiles.in_directory(directory).lacking_bytes(first_files(spec))
         free = free_disk_bytes(directory)
     advice = f"{advice_for_space()} or choose another --dir"
     return _require(f"disk space in {directory}", disk_bytes(spec) + lacking, free, advice, "disk")

@@ -20,7 +20,7 @@ from yarl import URL
 from p2pdiloco import spec as specs
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import Preferences
-from p2pdiloco.spec.files import RunFiles, first_shard, listed, shard_name, shards_in
+from p2pdiloco.spec.files import RunFiles, base_files, first_shard, listed, shard_name, shards_in
 from p2pdiloco_bootstrap.http import download
 from p2pdiloco_bootstrap.http.peer_api import add_files
 from p2pdiloco_bootstrap.libp2p.transport.serving import (
@@ -202,7 +202,8 @@ def test_the_relays_budget_covers_all_files_of_a_base_together(
     )
     manifest = SPEC.manifest.model_copy(update={"files": files})
     genesis = SPEC.genesis.model_copy(update={"manifest": manifest})
-    assert len(base_model.bulk_files(SPEC.model_copy(update={"genesis": genesis}))) == num_bulk
+    base = base_files(SPEC.model_copy(update={"genesis": genesis}))
+    assert len(base_model.bulk_files(base)) == num_bulk
 
 
 def test_enough_members_spare_the_bootstrap_peer(swarm: Swarm) -> None:
