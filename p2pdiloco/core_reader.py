@@ -7,7 +7,7 @@ method returns a view of `views.py` or a plain value. Only `members`, `peers`, `
 `count_training`, `activity`, `pause_allowance` and `next_roster` take longer in a larger swarm.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from types import MappingProxyType
 
 from p2pdiloco import views
@@ -286,13 +286,6 @@ class CoreReader:
         """Returns whether the peer is a live member, or this node."""
         return self._state.is_alive(peer)
 
-    def is_separate_observer(self, peer: PeerId) -> bool:
-        """Returns whether the peer does not train, and has no training member on its machine."""
-        return self._state.is_separate_observer(peer)
-
-    def is_beside_bootstrap_peer(self) -> bool:
-        return self._state.is_beside_bootstrap_peer
-
     def credential_of(self, peer: PeerId) -> Credential | None:
         return self._state.credential_of(peer)
 
@@ -322,7 +315,6 @@ class CoreReader:
             is_loading=member.alive(state.now) and bool(heartbeat and heartbeat.is_loading),
             is_owner=heartbeat.is_owner if heartbeat else serves_genesis,
             has_learner=heartbeat.has_learner if heartbeat else not serves_genesis,
-            is_on_this_machine=state.shares_machine(heartbeat),
             is_flagged=member.peer in state.faulty,
             is_trusted=state.cooled_down(member.peer),
             uplink_mb_s=member.uplink_mb_s,
@@ -359,6 +351,3 @@ class CoreReader:
     def missing_partner_names(self) -> list[str]:
         partners = self._ending.partners
         return partners.names(partners.missing)
-
-    def count_partner_machines(self, peers: Iterable[PeerId]) -> int:
-        return self._ending.partners.count_machines(peers)

@@ -116,7 +116,6 @@ class MemberView:
     """Before its first heartbeat, this is assumed of a peer that serves the initial weights."""
     has_learner: bool
     """Whether it trains or is about to. Until the owner's node says so, it is taken not to."""
-    is_on_this_machine: bool
     is_flagged: bool
     is_trusted: bool
     """Whether it is neither banned nor flagged."""

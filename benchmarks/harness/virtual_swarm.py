@@ -60,7 +60,7 @@ class Member:
 
     name: str
     trainer: Trainer | None
-    """Without one the node follows the merges, as a bootstrap peer does."""
+    """Without one it is the owner's node, and only follows the merges."""
     step_s: float = 1.0
     """The time for the spec's batch."""
     tamper: Callable[[NodeShell], None] = lambda shell: None
@@ -77,6 +77,8 @@ class Member:
     """The time that each update takes beyond that for its examples."""
     shares_cores: bool = False
     """Whether its learner reports that it has all cores. Its steps take no longer for that."""
+    is_owner: bool = False
+    """Whether it is the owner's node although it trains."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -268,15 +270,15 @@ class VirtualSwarm:
         identity, now = self.identity(member.name), asyncio.get_running_loop().time()
         self._names[identity.peer_id] = member.name
         no_bootstrap_peer = cast(NodeDirectory, SimpleNamespace(bootstraps=()))
-        orders, is_observer = self.order_log(), member.trainer is None
-        invite = self.owner if is_observer else self.identity(f"{member.invite or member.name}'s")
+        orders, is_owner = self.order_log(), member.is_owner or member.trainer is None
+        invite = self.owner if is_owner else self.identity(f"{member.invite or member.name}'s")
         membership_id, peer = self.signed.membership_id, identity.peer_id
         grant = make_grant(
-            self.owner, membership_id, invite.public_key, NEVER if is_observer else NEVER - 1
+            self.owner, membership_id, invite.public_key, NEVER if is_owner else NEVER - 1
         )
         self._credentials[peer] = make_certificate(membership_id, grant, invite, peer).credential
         restore = partial(restore_node, credential=self._credentials[peer])
-        restore = partial(restore, is_owner=is_observer, has_learner=not is_observer)
+        restore = partial(restore, is_owner=is_owner, has_learner=member.trainer is not None)
         node = restore(storage, self.signed, identity, no_bootstrap_peer, now, orders)
         if self.network.payload_scale != 1 and node.state.config.adaptive:
             _weigh_payloads(node, self.network)

@@ -94,8 +94,6 @@ class NodeConfig:
     """Whether this node holds the owner's key, serves version 0, and seals the final model."""
     has_learner: bool = True
     """The first value of `CoreState.has_learner`."""
-    machine: int = 0
-    """A tag that all nodes on one machine share. With 0, the node shares its machine with none."""
 
     @property
     def num_fragments(self) -> int:

@@ -232,12 +232,12 @@ class CoreState:
 
     @property
     def is_agreed(self) -> bool:
-        """Whether another node was seen to end with the model that we hold."""
+        """Whether our model is confirmed, or the owner's node has settled on it by itself."""
         return self.is_ending and self.end.agreed == [head.digest for head in self.heads]
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether a node of another machine was seen to end with the model that we hold."""
+        """Whether another node was seen to end with the model that we hold."""
         return self.is_ending and self.end.confirmed == [head.digest for head in self.heads]
 
     @property
@@ -245,6 +245,14 @@ class CoreState:
         """The seal that this node has accepted, unless the owner has resumed the run since."""
         seal = self.end.seal
         return seal if seal and seal.holds_under(self.orders) else None
+
+    @property
+    def ending_owner(self) -> Member | None:
+        """The owner's node, if it is ready to end. Like a sealed one, its model needs no check."""
+        peer = self.config.bootstrap_peer
+        member = self.membership.members.get(peer) if peer else None
+        is_drained = member and member.heartbeat and member.heartbeat.is_drained
+        return member if member and is_drained and member.alive(self.now) else None
 
     @property
     def is_ending(self) -> bool:
@@ -271,28 +279,6 @@ class CoreState:
     def pauses_learner(self) -> bool:
         """Whether the learner must not step, because the run has yet to start or is at its end."""
         return self.awaits_start or self.is_ending
-
-    def shares_machine(self, heartbeat: Heartbeat | None) -> bool:
-        """Returns whether the sender runs on this machine, and so is offline whenever we are."""
-        if heartbeat is None or not heartbeat.machine:
-            return False
-        return heartbeat.machine == self.config.machine
-
-    @property
-    def is_beside_bootstrap_peer(self) -> bool:
-        """Whether the bootstrap peer is running on this node's machine."""
-        peer = self.config.bootstrap_peer
-        member = None if peer is None else self.membership.members.get(peer)
-        return bool(member and member.alive(self.now) and self.shares_machine(member.heartbeat))
-
-    def is_separate_observer(self, peer: PeerId) -> bool:
-        """Returns whether the peer does not train, and has no training member on its machine."""
-        member = self.membership.members.get(peer)
-        heartbeat = member.heartbeat if member else None
-        if heartbeat is None or heartbeat.has_learner or self.shares_machine(heartbeat):
-            return False
-        machines = (each.machine for _, each in self.membership.ready(self.now))
-        return not heartbeat.machine or heartbeat.machine not in machines
 
     def credential_of(self, peer: PeerId) -> Credential | None:
         """Returns the peer's credential, if it has shown one in a robust run."""
@@ -403,8 +389,12 @@ class CoreState:
 
     def may_follow(self, peer: PeerId) -> bool:
         """Returns whether to ask for the peer's heads. The strategy then judges what it offers."""
-        # Once the bootstrap peer has sealed the final model, no other peer is followed.
-        if not self.cooled_down(peer) or self.end.sealed_by not in (None, peer):
+        if self.end.sealed_by:
+            # Only the sealed model is followed, even if the learner of its node is flagged.
+            is_heeded = peer == self.end.sealed_by and self.strikes.over(peer, self.now)
+        else:
+            is_heeded = self.cooled_down(peer)
+        if not is_heeded:
             return False
         member = self.membership.members.get(peer) if self.is_ending else None
         heads = member.heartbeat.heads if member and member.heartbeat else ()

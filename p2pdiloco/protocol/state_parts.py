@@ -31,7 +31,7 @@ class Trial:
     awaited: set[int] = field(default_factory=set)
     """The fragments whose unwitnessed work has yet to be fetched."""
     is_put_off: bool = False
-    """Whether the check waits for this node's learner, which is paused, idle or starting."""
+    """Whether the node sits out a check, because its learner is paused, idle or starting."""
     refusal: str = ""
     """Why this node last refused unwitnessed work.
 

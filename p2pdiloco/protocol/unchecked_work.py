@@ -11,5 +11,3 @@ class UncheckedWork(NamedTuple):
     num_merges_before: int
     """The merges of the model before that work. Any later model contains some of it."""
     epoch: int
-    is_sealed: bool = False
-    """Whether it was in a sealed model, which the other nodes take without a check."""

@@ -211,13 +211,13 @@ class Heartbeat:
     is_ending: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender has stopped its learner for the end of the run."""
     is_sealed: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender is a bootstrap peer whose heads are the final model."""
+    """Whether the sender is the owner's node, and its heads are the final model."""
     last_order: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The number of the sender's newest order, if it `is_sealed`."""
     is_drained: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender is ready to end with its heads."""
     is_confirmed: Annotated[bool, OMITTED_IF_EMPTY] = False
-    """Whether the sender has seen a node on another machine ready to end with the same heads."""
+    """Whether the sender has seen another node ready to end with the same heads."""
     tallies: Annotated[
         tuple[tuple[Count, Count], ...], Field(max_length=TALLIES_MAX), OMITTED_IF_EMPTY
     ] = ()
@@ -240,8 +240,6 @@ class Heartbeat:
     """Whether the sender has lately refused some unwitnessed work."""
     least_steps: Annotated[Count, OMITTED_IF_EMPTY] = 0
     """The steps per update that suit the sender's learner, if more than one; see `BatchRule`."""
-    machine: Annotated[Count, OMITTED_IF_EMPTY] = 0
-    """A tag that the nodes of one machine share."""
     shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether merges hold up the sender's learner; see `CpuBudget`."""
     data_size: Annotated[DataSize | None, OMITTED_IF_EMPTY] = None

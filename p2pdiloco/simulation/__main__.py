@@ -8,12 +8,13 @@ import sys
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.lossy_gossip import simulate_lossy_gossip
 from p2pdiloco.simulation.night import simulate_night
-from p2pdiloco.simulation.order_runs import simulate_defaults, simulate_robust_run
+from p2pdiloco.simulation.order_runs import simulate_defaults, simulate_robust_run, simulate_train
 from p2pdiloco.simulation.split_end import simulate_split_end
 from p2pdiloco.simulation.trial import run_gossip_trial, run_trial, simulate_adaptive_rounds
 
 SIMULATIONS = {
     "defaults": simulate_defaults,
+    "train": simulate_train,
     "night": simulate_night,
     "split-end": simulate_split_end,
     "robust": simulate_robust_run,

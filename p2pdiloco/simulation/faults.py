@@ -13,6 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.simulation.disk import Disk
 from p2pdiloco.simulation.mixing import VectorLoss
 from p2pdiloco.simulation.network import Quality
+from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.world import World
 
 FALLING_ASLEEP_S = 0.001
@@ -81,6 +82,19 @@ class LearnerDeath(OneShot):
 
     def begin(self, world: World) -> None:
         world.kill_learner(world.machines[self.name])
+
+
+@dataclass(frozen=True, slots=True)
+class Pause:
+    """The owner pauses: the node loses its learner and keeps running. A member would `Leave`."""
+
+    duration_s: float
+
+    def begin(self, world: World) -> None:
+        world.set_paused(world.machines[GENESIS_DONOR], True)
+
+    def end(self, world: World) -> None:
+        world.set_paused(world.machines[GENESIS_DONOR], False)
 
 
 @dataclass(slots=True)

@@ -388,12 +388,12 @@ class ActionHandlers:
         other = self.reaches(machine, donor)
         if not other:
             return None
-        return (is_genesis and other.is_observer) or _has_item(other, transfer)
+        return (is_genesis and other.is_owner) or _has_item(other, transfer)
 
     def _is_file_server(self, peer: PeerId) -> bool:
         """Returns whether `peer` is a bootstrap peer without a node, which always
         serves version 0."""
-        return peer == GENESIS_DONOR and not self.world.swarm.has_observer
+        return peer == GENESIS_DONOR and not self.world.swarm.has_owner
 
     def _chunk_ends(self, machine: Machine, transfer: Transfer, donor: PeerId) -> None:
         """Keeps a chunk from any donor. Invalid bytes show only when the item is complete."""

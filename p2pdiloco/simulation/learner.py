@@ -21,6 +21,9 @@ class Training:
         self.world = world
 
     def start(self, machine: Machine) -> None:
+        """Starts the learner process, unless a pause has come between or another one runs."""
+        if machine.learner.alive or not self.world.node(machine.name).state.has_learner:
+            return
         self._fail_endings(machine)
         machine.learner.start()
         self.world.handle(machine, events.LearnerStarted())

@@ -70,7 +70,7 @@ def invite_key(label: str) -> str:
 def credential_for(peer: PeerId, invite: str, expiry: int = NEVER - 1) -> Credential:
     """Returns the credential with which `peer` proves that it holds an invite of the owner.
 
-    The default expiry is the latest ordinary one, because `NEVER` marks the owner's own nodes.
+    The default expiry is the latest ordinary one, because `NEVER` marks the owner's node.
     """
     grant = Grant(invite, expiry, sign_with_key(OWNER_KEY, grant_bytes(RUN_ID, invite, expiry)))
     return Credential(peer, grant, sign_with_key(invite, credential_bytes(RUN_ID, peer, grant)))
@@ -352,9 +352,9 @@ class Machine:
     aggregated: dict[RoundId, Contribution] = field(default_factory=dict)
     inputs: dict[str, RoundId] = field(default_factory=dict)
     """By digest, the contributions that auditors may fetch."""
+    is_owner: bool = False
     is_observer: bool = False
-    is_owners: bool = False
-    """Whether it is the node that `train` runs on the bootstrap peer's host."""
+    """Whether it is the owner's and has no learner, for good or during a pause."""
     only_serves: bool = False
     """Whether it has finished without the owner, and stays without a learner."""
     invite: str | None = None
@@ -366,8 +366,8 @@ class Machine:
     @property
     def credential(self) -> Credential:
         invite = self.invite or invite_key(self.name)
-        if self.is_owners:
-            return credential_for(self.name, invite, NEVER)
+        if self.is_owner:
+            return credential_for(self.name, invite, expiry=NEVER)
         return credential_for(self.name, invite)
 
     def forget(self) -> None:

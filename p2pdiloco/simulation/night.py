@@ -1,6 +1,6 @@
 """Simulation runs of a new run that is left unattended, with sleeps, hangs and changes of speed.
 
-The first machine is the owner's node, which shares its host with the bootstrap peer.
+The first machine is the owner's node, which may also be paused.
 """
 
 import random
@@ -13,7 +13,7 @@ from p2pdiloco.simulation import faults, promises
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, STEP_TOKENS, Swarm, Trace
-from p2pdiloco.simulation.schedule import inflict
+from p2pdiloco.simulation.schedule import draw_pauses, inflict
 from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.model_check import TOO_SLOW
@@ -45,10 +45,9 @@ def simulate_night(seed: int, trace: Trace | None = None) -> World:
     run_s = rng.uniform(*RUN_S)
     world = new_night(seed, steps_s, run_s, trace)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} night"
-    own, *friends, bootstrap_peer = world.machines
-    hosts = [(own, bootstrap_peer), *((name,) for name in friends)]
-    schedule = [each for host in hosts for each in _outages(rng, host, run_s)]
-    schedule += [each for name, *_ in hosts for each in _speed_changes(rng, name, run_s)]
+    schedule = [each for name in world.machines for each in _outages(rng, name, run_s)]
+    schedule += [each for name in world.machines for each in _speed_changes(rng, name, run_s)]
+    schedule += draw_pauses(world, FAULTS_FROM_S, 2 * run_s)
     world.start_all()
     calm_from = max(inflict(world, schedule), 2 * run_s)
     world.at(calm_from, partial(_hurry, world))
@@ -70,15 +69,14 @@ def new_night(
         links=rng.choice((HALL_LINKS, HOME_LINKS)),
         state_bytes=400_000,
         wait_for=len(steps_s),
-        has_observer=True,
+        owner_trains=True,
     ).with_defaults(rng.choice((1_000_000, 30_000_000)))
     step_tokens = rng.choice((STEP_TOKENS // 4, STEP_TOKENS))
     end_tokens = int(sum(run_s / step_s for step_s in steps_s) * step_tokens)
     world = World(seed, replace(swarm, end_tokens=end_tokens), trace)
-    for machine, step_s in zip(world.machines.values(), steps_s, strict=False):
+    for machine, step_s in zip(world.machines.values(), steps_s, strict=True):
         machine.learner.step_s = step_s
         machine.learner.tokens_per_step = step_tokens
-    next(iter(world.machines.values())).is_owners = True
     _watch(world, has_slow_links)
     return world
 
@@ -100,7 +98,7 @@ def await_end(world: World, limit: float, friends_serve: bool = True) -> None:
         _serve(world)
     run_until(world, limit, partial(_has_ended, world))
     bootstrap_peer = world.machines[GENESIS_DONOR]
-    friends = (m for m in world.machines.values() if not (m.is_owners or m.is_observer))
+    friends = (m for m in world.machines.values() if not m.is_owner)
     models = [m.replica if m.node else world.final_models[m.name] for m in friends]
     if bootstrap_peer.replica not in models and world.node(GENESIS_DONOR).ending.is_confirmed:
         raise world.checkers.broken(GENESIS_DONOR, "no friend has its model, and it is not told")
@@ -118,17 +116,15 @@ def check_overshoot(world: World, machine: Machine) -> None:
     world.checkers.hold(machine.name, promises.at_most(what, share, OVERSHOOT_MAX))
 
 
-def _outages(rng: random.Random, host: Sequence[PeerId], run_s: float) -> Schedule:
-    """Draws consecutive outages of one host. The host's first node is the one with a learner."""
+def _outages(rng: random.Random, name: PeerId, run_s: float) -> Schedule:
+    """Draws consecutive outages of one machine."""
     at = FAULTS_FROM_S
     for _ in range(rng.choice((0, 1, 1, 2))):
         at += rng.uniform(1, run_s)
         duration_s = rng.uniform(*OUTAGE_S)
         kind = rng.choices((faults.Sleep, faults.Hang, faults.Crash, faults.Leave), (3, 3, 1, 1))[0]
-        stops_clock = rng.random() < 0.5
-        for name in host:
-            sleep = faults.Sleep(name, duration_s, stops_clock)
-            yield at, sleep if kind is faults.Sleep else kind(name, duration_s)
+        sleep = faults.Sleep(name, duration_s, stops_clock=rng.random() < 0.5)
+        yield at, sleep if kind is faults.Sleep else kind(name, duration_s)
         at += duration_s
 
 
@@ -169,7 +165,7 @@ def _serve(world: World) -> None:
             machine.only_serves = False
             del world.final_models[machine.name]
             world.start(machine)
-        elif not (machine.node or machine.is_owners or machine.only_serves):
+        elif not (machine.node or machine.is_owner or machine.only_serves):
             model = world.final_models.get(machine.name)
             if model and model != world.machines[GENESIS_DONOR].replica:
                 machine.only_serves = True

@@ -29,7 +29,7 @@ from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
 from p2pdiloco.simulation.runtime import Swarm, Trace
-from p2pdiloco.simulation.schedule import OUTAGES, draw_schedule, inflict
+from p2pdiloco.simulation.schedule import OUTAGES, draw_pauses, draw_schedule, inflict
 from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until, suffer
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.gossip.topology import everybody, hypercube
@@ -83,6 +83,7 @@ def new_world(
     trace: Trace | None = None,
     end_tokens: int | None = None,
     has_observer: bool | None = None,
+    owner_trains: bool = False,
 ) -> World:
     """Returns a world in which nothing has started. Its details follow the seed."""
     rng = random.Random(f"swarm {seed}")
@@ -95,10 +96,12 @@ def new_world(
         end_tokens=end_tokens,
         has_observer=rng.random() < 0.5 if has_observer is None else has_observer,
     )
+    if owner_trains:
+        swarm = replace(swarm, has_observer=False, owner_trains=True)
     return World(seed, STRATEGIES[strategy](swarm), trace)
 
 
-def simulate_defaults(seed: int, trace: Trace | None = None) -> World:
+def simulate_defaults(seed: int, trace: Trace | None = None, owner_trains: bool = False) -> World:
     """Runs all kinds of fault on a new run's settings. Some members may share an invite."""
     rng = random.Random(seed)
     swarm = Swarm(
@@ -107,10 +110,16 @@ def simulate_defaults(seed: int, trace: Trace | None = None) -> World:
         state_bytes=400_000,
         end_tokens=10**7,
         invites=("shared",) * rng.choice((0, 0, 0, 2, 7)),
-        has_observer=rng.random() < 0.75,
+        has_observer=rng.random() < 0.75 and not owner_trains,
+        owner_trains=owner_trains,
     )
     world = World(seed, swarm.with_defaults(rng.choice((1_000_000, 30_000_000))), trace)
-    return _suffer_unequally(world, rng, "defaults")
+    return _suffer_unequally(world, rng, "train" if owner_trains else "defaults")
+
+
+def simulate_train(seed: int, trace: Trace | None = None) -> World:
+    """Does the same for a run of `train`, whose owner trains too, and pauses at times."""
+    return simulate_defaults(seed, trace, owner_trains=True)
 
 
 def simulate_robust_run(seed: int, trace: Trace | None = None) -> World:
@@ -118,6 +127,11 @@ def simulate_robust_run(seed: int, trace: Trace | None = None) -> World:
     rng = random.Random(seed)
     strategy = ("fixed", "adaptive", "two-stage", "scaled", "scaled two-stage")[seed % 5]
     return _suffer_unequally(new_world(seed, strategy, rng.randint(1, 7), trace), rng, "robust")
+
+
+def _owner_trains(seed: int) -> bool:
+    """Chooses half of the seeds, both odd and even ones, since the parity decides other things."""
+    return seed % 4 in (1, 2)
 
 
 def _suffer_unequally(world: World, rng: random.Random, kind: str) -> World:
@@ -136,8 +150,8 @@ def _suffer_unequally(world: World, rng: random.Random, kind: str) -> World:
 def simulate_revocation(seed: int, strategy: str = "adaptive") -> Outcome:
     """Revokes a member during outages, by name or by an invite that a kept member shares."""
     rng = random.Random(seed)
-    world = new_world(seed, strategy, rng.randint(3, 7))
-    revoked, kept, *_ = world.machines.values()
+    world = new_world(seed, strategy, rng.randint(3, 7), owner_trains=_owner_trains(seed))
+    revoked, kept, *_ = (machine for machine in world.machines.values() if not machine.is_owner)
     revoked.invite = kept.invite = invite = "a" * 64
     by_invite = Revocation(invites=(invite,), kept=(fingerprint(kept.name),))
     calm_from = start_with_outages(world, rng)
@@ -179,7 +193,7 @@ def _require_in_company(world: World, kept: Machine) -> None:
 def simulate_amendment(seed: int, strategy: str = "adaptive") -> World:
     """Amends the learning rates twice during outages. Replicas are compared after every event."""
     rng = random.Random(seed)
-    world = new_world(seed, strategy, rng.randint(2, 6))
+    world = new_world(seed, strategy, rng.randint(2, 6), owner_trains=_owner_trains(seed))
     calm_from = start_with_outages(world, rng)
     for at, rate in ((ORDER_AT_S, 0.5), (ORDER_AT_S + 5, 0.25)):
         world.run(until=at)
@@ -213,10 +227,12 @@ def simulate_ending(seed: int, strategy: str = "adaptive", has_outages: bool = T
     num_machines = rng.randint(3, 6)
     by_tokens = seed % 2
     end_tokens = int(num_machines * ORDER_AT_S * 300) if by_tokens else None
-    world = new_world(seed, strategy, num_machines, end_tokens=end_tokens)
+    world = new_world(
+        seed, strategy, num_machines, None, end_tokens, owner_trains=_owner_trains(seed)
+    )
     calm_from = start_with_outages(world, rng, has_outages)
     if has_outages:
-        late = next(iter(world.machines))
+        late = next(machine.name for machine in world.machines.values() if not machine.is_owner)
         # A machine that comes back with an empty disk plays the member that joins late.
         inflict(world, [(1.0, faults.Crash(late, rng.uniform(15, ORDER_AT_S), wiped=True))])
     if not by_tokens:
@@ -234,13 +250,13 @@ def _has_reached_end(world: World) -> None:
 
 
 def has_ended(world: World) -> None:
-    """Checks that all members have left finished, and with the same model as the observer."""
+    """Checks that all members have left finished, and with the same model as the owner."""
     checkers = world.checkers
     models = dict(world.final_models)
     for machine in world.up:
-        # A member that is running again has not finished. Only the observer stays up at the end.
+        # A member that is running again has not finished. Only the owner's stays up at the end.
         models.pop(machine.name, None)
-        if machine.is_observer and world.node(machine.name).condition is Condition.FINISHED:
+        if machine.is_owner and world.node(machine.name).condition is Condition.FINISHED:
             models[machine.name] = machine.replica
     members = (m for m in world.machines.values() if not world.owner.log.revocation_of(m.name))
     late = [machine.name for machine in members if machine.name not in models]
@@ -256,4 +272,7 @@ def start_with_outages(world: World, rng: random.Random, has_outages: bool = Tru
     world.start_all()
     names = list(world.machines)
     num = rng.randint(2, 5) if has_outages else 0
-    return inflict(world, draw_schedule(rng, names, OUTAGES_FROM_S, OUTAGES_UNTIL_S, num, OUTAGES))
+    schedule = draw_schedule(rng, names, OUTAGES_FROM_S, OUTAGES_UNTIL_S, num, OUTAGES)
+    if has_outages:
+        schedule += draw_pauses(world, OUTAGES_FROM_S, OUTAGES_UNTIL_S)
+    return inflict(world, schedule)

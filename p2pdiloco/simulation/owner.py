@@ -35,14 +35,13 @@ class Owner:
     def _deliver(self) -> None:
         """Retries until one node has all orders. The other nodes learn of them by gossip.
 
-        That node is the observer. Without an observer, it is any member that the bootstrap peer
-        reaches.
+        That node is the owner's. If that is not simulated, it is any member that it would reach.
         """
         world = self.world
         takers = [
             machine
             for machine in world.up
-            if machine.is_observer == world.swarm.has_observer
+            if machine.is_owner == world.swarm.has_owner
             and world.network.connected(GENESIS_DONOR, machine.name)
             and not self.log.revocation_of(machine.name, machine.invite)
         ]

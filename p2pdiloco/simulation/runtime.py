@@ -2,7 +2,8 @@
 
 `Swarm` describes what is simulated, and derives a run spec from that. `Runtime` runs callbacks in
 the order of their virtual times, and models the delays of computations, downloads and disk writes.
-`world.py` adds the nodes. The bootstrap peer is simulated as an observer, without a learner.
+`world.py` adds the nodes. The owner's node is one of the machines, with or without a learner,
+or is offline but for serving version 0.
 """
 
 import heapq
@@ -42,7 +43,7 @@ from p2pdiloco.strategies.settings import sync_times_of
 Trace = Callable[[float, str, str], None]
 """Receives every note, fault and commit as (virtual time, source, text)."""
 GENESIS_DONOR = PeerId("genesis-donor")
-"""The bootstrap peer. It is one of the machines only if it runs an observer."""
+"""The owner's node. It is one of the machines only if the swarm `has_owner`."""
 STEP_TOKENS = 512
 TOKENS_PER_STEP = (STEP_TOKENS // 4, STEP_TOKENS // 2, STEP_TOKENS)
 STALL_S = 1.0
@@ -99,14 +100,23 @@ class Swarm:
     wait_for: int = 0
     """The number of machines that must be ready before any takes a step."""
     invites: tuple[str, ...] = ()
-    """The invite labels of the first machines. Equal labels share an invite, and every machine
+    """The invite labels of the first members. Equal labels share an invite, and every machine
     without a label has its own invite."""
     has_observer: bool = False
-    """Whether the bootstrap peer runs a node, beside `num_machines`."""
+    """Whether the owner's node runs without a learner, beside `num_machines`."""
+    owner_trains: bool = False
+    """Whether the first of `num_machines` is the owner's node. This excludes `has_observer`."""
     shares_data: bool = True
     """Whether all members learn from one set of data, and not each from its own."""
     slack_steps: int = 0
     """If this is set, each learner delays rounds by a random number of steps, up to this many."""
+
+    def __post_init__(self) -> None:
+        assert not (self.has_observer and self.owner_trains), "the owner has one node"
+
+    @property
+    def has_owner(self) -> bool:
+        return self.has_observer or self.owner_trains
 
     def with_defaults(self, num_parameters: int) -> "Swarm":
         """Returns the same machines with the settings that a new run gets."""
@@ -195,11 +205,14 @@ class Runtime(ABC):
         self.now = 0.0
         self.trace = trace
         self.network = Network(self.rng, swarm.network)
-        names = (PeerId(f"machine-{index:03d}") for index in range(swarm.num_machines))
+        names = [PeerId(f"machine-{index:03d}") for index in range(swarm.num_machines)]
+        if swarm.owner_trains:
+            names[0] = GENESIS_DONOR
+        elif swarm.has_observer:
+            names.append(GENESIS_DONOR)
         self.machines = {name: self._new_machine(name) for name in names}
-        if swarm.has_observer:
-            self.machines[GENESIS_DONOR] = self._new_machine(GENESIS_DONOR)
-        for machine, label in zip(self.machines.values(), swarm.invites, strict=False):
+        invited = (machine for machine in self.machines.values() if not machine.is_owner)
+        for machine, label in zip(invited, swarm.invites, strict=False):
             machine.invite = invite_key(label)
         self.records: dict[str, Record] = {}
         """The merge records of all machines and all forks, by digest."""
@@ -237,7 +250,8 @@ class Runtime(ABC):
             clock=Clock(rate=1 + rng.uniform(-DRIFT, DRIFT), offset=rng.uniform(0, 1e4)),
             replica=[None] * num,
             newest=[None] * num,
-            is_observer=name == GENESIS_DONOR,
+            is_owner=name == GENESIS_DONOR,
+            is_observer=name == GENESIS_DONOR and swarm.has_observer,
             invite=OWNER_KEY if name == GENESIS_DONOR else invite_key(name),
         )
 
@@ -283,7 +297,7 @@ class Runtime(ABC):
 
     @property
     def learners(self) -> list[Machine]:
-        """The machines that are up, except for the observer."""
+        """The machines that are up, except for the owner's while it has no learner."""
         return [m for m in self.up if not m.is_observer]
 
     def node(self, name: PeerId) -> Node:

@@ -96,6 +96,16 @@ def draw_schedule(
     return sorted(schedule, key=lambda entry: entry[0])
 
 
+def draw_pauses(world: World, start: float, end: float) -> list[tuple[float, Fault]]:
+    """Draws up to two pauses of an owner who trains, one after the other, and some very short."""
+    if not world.swarm.owner_trains:
+        return []
+    rng = random.Random(f"pauses {world.seed}")
+    times = sorted(rng.uniform(start, end) for _ in range(2 * rng.randint(0, 2)))
+    spans = zip(times[::2], times[1::2], strict=True)
+    return [(at, faults.Pause((until - at) * rng.choice((0.02, 1, 1)))) for at, until in spans]
+
+
 def inflict(world: World, schedule: Sequence[tuple[float, Fault]]) -> float:
     """Schedules the faults in the world, and returns the time at which the last one ends."""
     last = 0.0

@@ -29,7 +29,7 @@ def simulate_split_end(seed: int, trace: Trace | None = None) -> World:
     run_s = rng.uniform(*RUN_S)
     world = new_night(seed, steps_s, run_s, trace, has_slow_links=True)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} split-end"
-    _, *friends, _ = world.machines
+    _, *friends = world.machines
     side = tuple(rng.sample(friends, rng.randint(1, len(friends))))
     parted_at = rng.uniform(0.8, 1.6) * run_s
     apart_s = rng.uniform(*APART_S)

@@ -9,7 +9,7 @@ from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
 from p2pdiloco.simulation.runtime import Swarm, Trace
-from p2pdiloco.simulation.schedule import draw_schedule, inflict
+from p2pdiloco.simulation.schedule import draw_pauses, draw_schedule, inflict
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube
 
@@ -110,6 +110,7 @@ def suffer(world: World, rng: random.Random) -> None:
     num_faults = rng.randint(3, 8)
     names = list(world.machines)
     schedule = draw_schedule(rng, names, FAULTS_BEGIN_S, FAULTS_END_S, num_faults)
+    schedule += draw_pauses(world, FAULTS_BEGIN_S, FAULTS_END_S)
     world.run(until=inflict(world, schedule))
 
 
@@ -160,6 +161,7 @@ def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:
         payload_bytes=rng.choice((30_000, 200_000)),
         state_bytes=400_000,
         gossip=GossipPlan(mix1=mix1, mix2=mix2, seed=str(seed), by_quorum=by_quorum),
+        owner_trains=seed % 2 == 0,
     )
     world = World(seed, swarm, trace)
     world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} gossip"

@@ -72,7 +72,7 @@ class World(DataPlane):
         disk.fragments = disk.fallback or disk.fragments
         disk.fallback = None
         for p, log in enumerate(disk.fragments):
-            if machine.is_observer and not log.snapshots:
+            if machine.is_owner and not log.snapshots:
                 log.put_snapshot(State(0, genesis_digest(p)), ())
         # Each entry is a (chain, state) pair, or None if the disk lacks the fragment.
         loaded = [log.load() for log in disk.fragments]
@@ -126,6 +126,19 @@ class World(DataPlane):
 
     def kill_learner(self, machine: Machine) -> None:
         self.training.kill(machine)
+
+    def set_paused(self, machine: Machine, is_paused: bool) -> None:
+        """Pauses or resumes the owner, whose node keeps running. That outlasts a restart."""
+        machine.is_observer = is_paused
+        if machine.node:
+            self.soon(machine, 0.0, partial(self._change_learner, machine))
+
+    def _change_learner(self, machine: Machine) -> None:
+        if machine.is_observer:
+            self.training.kill(machine)
+        else:
+            self.soon(machine, LEARNER_START_S, lambda: self.training.start(machine))
+        self.handle(machine, events.LearnerChanged(has_learner=not machine.is_observer))
 
     def stall(self, machine: Machine, with_learner: bool) -> int:
         """Sends SIGSTOP to the daemon, and optionally the learner. Returns `life` for `go_on`."""
@@ -186,14 +199,11 @@ class World(DataPlane):
             config_from_spec(spec, RUN_ID, machine.name),
             name=machine.name,
             incarnation=machine.disk.incarnation,
-            genesis_donors=() if machine.is_observer else (GENESIS_DONOR,),
-            is_owner=machine.is_observer,
+            genesis_donors=() if machine.is_owner else (GENESIS_DONOR,),
+            is_owner=machine.is_owner,
             has_learner=not machine.is_observer,
             credential=machine.credential,
             owner=OWNER_KEY,
-            # The bootstrap peer and the owner's node share a host, whose tag is 1. The tag 0
-            # stands for a host that is not shared.
-            machine=int(machine.is_observer or machine.is_owners),
             adaptive=self.swarm.adaptive,
             gossip=self.swarm.gossip,
             shares_data=self.swarm.shares_data,
@@ -244,7 +254,7 @@ class World(DataPlane):
         self.checkers.after(machine, event)
         self.endings.after_event(machine)
         self._schedule_wake(machine, node)
-        if node.ending.is_finished and not (machine.is_observer or machine.only_serves):
+        if node.ending.is_finished and not (machine.is_owner or machine.only_serves):
             self.soon(machine, 0.0, partial(self._leave_if_finished, machine))
 
     def _leave_if_finished(self, machine: Machine) -> None:

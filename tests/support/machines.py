@@ -1,4 +1,4 @@
-"""Places the nodes of a virtual swarm on the machines of an owner and two friends."""
+"""Starts the nodes of an owner, who is called `own`, and of friends, in a virtual swarm."""
 
 import asyncio
 from dataclasses import replace
@@ -8,7 +8,6 @@ from tiny_run import PERIOD_S, Swarm, TinyTrainer
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
-MACHINES = {"first": 1, "own": 1, "anna": 2, "anna-2": 2, "bob": 3}
 NEVER_S = 1e6
 
 
@@ -16,12 +15,14 @@ def start(swarm: Swarm, *names: str, loading_s: float = 0.0) -> None:
     for name in names:
 
         def place(shell: NodeShell, name: str = name) -> None:
-            state, donors = shell.node.state, (swarm.peer("first"),) * (name != "first")
-            state.config = replace(state.config, machine=MACHINES[name], genesis_donors=donors)
+            state, donors = shell.node.state, (swarm.peer("own"),) * (name != "own")
+            state.config = replace(state.config, genesis_donors=donors)
 
-        trainer = None if name == "first" else TinyTrainer(swarm.fragments, name)
+        trainer = TinyTrainer(swarm.fragments, name)
         step_s, invite = PERIOD_S / swarm.spec.sync.inner_steps, name.removesuffix("-2")
-        member = Member(name, trainer, step_s, place, invite=invite, loading_s=loading_s)
+        member = Member(
+            name, trainer, step_s, place, invite=invite, loading_s=loading_s, is_owner=name == "own"
+        )
         VirtualSwarm.start(swarm, member)
 
 

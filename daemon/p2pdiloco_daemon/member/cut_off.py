@@ -63,24 +63,19 @@ async def pause_while_cut_off(
             if not shell.node.read.progress().pauses_learner:
                 learner.resume()
         shell.tell(context.status.summary(), is_essential=True)
-        if phase is not Phase.TRAINING and shell.node.read.is_beside_bootstrap_peer():
+        if phase is not Phase.TRAINING and shell.node.config.is_owner:
             _warn_owner(shell.node, isolation)
 
 
 def has_lost_the_swarm(node: Node, isolation: Isolation, has_bootstrap_peer: bool) -> bool:
     """Returns whether the run may be continuing without this machine.
 
-    Other nodes on the same machine do not count as company. If the owner's machine and a single
-    other one lose each other, only the other one pauses, and the owner's keeps training.
+    If the owner's node and a single other one lose each other, only the other one pauses, and the
+    owner's keeps training.
     """
-    heard = [member for member, _ in node.read.heard()]
-    is_training = node.condition in (Condition.ISOLATED, Condition.TRAINING)
-    if not (is_training and all(member.is_on_this_machine for member in heard)):
+    if node.read.heard() or node.condition not in (Condition.ISOLATED, Condition.TRAINING):
         return False
-    num_lost = node.read.count_partner_machines(isolation.partners)
-    if node.read.is_beside_bootstrap_peer():
-        return num_lost > 1
-    return not has_bootstrap_peer and (num_lost > 0 or not heard)
+    return len(isolation.partners) > 1 if node.config.is_owner else not has_bootstrap_peer
 
 
 def _warn_owner(node: Node, isolation: Isolation) -> None:

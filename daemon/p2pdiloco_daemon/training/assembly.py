@@ -35,7 +35,6 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.log import naming_members
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
-from p2pdiloco_daemon.system.machine_tag import machine_tag
 from p2pdiloco_daemon.training.memory.estimates import WriteCache, save_period_s
 from p2pdiloco_daemon.training.reporting.reporter import Reporter
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
@@ -186,7 +185,6 @@ async def open_node(
         name=status.node_name,
         wants_credit=wants_credit,
         credential=peer.gate.certificate.credential,
-        machine=await storage.disk.run(machine_tag, signed.run_id),
     )
     files = RunFiles.in_directory(peer.node_dir.directory)
     factor = await storage.disk.run(processed_per_target, spec, files)

@@ -6,12 +6,12 @@ length or by rolling it back.
 `end_stages.py` lists the stages. Once a node has drained its merges and fetches, it compares the
 heads of its fragments with those of the other nodes.
 
-A model is *agreed* once any other node was seen to end with it, and *confirmed* once a node on
-another machine was. `finality.py` says when that makes it final. The bootstrap peer then seals the
-model, so that members that return later adopt it; see `seal.py`. In the code, `is_owner`
-identifies the bootstrap peer, and `sealed_by == node.me` means that this node has sealed its model.
+A model is *confirmed* once another node was seen to end with it. It is *agreed* if it is confirmed,
+or if the owner's node ends with it. `finality.py` says when that makes it final. The owner's node,
+which is the bootstrap peer, then seals the model, so that members that return later adopt it; see
+`seal.py`. In the code, `sealed_by == node.me` means that this node has sealed its model.
 
-A node remembers its partners on other machines however long they are silent; see `partners.py`.
+A node remembers its partners however long they are silent; see `partners.py`.
 """
 
 from typing import Protocol
@@ -39,7 +39,7 @@ STRAGGLERS_S = 120.0
 ALONE_S = 45.0
 """How long a node whose model is not final keeps looking for a node with a newer one."""
 MISSING_S = 3600.0
-"""How long the owner's machine waits for missing partners: enough to ask a friend to come back."""
+"""How long the owner's node waits for missing partners: enough to ask a friend to come back."""
 
 _EXPLANATIONS = {
     EndStage.TRAINING: "",
@@ -75,7 +75,7 @@ class Ending:
         self.explanation = ""
         self.partners = Partners(node)
         self.awaited: list[PeerId] = []
-        """The missing partners for which the owner's machine is waiting."""
+        """The missing partners for which the owner's node is waiting."""
         self._gives_up_partners = False
         self._drained_at = self._awaited_at = self._beat_at = node.now
         """When the node became drained, last waited for a missing partner, and last ran `beat`."""
@@ -97,14 +97,14 @@ class Ending:
 
     @property
     def is_final(self) -> bool:
-        """Whether another node ends with our model, and nobody is missing who may hold another."""
+        """Whether our model is agreed, and nobody is missing who may hold another."""
         return is_final_model(
             is_agreed=self.node.is_agreed,
             is_confirmed=self.is_confirmed,
             is_partner_missing=bool(self.missing),
         )
 
-    def partners_to_save(self) -> list[list[str | int]]:
+    def partners_to_save(self) -> list[list[str]]:
         """Returns the partners for which the node must wait after a restart.
 
         If the model has become final without its partners, none are saved. Otherwise a member that
@@ -231,8 +231,7 @@ class Ending:
         # Two members that have both missed the sealed model must not make their own one final.
         if (agreeing or self._agrees_with_itself) and not seal.lacks_model(node):
             node.end.agreed = [head.digest for head in heads]
-            # The model is confirmed if at least one of the agreeing nodes is on another machine.
-            if not all(map(node.shares_machine, agreeing.values())):
+            if agreeing:
                 node.end.confirmed = node.end.agreed
         self.awaited = []
         if node.config.is_owner:
@@ -270,13 +269,12 @@ class Ending:
     def _may_await_partners(self) -> bool:
         """Returns whether this node waits for missing partners.
 
-        Only the owner's machine waits, until the owner orders the end or a deadline nears.
+        Only the owner's node waits, until the owner orders the end or a deadline nears.
         """
         node = self.node
         if self.is_finished or self._gives_up_partners or node.orders.has_finish:
             return False
-        is_owners = node.config.is_owner or node.is_beside_bootstrap_peer
-        return is_owners and node.now < self._drained_at + MISSING_S
+        return node.config.is_owner and node.now < self._drained_at + MISSING_S
 
     def _await_partners(self) -> None:
         """Keeps waiting for the missing partners, and tells the user how to end the wait."""
@@ -305,12 +303,11 @@ class Ending:
         if self.is_confirmed:
             return "other nodes have confirmed the final model"
         if self.is_final:
-            return "only nodes on this machine are known to hold the final model"
+            return "no other node is known to hold the final model"
         if seal.lacks_model(self.node):
             return "this node could not fetch the final model"
         doubt = f", and {self._missing_names()} may hold another" if self.missing else ""
-        others = "machine" if self.node.is_agreed else "node"
-        return f"no other {others} could confirm that this is the final model{doubt}"
+        return f"no other node could confirm that this is the final model{doubt}"
 
     def _finish(self) -> None:
         node = self.node

@@ -5,10 +5,10 @@ from typing import Any
 
 
 def is_final_model(*, is_agreed: bool, is_confirmed: bool, is_partner_missing: bool) -> bool:
-    """Returns whether another node has ended with the model, and no missing one may hold another.
+    """Returns whether the model is agreed, and no missing node may hold another.
 
-    Nodes on the same machine go offline together, so their agreement is enough only while no
-    partner is missing. A confirmation by a node on another machine is always enough.
+    The word of the owner's node alone is enough only while no partner is missing, because it may
+    have been offline itself. A confirmation by another node is always enough.
     """
     return is_agreed and (is_confirmed or not is_partner_missing)
 

@@ -1,4 +1,4 @@
-"""Remembers the members on other machines that have not announced leaving, as a node's partners.
+"""Remembers the training members that have not announced leaving, as a node's partners.
 
 A node cannot tell whether a silent partner has gone, or whether it was offline itself while the
 partner trained on. At the end of a run, such a partner may hold the final model. So unlike the
@@ -6,7 +6,6 @@ membership, this list survives any silence, and a restart.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.names import shown_name
@@ -16,17 +15,11 @@ PARTNERS_MAX = 16
 """The most partners kept, preferring the recently heard. Any one can bring the swarm's model."""
 
 
-class Partner(NamedTuple):
-    """A partner's own name, and the tag of its machine."""
-
-    name: str
-    machine: int
-
-
 class Partners:
     def __init__(self, node: CoreState) -> None:
         self._node = node
-        self._known: dict[PeerId, Partner] = {}
+        self._known: dict[PeerId, str] = {}
+        """The name that each partner has given itself."""
         self.invite_names: Mapping[PeerId, str] = {}
         """At the bootstrap peer: the name that the owner gave to each member's invite."""
 
@@ -40,10 +33,10 @@ class Partners:
         for member in reversed(node.membership.last_heard(PARTNERS_MAX)):
             known.pop(member.peer, None)
             beat = member.heartbeat
-            if beat is None or not beat.has_learner or node.shares_machine(beat):
+            if beat is None or not beat.has_learner:
                 continue
             if not member.left or (beat.is_drained and beat.heads != node.heads):
-                known[member.peer] = Partner(beat.name, beat.machine)
+                known[member.peer] = beat.name
         for peer in list(known)[:-PARTNERS_MAX]:
             del known[peer]
 
@@ -60,14 +53,10 @@ class Partners:
 
     def names(self, peers: Iterable[PeerId]) -> list[str]:
         known = self._known
-        return sorted({self.invite_names.get(p) or shown_name(p, known[p].name) for p in peers})
+        return sorted({self.invite_names.get(p) or shown_name(p, known[p]) for p in peers})
 
-    def count_machines(self, peers: Iterable[PeerId]) -> int:
-        """Returns the number of machines on which these partners run."""
-        return len({self._known[peer].machine or peer for peer in peers if peer in self._known})
+    def save(self) -> list[list[str]]:
+        return [[peer, name] for peer, name in sorted(self._known.items())]
 
-    def save(self) -> list[list[str | int]]:
-        return [[peer, *partner] for peer, partner in sorted(self._known.items())]
-
-    def resume(self, saved: Iterable[tuple[str, str, int]]) -> None:
-        self._known = {PeerId(str(p)): Partner(str(name), int(tag)) for p, name, tag in saved}
+    def resume(self, saved: Iterable[tuple[str, str]]) -> None:
+        self._known = {PeerId(str(peer)): str(name) for peer, name in saved}

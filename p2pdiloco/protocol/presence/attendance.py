@@ -221,6 +221,8 @@ class Attendance:
         )
 
     def _name(self, entry: RosterEntry) -> str | None:
+        if entry.peer == self._node.me:
+            return self._node.config.name
         member = self._node.membership.members.get(entry.peer) if entry.peer else None
         return self.invite_names.get(entry.invite) or (member.name if member else None)
 

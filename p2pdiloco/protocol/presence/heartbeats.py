@@ -163,7 +163,6 @@ class Heartbeats:
             last_order=log.last_number if log and is_sealed else 0,
             is_drained=state.end.is_drained,
             is_confirmed=state.is_confirmed,
-            machine=state.config.machine,
             tallies=state.tally.sample(state.me, state.rng),
             reading=state.reading,
             batches_tag=state.learner.batches_tag,

@@ -103,7 +103,8 @@ def _entries(node: CoreState, invited: Collection[str]) -> list[RosterEntry]:
         known = entry.size if invite in entries else None
         if known is None or size.tokens >= GROWTH_MIN * known.tokens:
             entries[invite] = entry._replace(peer=min(sizes), size=size)
-    for invite in sorted(invited):
+    own = [node.invite_of(node.me)] if node.has_learner else []
+    for invite in sorted({*own, *invited}):
         # A listed member that is not among the entries has been revoked, or has another invite.
         earlier = listed.get(invite, RosterEntry(invite))
         is_excused = earlier.is_excused or earlier.peer is not None
@@ -120,8 +121,10 @@ def _is_member(node: CoreState, entry: RosterEntry) -> bool:
 
 
 def _announced(node: CoreState) -> dict[str, dict[PeerId, DataSize]]:
-    """Returns the sizes in the heartbeats of live nodes, by invite."""
+    """Returns, by invite, the size of our own data and those in the heartbeats of live nodes."""
     sizes: dict[str, dict[PeerId, DataSize]] = {}
+    if node.data_size:
+        sizes[node.invite_of(node.me)] = {node.me: node.data_size}
     for member in node.membership.alive(node.now):
         invite = node.invite_of(member.peer)
         is_barred = member.peer in node.faulty or node.orders.revocation_of(member.peer, invite)

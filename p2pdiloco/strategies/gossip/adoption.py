@@ -2,8 +2,8 @@
 
 Gossip leaves each member with a state of its own. At the end of the run each member finishes its
 round, and all then adopt the same model. They prefer the one that the bootstrap peer has sealed,
-then one that is confirmed, and then the one with the most rounds. Until the end, the bootstrap peer
-copies some member's state from time to time.
+then one that is confirmed, and then the one with the most rounds. Until the end, a node without a
+learner copies some member's state from time to time.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from p2pdiloco.protocol.state_fetcher import StateFetcher
 from p2pdiloco.protocol.wire import Head, Heartbeat
 
 FOLLOW_ROUNDS = 32
-"""The bootstrap peer copies a member's state once it is this many rounds behind. These copies add a
+"""An observer copies a member's state once it is this many rounds behind. These copies add a
 quarter to the traffic of one member's Mix1."""
 SPARSE_FOLLOW_ROUNDS = 256
 """The same for adaptive rounds with sparse differences, which are smaller and more frequent."""
@@ -63,7 +63,7 @@ class Adoption:
                 node.ledger.share(register.index, register.version)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """On the bootstrap peer, asks the sender for each fragment whose copy is too old."""
+        """On an observer, asks the sender for each fragment whose copy is too old."""
         if not self._follows_members:
             return
         plan = self.node.plan
@@ -92,7 +92,7 @@ class Adoption:
 
     @property
     def _follows_members(self) -> bool:
-        """Whether this node is the bootstrap peer of a run that is still training."""
+        """Whether this node is an observer of a run that is still training."""
         return not (self.node.has_learner or self.node.is_ending)
 
     def _believes(self, peer: PeerId) -> bool:

@@ -35,7 +35,7 @@ class GossipFetcher(StateFetcher):
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
         """Asks the sender for each fragment that we lack. We will continue in its round."""
         if not (heartbeat.has_learner or heartbeat.is_sealed):
-            # The bootstrap peer's copy lags behind the members until the run has ended.
+            # An observer's copy lags behind the members until the run has ended.
             return
         self.adoption.heartbeat(sender, heartbeat)
         for register, head in zip(self.node.registers, heartbeat.heads, strict=True):

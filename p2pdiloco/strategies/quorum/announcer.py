@@ -97,10 +97,8 @@ class Announcer:
         node = self.node
         others = {member.peer for member in node.membership.alive(node.now)} - {spreader}
         if stream_tree.uses_trees(node):
-            tree = stream_tree.plan_spreading(node, record, spreader)
+            tree = stream_tree.plan_spreading(node, spreader)
             stream_tree.tell_children(node, record, tree)
-            # Only the spreader's own branch shows whether it does its work.
-            others = {each.peer for each in tree[1 : 1 + tree[0].num_descendants]}
         else:
             node.send(spreader, Committed(record, route="pass_on"))
         wait_s = SPREAD_S + node.membership.lag_s

@@ -154,6 +154,9 @@ class ModelCheck:
 
     def defers(self, register: QuorumRegister, head: Head) -> bool:
         """Returns whether to ignore an announced head, whose records would only have to wait."""
+        owner = self.node.ending_owner
+        if owner and owner.heartbeat and owner.heartbeat.heads[register.index] == head:
+            return False
         if self.node.end.sealed_by:  # A sealed model needs no check.
             return False
         is_waiting = register.index in self._progress.donors and self.stage is not Stage.FOLLOWING
@@ -261,7 +264,11 @@ class ModelCheck:
         if self._trial.refusal and self._witnessed > self._refused_at:
             self._trial.refusal = ""
         is_due = self._progress.evaluate_at is not None
-        self._trial.is_put_off = is_due and not self._can_evaluate
+        # The owner's node checks before its learner is up, but nobody should wait for that.
+        lacks_learner = self.node.is_loading and self.node.config.is_owner
+        self._trial.is_put_off = (is_due and not self._can_evaluate) or (
+            self.is_busy and lacks_learner
+        )
 
     def _advance(self, beats: bool) -> None:
         if self._is_pointless(beats):
@@ -286,12 +293,12 @@ class ModelCheck:
     def _is_pointless(self, beats: bool) -> bool:
         """Returns whether to abandon the trial.
 
-        That is so if the bootstrap peer has sealed our model, if the owner has ordered a rollback,
+        That is so if the owner's node ends with our model, if the owner has ordered a rollback,
         or if the trial was put off and its work is no longer on offer.
         """
         node = self.node
-        sealer = node.membership.members.get(node.end.sealed_by) if node.end.sealed_by else None
-        if sealer and sealer.heartbeat and sealer.heartbeat.heads == node.heads:
+        owner = node.ending_owner
+        if owner and owner.heartbeat and owner.heartbeat.heads == node.heads:
             return True
         if beats and self.stage is Stage.PREPARING and self._trial.is_put_off:
             waiting = (node.registers[p] for p in self._trial.awaited)
@@ -371,7 +378,7 @@ class ModelCheck:
 
     @property
     def _interval_s(self) -> float:
-        """How long the bootstrap peer follows before it evaluates; 0 once the makers have gone."""
+        """How long an observer follows before it evaluates; 0 once the makers have gone."""
         is_growing = not self.node.training_invites().isdisjoint(self._progress.makers)
         return check_period_s(self._evaluation_s) if is_growing else 0.0
 
@@ -395,9 +402,11 @@ class ModelCheck:
     @property
     def _can_evaluate(self) -> bool:
         node = self.node
-        is_awake = node.is_ending or not node.standstill.is_stalled
-        needs_learner = node.config.has_held_out and node.has_learner
-        return not needs_learner or (node.learner_alive and is_awake)
+        if not node.config.has_held_out:
+            return True
+        if not node.learner_alive:  # Only the owner's node has another process for that.
+            return node.config.is_owner
+        return node.is_ending or not node.standstill.is_stalled
 
     def _evaluate_if_due(self) -> None:
         node = self.node

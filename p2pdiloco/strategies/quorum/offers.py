@@ -120,7 +120,8 @@ def _needs_witnesses(node: QuorumState, donor: PeerId) -> bool:
     A node that is itself proven faulty needs neither, because it can never vouch for what it
     follows.
     """
-    is_trusted = donor in (node.me, node.end.sealed_by)
+    owner = node.ending_owner
+    is_trusted = donor in (node.me, node.end.sealed_by, owner and owner.peer)
     return node.config.is_robust and not is_trusted and not node.proof_against(node.me)
 
 
@@ -181,7 +182,7 @@ def _is_too_brief(node: QuorumState, register: QuorumRegister, work: Unwitnessed
 def _observes_only_member(
     node: QuorumState, register: QuorumRegister, work: UnwitnessedWork
 ) -> bool:
-    """Returns whether we are the bootstrap peer of a run with one invite, and protect nobody."""
+    """Returns whether we are the observer of a run with one invite, and protect nobody."""
     if node.has_learner or register.index in node.trial.heads:
         return False
     head = register.chain.head if register.chain else None

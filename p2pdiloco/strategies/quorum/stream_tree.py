@@ -3,13 +3,10 @@
 The synchronizer plans the whole tree (`planning/broadcast.py`), so the members' views need not
 agree. Each announcement lists the receiver's descendants. A member whose branch fails hears of the
 merge from a heartbeat, and fetches it from any holder.
-
-The bootstrap peer is a leaf below the node on its machine, so a merge crosses their link only once.
 """
 
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 from p2pdiloco.planning.adaptive import UPLINK_ASSUMED, UPLINK_MIN
 from p2pdiloco.planning.broadcast import HOP_S, TREE_NODES_MAX, fastest_tree
@@ -24,16 +21,9 @@ CLAIM_RATIO_MAX = 4.0
 ORDER_NOISE = 0.1
 """Uplinks that differ by less than this share change places at random, to share the load."""
 OBSERVER_RANK = 0.75
-"""The bootstrap peer is ranked by this share of its uplink, as learners need the merge sooner."""
+"""An observer is ranked by this share of its uplink, as learners need the merge sooner."""
 VERSIONS_BEHIND_MAX = 2
 """A member whose last heartbeat is more versions behind than this could not pass the merge on."""
-
-
-class LocalPair(NamedTuple):
-    """A training node and the bootstrap peer, which share a machine."""
-
-    node: PeerId
-    bootstrap_peer: PeerId
 
 
 def uses_trees(node: CoreState) -> bool:
@@ -53,48 +43,21 @@ def serving_uplink(node: CoreState, member: Member) -> float:
         return 0.0
     if has_failed_lately(node, member.peer):
         return 0.0
-    if not (member.ready or node.is_separate_observer(member.peer)):
+    if heartbeat.has_learner and not member.ready:
         return 0.0
     return 1e6 * member.uplink_mb_s or UPLINK_ASSUMED
 
 
-def local_pair(node: CoreState, record: Record) -> LocalPair | None:
-    """Returns the bootstrap peer with the node on its machine, if that can pass this merge on.
-
-    A machine's tag is only a claim, so it is ignored if several nodes show it. A liar gains no more
-    than any parent has: its stream is checked, and after a failure it is avoided.
-    """
-    members = node.membership.alive(node.now)
-    tags = {member.peer: member.heartbeat.machine for member in members if member.heartbeat}
-    tags[node.me] = node.config.machine
-    bootstrap_peer = node.config.bootstrap_peer
-    if bootstrap_peer is None or not tags.get(bootstrap_peer):
-        return None
-    its_tag = tags.pop(bootstrap_peer)
-    beside = [peer for peer, tag in tags.items() if tag == its_tag]
-    able = [m.peer for m in members if serving_uplink(node, m) and _is_current(m, record)]
-    if len(beside) != 1 or beside[0] not in (node.me, *able):
-        return None
-    return LocalPair(beside[0], bootstrap_peer)
-
-
-def plan_spreading(node: CoreState, record: Record, spreader: PeerId) -> list[Descendant]:
-    """Returns the tree in which the spreader serves a merge of ours to all other machines."""
+def plan_spreading(node: CoreState, spreader: PeerId) -> list[Descendant]:
+    """Returns the tree in which the spreader serves a merge of ours to all other nodes."""
     others = sorted(m.peer for m in node.membership.alive(node.now) if m.peer != spreader)
     children = {node.me: [spreader], spreader: others}
-    pair = local_pair(node, record)
-    if pair and pair.bootstrap_peer != spreader:
-        others.remove(pair.bootstrap_peer)
-        children.setdefault(pair.node, []).append(pair.bootstrap_peer)
     return list(_descendants_of(node.me, children))
 
 
 def plan_descendants(node: CoreState, record: Record, num_bytes: float) -> list[Descendant]:
     """Returns the tree for a merge that this node has made, in depth-first order."""
     members = node.membership.alive(node.now)
-    pair = local_pair(node, record)
-    if pair:
-        members = [member for member in members if member.peer != pair.bootstrap_peer]
     own_uplink = max(UPLINK_MIN, 1e6 * node.uplink_mb_s or UPLINK_ASSUMED)
     claims = {m.peer: serving_uplink(node, m) if _is_current(m, record) else 0.0 for m in members}
     most = CLAIM_RATIO_MAX * statistics.median_low([own_uplink, *filter(None, claims.values())])
@@ -111,8 +74,6 @@ def plan_descendants(node: CoreState, record: Record, num_bytes: float) -> list[
     tree = fastest_tree(uplinks, num_bytes + record_bytes, hop_s)
     peers = [node.me, *receivers]
     children = {peer: [peers[child] for child in tree[place]] for place, peer in enumerate(peers)}
-    if pair:
-        children[pair.node].append(pair.bootstrap_peer)
     return list(_descendants_of(node.me, children))
 
 

@@ -60,7 +60,7 @@ def _joining(node: QuorumState) -> list[Heartbeat]:
     """Returns the members that are not ready yet, and would have to check an unwitnessed merge."""
     if any(r.chain and r.chain.head and not r.chain.head.witnesses for r in node.registers):
         return []
-    ignored_invites = node.invite_of(node.me), node.config.owner
+    own = node.invite_of(node.me)
     heard = node.membership.recent_heartbeats(node.now)
-    others = (h for m, h in heard if node.invite_of(m.peer) not in ignored_invites)
+    others = (h for m, h in heard if h.has_learner and node.invite_of(m.peer) != own)
     return [h for h in others if not (h.ready or h.is_checking)]

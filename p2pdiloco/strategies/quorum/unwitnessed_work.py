@@ -86,13 +86,16 @@ def for_newcomer(node: QuorumState, page: RecordsFetched) -> Sequence[Record]:
     """Returns the records that a node may follow while it has no model to compare them with.
 
     Such a node takes unwitnessed work as far as a node of another invite already holds it. It takes
-    the work on its maker's word only if nobody else is there.
+    the work on its maker's word only if nobody else is there, or if that is the owner, on whose
+    word it would also take version 0.
     """
     records = page.records
     p = page.fragment
     if not records or _is_trusted(node, records[-1], records):
         return records
     maker = records[-1].invite
+    if maker == node.config.owner:
+        return records
     heard = node.membership.recent_heartbeats(node.now)
     heads = {m.peer: h.heads[p] for m, h in heard if node.invite_of(m.peer) != maker}
     held = {head.digest for head in heads.values() if head.version >= 0 and node.obeys(p, head)}

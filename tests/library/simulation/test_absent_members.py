@@ -23,7 +23,7 @@ from p2pdiloco.protocol.signed.orders import (
 )
 from p2pdiloco.simulation import model_checks
 from p2pdiloco.simulation.machine import Machine
-from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, Swarm
 from p2pdiloco.simulation.world import World
 from p2pdiloco.spec.files import RunFiles
 
@@ -55,12 +55,13 @@ class Friends:
         signs_at_once: bool = True,
     ) -> None:
         self.epochs = epochs
-        swarm = Swarm(num_machines=3, has_observer=True, end_tokens=EPOCHS * TOKENS)
+        swarm = Swarm(num_machines=3, end_tokens=EPOCHS * TOKENS)
+        swarm = replace(swarm, has_observer=not owner_trains, owner_trains=owner_trains)
         swarm = replace(swarm.with_defaults(100_000), num_fragments=2)
         self.world = World(seed, replace(swarm, is_robust=is_robust, shares_data=False))
-        *self.members, self.observer = self.world.machines.values()
-        self.members[0].is_owners = owner_trains
-        self.invited = [each.invite for each in self.members if is_robust]
+        self.members = [each for each in self.world.machines.values() if not each.is_observer]
+        self.observer = self.world.machines[GENESIS_DONOR]
+        self.invited = [each.invite for each in self.members if is_robust and not each.is_owner]
         self.downloading: list[str] = []
         self.world.start(self.observer)
         for member in self.members[:num_present]:
@@ -298,10 +299,9 @@ def test_the_owner_ends_a_wait_while_the_bootstrap_peer_is_down() -> None:
 def test_a_lone_partner_may_forget_our_data_only_if_it_is_the_owner(
     monkeypatch: pytest.MonkeyPatch, is_owners: bool
 ) -> None:
-    friends = Friends(num_present=0)
+    friends = Friends(num_present=0, owner_trains=is_owners, signs_at_once=False)
     world = friends.world
     anna, bert, _ = friends.members
-    anna.is_owners = is_owners
     friends.invited.pop()
     friends.start(anna, 10 * TOKENS)
     friends.start(bert)

@@ -24,7 +24,7 @@ def loading_friends(patch: pytest.MonkeyPatch, num: int = 1, **swarm: Any) -> Wo
     world = new_night(1, [1.0] * (1 + num), RUN_S)
     world.swarm = replace(world.swarm, wait_for=0, **swarm)
     start = Training.start
-    patch.setattr(Training, "start", lambda self, m: start(self, m) if m.is_owners else None)
+    patch.setattr(Training, "start", lambda self, m: start(self, m) if m.is_owner else None)
     for machine in world.machines.values():
         joins_at = JOINS_S if machine in friends_of(world) else 0.0
         world.at(joins_at, partial(world.start, machine))
@@ -33,7 +33,7 @@ def loading_friends(patch: pytest.MonkeyPatch, num: int = 1, **swarm: Any) -> Wo
 
 
 def friends_of(world: World) -> list[Machine]:
-    return [m for m in world.machines.values() if not (m.is_owners or m.is_observer)]
+    return [m for m in world.machines.values() if not m.is_owner]
 
 
 def until_sealed(world: World) -> None:
@@ -85,9 +85,7 @@ def strand(world: World, patch: pytest.MonkeyPatch) -> None:
     while not all(world.node(m.name).state.end.seal for m in friends_of(world)):
         assert world.now < 400
         world.run(world.now + 0.5)
-    for machine in world.machines.values():
-        if machine.is_owners or machine.is_observer:
-            world.leave(machine)
+    world.leave(world.machines[GENESIS_DONOR])
 
 
 @pytest.mark.slow

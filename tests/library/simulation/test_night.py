@@ -22,16 +22,16 @@ def evening(
 ) -> tuple[World, Machine, Machine]:
     """The owner's node and a friend have made their first merges."""
     world = new_night(1, steps_s, run_s)
-    own, friend, _ = world.machines.values()
+    own, friend = world.machines.values()
     world.start_all()
     world.run(until=40.0)
     return world, own, friend
 
 
-def trains_the_run(world: World, within_s: float) -> None:
-    """Checks all that the learners train, merged or not, until the bootstrap peer has the end."""
+def trains_the_run(world: World, within_s: float, at: PeerId = GENESIS_DONOR) -> None:
+    """Checks all that the learners train, merged or not, until the node `at` has the end."""
     deadline = world.now + within_s
-    while not world.node(GENESIS_DONOR).state.end.is_drained:
+    while not world.node(at).state.end.is_drained:
         assert world.now < deadline, "the run has not ended"
         world.run(world.now + 1)
     learners = [machine.learner for machine in world.machines.values()]
@@ -57,7 +57,7 @@ def test_the_owners_node_goes_on_alone_at_any_speed(factor: int) -> None:
 @pytest.mark.parametrize("factor", [exhaustive(3), 100])
 def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor) -> None:
     world, own, friend = evening()
-    world.leave(own)
+    world.set_paused(own, True)
     friend.learner.step_s /= factor
     trains_the_run(world, within_s=260)
 
@@ -70,7 +70,7 @@ def test_only_a_long_outage_leaves_lone_work(outage_s: float, merges_alone: bool
     world, own, friend = evening(steps_s=(0.5, 0.5))
     chains = [register.chain for register in own.node.state.registers]
     before = {record for chain in chains for record in chain.records}
-    world.network.split([[own.name, GENESIS_DONOR], [friend.name]])
+    world.network.split([[own.name], [friend.name]])
     world.run(world.now + outage_s)
     world.network.heal()
     world.run(world.now + 20)
@@ -104,24 +104,24 @@ def test_one_failed_download_leaves_no_lone_work(who: int, monkeypatch: pytest.M
 @pytest.mark.exhaustive
 def test_it_waits_for_little_more_than_ten_minutes() -> None:
     world, own, friend = evening(run_s=2000.0)
-    world.leave(own)
+    world.set_paused(own, True)
     friend.learner.step_s /= 50
     trains_the_run(world, within_s=700)
 
 
 def test_it_says_why_and_goes_on_when_a_second_member_is_back() -> None:
     world, own, friend = evening(run_s=1000.0)
-    world.leave(own)
+    world.set_paused(own, True)
     friend.learner.step_s /= 100
     world.run(until=60.0)
     assert "much faster" in friend.node.strategy.describe_alone()
-    world.start(own)
+    world.set_paused(own, False)
     trains_the_run(world, within_s=120)
 
 
 def test_it_remembers_its_witnessed_speed_when_the_records_are_gone() -> None:
     world, own, friend = evening()
-    world.leave(own)
+    world.set_paused(own, True)
     world.run(until=100.0)
     for log in friend.disk.fragments:
         log.records.clear()
@@ -143,7 +143,7 @@ def test_a_slow_or_hung_synchronizer_counts_all_of_a_fast_members_work(hangs: bo
     world, own, friend = evening((1.0, 1.0) if hangs else (15.0, 0.5), run_s=100.0)
     inflict(world, [(world.now, Hang(own.name, 1000.0))] * hangs)
     friend.learner.step_s /= 4
-    trains_the_run(world, within_s=200)
+    trains_the_run(world, within_s=200, at=friend.name if hangs else own.name)
     assert not any(record.discounted for record in world.records.values())
 
 
@@ -160,8 +160,7 @@ def test_a_merge_that_the_owner_slept_on_displaces_none_of_the_friends_work(
     world, own, friend = evening(run_s=80.0)
     while not is_under_way():
         world.run(world.now + 0.001)
-    host = own.name, GENESIS_DONOR
-    world.run(inflict(world, [(world.now, Sleep(name, wakes_after_s)) for name in host]) - 5)
+    world.run(inflict(world, [(world.now, Sleep(own.name, wakes_after_s))]) - 5)
     lone = {state.digest for state in friend.replica}
     end_night(world, world.now + 200)
     heads = [world.records[head.digest] for head in world.node(GENESIS_DONOR).state.heads]
@@ -175,7 +174,7 @@ def test_the_owners_lone_work_allows_no_false_speed_after_it() -> None:
     world.leave(friend)
     own.learner.step_s /= 5
     world.run(until=60.0)
-    world.leave(own)
+    world.set_paused(own, True)
     world.start(friend)
     world.at(80.0, Forger(world, friend, ATTACKS[2]).begin)
     with pytest.raises(AssertionError, match="its speed allows"):

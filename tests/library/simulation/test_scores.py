@@ -12,7 +12,7 @@ from p2pdiloco.simulation.world import World
 def evening(seed: int) -> tuple[World, Machine, Machine]:
     """The owner's node and a friend have made their first merges."""
     world = new_night(seed, steps_s=(1.0, 1.0), run_s=2000.0)
-    own, friend, _ = world.machines.values()
+    own, friend = world.machines.values()
     world.start_all()
     world.run(until=40.0)
     return world, own, friend

@@ -85,7 +85,7 @@ def test_a_false_speed_does_not_decide_the_sum(
     is_rough: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = new_night(0, [1.0, 1.0], RUN_S)
-    _, liar, _ = world.machines.values()
+    _, liar = world.machines.values()
     update = SpeedMeter.update
 
     def exaggerate(meter: SpeedMeter, event: Event) -> None:

@@ -14,7 +14,6 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PayloadError, PeerError
@@ -37,10 +36,6 @@ SNAPSHOTS_MAX = 8
 """The most snapshots of a fragment that a donor may offer. An honest donor offers at most six."""
 PROBE_S = 5.0
 """The wait to learn whether a donor has a merge. It is well within the core's wait for records."""
-HEAD_START_S = 0.25
-"""The bootstrap peer lets its sibling begin a download first, as both hear of a merge at once."""
-SIBLING_WAIT_S = 60.0
-"""The longest wait for the sibling's download of a merge, after which we fetch it ourselves."""
 
 logger = logging.getLogger(__name__)
 
@@ -252,44 +247,8 @@ class CatchUpHandlers:
             body.end()
         return body.data
 
-    async def _download(self, record: Record, donors: Sequence[str]) -> Buffer:
-        """Downloads a merge outside a tree. Of two siblings, only one asks the donors."""
-        node = self._shell.node
-        digest = record.payload_digest
-        path = merge_path(record.fragment, record.version, digest)
-        fetch = partial(
-            fetch_checked, self._shell, donors, path, record.payload_bytes, digest, check_payload
-        )
-        sibling = self._shell.exchange.throttle.sibling
-        if sibling is None or not node.read.is_alive(PeerId(sibling)):
-            return await fetch()
-        payload = await self._from_sibling(sibling, record)
-        if payload is None and node.config.is_owner:
-            await asyncio.sleep(HEAD_START_S)
-            payload = await self._from_sibling(sibling, record)
-        if payload is not None:
-            return payload
-        body = GrowingBody(record.payload_bytes)
-        self._storage.arriving_merges[digest] = body
-        try:
-            fetched = await fetch(Download(body.num_bytes, memoryview(body.data)))
-            body.grow_to(body.num_bytes)
-        finally:
-            body.end()
-        return fetched
-
-    async def _from_sibling(self, sibling: str, record: Record) -> Buffer | None:
-        """Returns a merge that the other peer on the owner's machine holds or is receiving."""
-        path = merge_stream_path(record.fragment, record.version, record.payload_digest)
-        body = GrowingBody(record.payload_bytes)
-        with suppress(*Expected):
-            await self._shell.exchange.stream(sibling, path, body, SIBLING_WAIT_S)
-            await asyncio.to_thread(check_payload, body.data, record.payload_digest)
-            return body.data
-        return None
-
     async def _apply(self, action: actions.CatchUp, record: Record) -> None:
-        """Gets one merge from a stream, storage, the sibling or donors, and applies it.
+        """Gets one merge from a stream, storage or donors, and applies it.
 
         Raises DivergedError if the result is not the state that the record names.
         """
@@ -305,7 +264,10 @@ class CatchUpHandlers:
         else:
             payload = await self._storage.merge_payload(p, version, digest)
         if payload is None:
-            payload = await self._download(record, donors)
+            path = merge_path(p, version, digest)
+            payload = await fetch_checked(
+                self._shell, donors, path, record.payload_bytes, digest, check_payload
+            )
         state = await self._storage.apply(record, payload)
         if state.digest != record.state_digest:
             raise DivergedError(

@@ -5,7 +5,7 @@ They report the uplink's rate, this node's share of a relay, and the round trips
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection
 from math import inf
 
 from p2pdiloco.bandwidth.relay_share import Share
@@ -14,7 +14,6 @@ from p2pdiloco.bandwidth.usable_uplink import UsableUplink
 from p2pdiloco.display import short_id
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.events import RoundTripsMeasured, UplinkMeasured
-from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.relay_urls import default_relays, is_url
@@ -54,8 +53,8 @@ class _CapacityReporter:
         self._network = network
         self._usable = UsableUplink(self._node.config.me)
         self._uplink = traffic.uplink
-        if self._node.config.is_owner:
-            # Its uploads are not paced by probes, which may show only the limit of one newcomer.
+        if not self._node.config.has_learner:
+            # An observer is not paced by probes, which may show only the limit of one newcomer.
             self._uplink = Uplink(
                 allowed=traffic.uplink.allowed, distances=traffic.uplink.distances
             )
@@ -68,7 +67,7 @@ class _CapacityReporter:
             self._network.direct_peers,
             self._take_measurement,
             self._num_served,
-            first_wait_s=OBSERVER_WAIT_S if self._node.config.is_owner else 0.0,
+            first_wait_s=0.0 if self._node.config.has_learner else OBSERVER_WAIT_S,
         )
 
     async def follow_distances(self) -> None:
@@ -89,7 +88,7 @@ class _CapacityReporter:
         self._usable.take_routes(
             {peer: routes[peer] for peer in self._members() if peer in routes},
             host.relay_loads,
-            observers=_separate_observers(self._node, host.relay_loads),
+            observers=_observers(self._node, host.relay_loads),
             free_relays=default_relays() if host.tunnel else (),
         )
         share = self._usable.share
@@ -128,12 +127,13 @@ def _report_rate(shell: NodeShell, mb_s: float) -> None:
         shell.post(UplinkMeasured(mb_s))
 
 
-def _separate_observers(node: Node, relays: Iterable[str]) -> list[str]:
-    """Returns the relays that need none of their uplink for themselves.
-
-    These are observers that share their machine with no learner.
-    """
-    return [relay for relay in relays if node.read.is_separate_observer(PeerId(relay))]
+def _observers(node: Node, relays: Collection[str]) -> list[str]:
+    """Returns the relays that have no learner, and so need none of their uplink for themselves."""
+    return [
+        each.peer
+        for each, beat in node.read.heard()
+        if each.peer in relays and not beat.has_learner
+    ]
 
 
 def _tell_of_limit(traffic: Traffic, share: Share | None, me: str) -> None:

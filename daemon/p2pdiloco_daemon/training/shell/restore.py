@@ -58,7 +58,6 @@ def restore_node(
     name: str | None = None,
     wants_credit: bool = False,
     credential: Credential | None = None,
-    machine: int = 0,
 ) -> Node:
     """Builds the core from the logs and the ledger on disk.
 
@@ -88,7 +87,6 @@ def restore_node(
         wants_credit=wants_credit,
         credential=credential,
         owner=signed.owner,
-        machine=machine,
     )
     node = _restore_ledger(config, signer, now, chains, kept.get("core"), orders)
     storage.member_names = read_names(kept.get("names"))

@@ -1,4 +1,4 @@
-"""Whole nodes on a virtual clock: the owner's machine, with its two nodes, misses the end."""
+"""Whole nodes on a virtual clock: the owner's node misses the end."""
 
 from pathlib import Path
 
@@ -27,24 +27,24 @@ def test_the_owner_and_a_friend_end_with_one_model(
     tmp_path: Path, strategy: str, friends: list[str], is_served: bool
 ) -> None:
     async def scenario(swarm: Swarm) -> None:
-        start(swarm, "first", "own", *friends)
+        start(swarm, "own", *friends)
         await swarm.train(8)
-        assert not swarm.nodes["first"].node.state.is_ending
-        await swarm.kill("first", "own")
+        assert not swarm.nodes["own"].node.state.is_ending
+        await swarm.kill("own")
         await finished(swarm, *friends)
         theirs = swarm.digests("anna")
-        assert swarm.nodes["anna"].node.state.is_confirmed == ("bob" in friends)
+        assert swarm.nodes["anna"].node.state.is_confirmed == (len(friends) > 1)
         await swarm.kill(*friends)
-        start(swarm, "first", "own")
+        start(swarm, "own")
         if not is_served:
             await swarm.train(150)
-            assert set(swarm.nodes["first"].node.ending.awaited) == set(map(swarm.peer, friends))
+            assert set(swarm.nodes["own"].node.ending.awaited) == set(map(swarm.peer, friends))
         start(swarm, "anna", loading_s=NEVER_S)
-        await finished(swarm, "first", "own", "anna")
-        assert swarm.digests("first") == swarm.digests("own") == swarm.digests("anna")
-        assert swarm.nodes["first"].node.ending.is_final
-        if is_served or "bob" in friends:  # else both have trained the rest alone
-            assert swarm.digests("first") == theirs
+        await finished(swarm, "own", "anna")
+        assert swarm.digests("own") == swarm.digests("anna")
+        assert swarm.nodes["own"].node.ending.is_final
+        if is_served or len(friends) > 1:  # else both have trained the rest alone
+            assert swarm.digests("own") == theirs
 
     steps = 12 * new_run().sync.inner_steps
     draft = new_run(end={"tokens": steps * TOKENS_PER_STEP}, sync={"strategy": strategy})

@@ -28,12 +28,12 @@ def exported(swarm: Swarm, name: str) -> list[str]:
 
 async def end_apart(swarm: Swarm) -> None:
     """Ends the run without Anna, who then trains its rest alone and serves that."""
-    start(swarm, "first", "own", "anna")
+    start(swarm, "own", "anna")
     await swarm.train(8)
     await swarm.nodes["anna"].shell.leave(1.0)
     await swarm.kill("anna")
-    await finished(swarm, "first", "own")
-    await swarm.kill("first", "own")
+    await finished(swarm, "own")
+    await swarm.kill("own")
     start(swarm, "anna")
     await finished(swarm, "anna")
     assert not swarm.nodes["anna"].node.ending.is_final
@@ -41,12 +41,12 @@ async def end_apart(swarm: Swarm) -> None:
 
 async def fetch_a_part(swarm: Swarm) -> None:
     before = held(swarm, "anna")
-    start(swarm, "first")
+    start(swarm, "own")
     await swarm.train(0.01)
-    swarm.links[swarm.peer("first")].rate = SLOW_BYTES_PER_S
+    swarm.links[swarm.peer("own")].rate = SLOW_BYTES_PER_S
     while held(swarm, "anna") == before:
         await swarm.train(POLL_S)
-    assert held(swarm, "anna") != held(swarm, "first")
+    assert held(swarm, "anna") != held(swarm, "own")
 
 
 async def watch_the_change(swarm: Swarm, old: list[str], tokens: int) -> None:
@@ -59,7 +59,7 @@ async def watch_the_change(swarm: Swarm, old: list[str], tokens: int) -> None:
         await swarm.train(POLL_S)
 
 
-@pytest.mark.parametrize("killed", [exhaustive("nobody"), exhaustive("first"), "anna"])
+@pytest.mark.parametrize("killed", [exhaustive("nobody"), exhaustive("own"), "anna"])
 def test_a_sleeper_has_its_old_model_or_the_sealed_one(tmp_path: Path, killed: str) -> None:
     async def scenario(swarm: Swarm) -> None:
         await end_apart(swarm)
@@ -67,9 +67,9 @@ def test_a_sleeper_has_its_old_model_or_the_sealed_one(tmp_path: Path, killed: s
         tokens = swarm.nodes["anna"].node.strategy.tokens_merged
         async with asyncio.timeout(600):
             await fetch_a_part(swarm)
-            sealed = held(swarm, "first")
+            sealed = held(swarm, "own")
             if killed != "nobody":
-                await swarm.kill("first")
+                await swarm.kill("own")
             if killed == "anna":
                 await swarm.kill("anna")
                 start(swarm, "anna", loading_s=NEVER_S)
@@ -79,7 +79,7 @@ def test_a_sleeper_has_its_old_model_or_the_sealed_one(tmp_path: Path, killed: s
         if killed != "nobody":
             assert held(swarm, "anna") == exported(swarm, "anna") == old
             assert not swarm.nodes["anna"].node.ending.is_final
-            start(swarm, "first")
+            start(swarm, "own")
             await swarm.train(30)
         assert held(swarm, "anna") == exported(swarm, "anna") == sealed
         assert swarm.nodes["anna"].node.ending.is_final
@@ -102,10 +102,10 @@ def test_a_disk_that_fills_during_the_change_keeps_the_old_model(
             full_disk.setattr(swarm.nodes["anna"].storage.store, "_write", refuse)
             await swarm.train(10)
             await finished(swarm, "anna")
-            assert held(swarm, "anna") == held(swarm, "first")
+            assert held(swarm, "anna") == held(swarm, "own")
             assert exported(swarm, "anna") == old
         await final_model_saved(swarm.nodes["anna"].shell)
-        assert exported(swarm, "anna") == held(swarm, "first")
+        assert exported(swarm, "anna") == held(swarm, "own")
 
     play_swarm(tmp_path, scenario, SHORT_RUN)
 

@@ -2,7 +2,6 @@
 
 import json
 import random
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +26,7 @@ from p2pdiloco.protocol.finish.ending import ABSENT_S, ALONE_S, MISSING_S, STRAG
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, Revocation
 from p2pdiloco.protocol.state import Condition
+from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco.protocol.wire import Left, Seal
 
 DONE = {"is_ending": True, "is_drained": True}
@@ -95,6 +95,14 @@ def test_only_the_bootstrap_peer_can_seal() -> None:
     assert script.node.state.end.sealed_by == BOOT
 
 
+def test_a_sealed_model_is_followed_although_the_owners_learner_is_flagged() -> None:
+    script = ending(B)
+    state = script.node.state
+    script.beat(BOOT, is_sealed=True, **DONE)
+    state.faulty[BOOT] = Accusation("its contributions are noise")
+    assert state.may_follow(BOOT) and not state.may_follow(B)
+
+
 def test_the_learner_pauses_at_the_end_and_resumes_when_it_moves() -> None:
     script = training(B, version=1)
     near, never = issue(Amendment(end_tokens=200), Amendment(end_tokens=0))
@@ -103,29 +111,23 @@ def test_the_learner_pauses_at_the_end_and_resumes_when_it_moves() -> None:
     assert script.node.condition is Condition.TRAINING
 
 
-HERE, THERE = 1, 2
 END = Amendment(end_tokens=200)
 
 
-def bootstrap_peer(friends_machine: int = THERE) -> Script:
-    """It has heard the friend C. The owner's own node is B."""
-    script = training(version=1)
-    state = script.node.state
-    state.config = replace(state.config, is_owner=True, machine=HERE)
-    state.has_learner = False
-    script.beat(C, name="cleo", machine=friends_machine, heads=state.heads)
+def bootstrap_peer(is_owner: bool = True) -> Script:
+    """It has heard the friend C."""
+    script = training(version=1, is_owner=is_owner)
+    script.beat(C, name="cleo", heads=script.node.state.heads)
     script.wait(2.0)
     return script
 
 
-def ends_within(script: Script, seconds: float, beside: PeerId = B, **friend: Any) -> bool:
-    """Reaches the end beside another node of this machine, which agrees."""
+def ends_within(script: Script, seconds: float, **friend: Any) -> bool:
     script.do(events.OrdersFound(tuple(issue(END))))
     for _ in range(int(seconds)):
         script.wait(1.0)
-        script.beat(beside, machine=HERE, heads=script.node.state.heads, **DONE)
         if friend:
-            script.beat(C, machine=THERE, heads=script.node.state.heads, **friend)
+            script.beat(C, heads=script.node.state.heads, **friend)
     return script.node.ending.is_finished
 
 
@@ -165,9 +167,9 @@ def test_an_owner_who_goes_on_without_a_friend_is_told_and_seals_nothing(is_orde
     assert not (script.node.ending.is_final or script.node.state.end.sealed_by)
 
 
-@pytest.mark.parametrize("friend", ["has left", "is revoked", "was on this machine"])
+@pytest.mark.parametrize("friend", ["has left", "is revoked"])
 def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(friend: str) -> None:
-    script = bootstrap_peer(HERE if friend == "was on this machine" else THERE)
+    script = bootstrap_peer()
     if friend == "has left":
         script.hear(C, Left(incarnation=1))
     script.wait(60)
@@ -181,18 +183,15 @@ def test_an_owner_who_misses_nobody_ends_at_once_and_claims_no_confirmation(frie
 
 def test_a_friend_who_leaves_with_another_final_model_is_missed() -> None:
     script = bootstrap_peer()
-    script.beat(C, machine=THERE, **DONE)
+    script.beat(C, **DONE)
     script.hear(C, Left(incarnation=1))
     assert not ends_within(script, 200) and script.node.ending.awaited == [C]
 
 
-@pytest.mark.parametrize("beside", [B, BOOT])
-def test_of_the_members_only_the_owners_node_waits(beside: PeerId) -> None:
-    script = bootstrap_peer()
-    state = script.node.state
-    state.config = replace(state.config, is_owner=False, has_learner=True)
-    assert ends_within(script, ALONE_S + 10, beside) == (beside == B)
-    assert script.node.ending.missing == [C] and not state.is_confirmed
+def test_only_the_owners_node_waits_for_missing_partners() -> None:
+    script = bootstrap_peer(is_owner=False)
+    assert ends_within(script, ALONE_S + 10)
+    assert script.node.ending.missing == [C] and not script.node.ending.is_final
 
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
