@@ -28,9 +28,10 @@ WATCHED_S = 10.0
 """Period after recovery in which no learner may block."""
 SETTLE_S = 15.0
 TERMS_MIN = 8
-SHARE_MAX = 0.8
-"""The largest share of the merges that one machine may make. Fair elections stay below 0.7. The
-check needs `TERMS_MIN` terms, because in fewer one machine may win them all by chance."""
+SHARE_MAX = 0.9
+"""The largest share of the merges that one machine may make. Each term is drawn anew, so a fair
+election gives one machine eight of ten terms now and then. The check needs `TERMS_MIN` terms,
+because in fewer one machine may win them all by chance."""
 STEP_S = 1.0
 """The interval between recovery checks, which let a simulation run end before its time limit."""
 
@@ -115,7 +116,14 @@ def suffer(world: World, rng: random.Random) -> None:
 
 
 def finish(world: World, resume_s: float = RESUME_S) -> None:
-    """Runs on without faults and checks that the swarm recovers and settles."""
+    """Runs on without faults and checks that the swarm recovers and settles.
+
+    It is right to stay stopped if so many members are proven faulty that the rest are no quorum.
+    """
+    convicted = {peer for machine in world.up for peer in world.node(machine.name).state.proofs}
+    num_left = sum(machine.name not in convicted for machine in world.learners)
+    if convicted and num_left < world.swarm.quorum:
+        return
     checkers = world.checkers
     calm_from = world.now
     resumed_by = calm_from + resume_s

@@ -43,7 +43,7 @@ def test_the_owner_and_a_friend_end_with_one_model(
         await finished(swarm, "own", "anna")
         assert swarm.digests("own") == swarm.digests("anna")
         assert swarm.nodes["own"].node.ending.is_final
-        if is_served or len(friends) > 1:  # else both have trained the rest alone
+        if is_served or "bob" in friends:  # else both have trained the rest alone
             assert swarm.digests("own") == theirs
 
     steps = 12 * new_run().sync.inner_steps
