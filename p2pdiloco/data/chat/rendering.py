@@ -9,6 +9,9 @@ message, and which messages it left out. A turn runs from the end of the generat
 the end-of-turn token. Content is never searched for role headers, and a template may rewrite or
 move earlier messages.
 
+Most chats need only the first rendering. Their text equals a frame, which is the rendering of
+markers alone, filled with their messages.
+
 The delimiters of a plain answer are found by rendering short test chats. A turn that follows a
 user's message and the usual header is located from those alone. Any other turn, and any turn with
 tool calls, needs a further rendering of the messages up to it.
@@ -21,7 +24,8 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
+from os.path import commonprefix
 
 from jinja2 import TemplateError, TemplateSyntaxError
 from pydantic import JsonValue
@@ -44,6 +48,12 @@ from p2pdiloco.errors import UserError
 IRREGULAR_TURNS_MAX = 1000
 """The most assistant turns in one conversation that call tools or do not follow a user message.
 Each needs a rendering of everything before it, so their cost is quadratic."""
+
+FRAMES_KEPT = 256
+"""The most frames that a template keeps. Each number and order of messages has its own."""
+
+FRAMED_MESSAGES_MAX = 256
+"""A chat with more messages gets no frame, which bounds the memory of the frames."""
 
 NO_REASONING = "the chat template leaves out the reasoning of an answer"
 
@@ -70,6 +80,12 @@ RENDER_ERRORS = (
 
 Tools = list[JsonValue] | None
 
+_Form = tuple[tuple[str, ...], ...]
+"""For each message of a chat, its role and then its keys."""
+_Frame = list[tuple[str, int, str]]
+"""A rendering without the chat's own text: each piece of the template's text, and the index and key
+of the message's value that follows it. The last piece has the key ""."""
+
 
 class UnusableChatError(UserError):
     """One conversation cannot be trained on. The message is the cause, without file and row."""
@@ -95,21 +111,17 @@ class _AnswerDelimiters:
 
 @dataclass(frozen=True, slots=True)
 class RenderedChat:
-    """A conversation as text, with the positions of its messages.
-
-    `marked` holds the messages with their markers.
-    """
+    """A conversation as text, with the positions of its messages."""
 
     conversation: Conversation
     text: str
-    marked: list[Message]
     positions: dict[str, int]
     """The first position that each marker would have in `text`."""
 
     def shows(self, index: int) -> bool:
         """Returns whether the text has the content of this message, or that content is blank."""
-        is_blank = not _content(self.conversation.messages[index]).strip()
-        return is_blank or _marker(index) in self.positions
+        message = self.conversation.messages[index]
+        return _marker(index) in self.positions or not _content(message).strip()
 
     def learnt_parts(self, index: int, turn: list[Span]) -> list[Span]:
         """Returns the spans of a turn without the parts that are marked not to be learnt."""
@@ -182,7 +194,8 @@ class ChatTemplate:
         }
         """The added tokens that the tokenizer splits up if they follow text."""
         self._known_delimiters: dict[bool, _AnswerDelimiters] = {}
-        """The frames that have been probed, by whether the chat has tools."""
+        """The delimiters that have been probed, by whether the chat has tools."""
+        self._frame = lru_cache(FRAMES_KEPT)(self._new_frame)
 
     def render(self, conversation: Conversation) -> RenderedChat:
         """Renders a chat. Raises UnusableChatError if the template refuses it or omits a part.
@@ -191,7 +204,7 @@ class ChatTemplate:
         """
         if conversation.is_rendered:
             text = self.closed("".join(map(_content, conversation.messages)))
-            return RenderedChat(conversation, text, conversation.messages, {})
+            return RenderedChat(conversation, text, {})
         conversation = self._with_reasoning_in_place(conversation)
         try:
             return self._with_calls_in_any_form(conversation)
@@ -232,7 +245,7 @@ class ChatTemplate:
     def render_whole(self, conversation: Conversation) -> RenderedChat:
         """Renders a chat that is learnt as one text, which must then show its system messages."""
         chat = self.render(conversation)
-        for index, message in enumerate(chat.marked):
+        for index, message in enumerate(chat.conversation.messages):
             if message["role"] == "system" and not chat.shows(index):
                 raise _left_out("system messages")
         return chat
@@ -289,7 +302,7 @@ class ChatTemplate:
         delimiters = self._delimiters(tools)
         start = _usual_start(chat, index, delimiters)
         if start is None:
-            start = _align(chat, self._prompt(chat.marked[:index], tools))
+            start = _align(chat, self._prompt(self._marked_start(chat, index), tools))
         return self._turn(chat, index, start, delimiters)
 
     def ending(self) -> str:
@@ -306,7 +319,8 @@ class ChatTemplate:
             call: JsonValue = {"id": "123456789", "function": {"name": "f", "arguments": {}}}
             turn: Message = {"role": "assistant", "content": "", "tool_calls": [call]}
             chat = self.render(Conversation([{"role": "user", "content": "?"}, turn], ""))
-            text = chat.text[: self._calls_end(chat, chat.marked, self._delimiters(None))]
+            marked = self._marked_start(chat, 2)
+            text = chat.text[: self._calls_end(chat, marked, self._delimiters(None))]
             if endings[0]:
                 tokens = self._added_pattern.findall(text)
                 if tokens and text.endswith(tokens[-1]):
@@ -360,25 +374,71 @@ class ChatTemplate:
             raise
 
     def _locate(self, conversation: Conversation) -> RenderedChat:
-        """Renders the chat with and without markers, and checks that nothing is left out."""
-        messages = conversation.messages
-        tools = conversation.tools
-        text = self._render(messages, tools)
-        marked = [self._marked(message, index) for index, message in enumerate(messages)]
-        marked_text = self._render(marked, tools)
-        if _MARKER.sub("", marked_text) != text:
+        """Renders the chat, finds its messages, and checks that nothing is left out."""
+        text = self._render(conversation.messages, conversation.tools)
+        positions = self._framed_positions(conversation.messages, text)
+        chat = RenderedChat(conversation, text, positions)
+        if not positions:
+            chat = replace(chat, positions=self._marked_positions(chat))
+        for index in range(len(conversation.messages)):
+            self._require_message(chat, index)
+        if conversation.tools and self._ignores_tools(chat):
+            raise _left_out("the list of tools")
+        return chat
+
+    def _framed_positions(self, messages: list[Message], text: str) -> dict[str, int]:
+        """Returns the markers' positions if `text` is the frame with these messages, else none."""
+        if len(messages) > FRAMED_MESSAGES_MAX:
+            return {}
+        positions: dict[str, int] = {}
+        end = 0
+        form = tuple((str(message["role"]), *message) for message in messages)
+        for before, index, key in self._frame(form):
+            value = messages[index][key] if key else ""
+            if not (isinstance(value, str) and text.startswith(before + value, end)):
+                return {}
+            end += len(before) + len(value)
+            if key == "content":
+                body, rest = _split(messages[index])
+                if body:
+                    positions.setdefault(_marker(index), end - len(rest))
+        return positions if end == len(text) else {}
+
+    def _new_frame(self, form: _Form) -> _Frame:
+        """Renders markers as a chat of this form. The frame is empty if the template refuses it."""
+        places: dict[str, tuple[int, str]] = {}
+        messages: list[Message] = []
+        for index, (role, *keys) in enumerate(form):
+            if "tool_calls" in keys:
+                return []
+            markers = {key: _marker(index, part) for part, key in enumerate(keys)}
+            places.update({marker: (index, key) for key, marker in markers.items()})
+            messages.append({**markers, "role": role})
+        try:
+            text = self._render(messages, None)
+        except UnusableChatError:
+            return []
+        following = [*(places.get(marker, (0, "")) for marker in _MARKER.findall(text)), (0, "")]
+        return [
+            (piece, *place) for piece, place in zip(_MARKER.split(text), following, strict=True)
+        ]
+
+    def _marked_positions(self, chat: RenderedChat) -> dict[str, int]:
+        """Renders the chat again with markers, and returns their positions."""
+        marked_text = self._render(self._marked_start(chat), chat.conversation.tools)
+        if _MARKER.sub("", marked_text) != chat.text:
             raise UnusableChatError("the chat template rewrites messages, so turns cannot be found")
         positions: dict[str, int] = {}
         for num_before, match in enumerate(_MARKER.finditer(marked_text)):
             marker = match[0]
             # All markers have one length, so those before this one shift it by a multiple of that.
             positions.setdefault(marker, match.start() - num_before * len(marker))
-        chat = RenderedChat(conversation, text, marked, positions)
-        for index in range(len(messages)):
-            self._require_message(chat, index)
-        if tools and self._ignores_tools(chat):
-            raise _left_out("the list of tools")
-        return chat
+        return positions
+
+    def _marked_start(self, chat: RenderedChat, count: int | None = None) -> list[Message]:
+        """Returns the chat's first `count` messages, or all of them, with their markers."""
+        messages = chat.conversation.messages[:count]
+        return [self._marked(message, index) for index, message in enumerate(messages)]
 
     def _marked(self, message: Message, index: int) -> Message:
         """Returns the message with its markers. The template for pictures overrides this."""
@@ -403,21 +463,22 @@ class ChatTemplate:
     def _require_message(self, chat: RenderedChat, index: int) -> None:
         """Raises UnusableChatError if the template has left out this message or its tool calls."""
         message = chat.conversation.messages[index]
-        origin = chat.conversation.origin
-        _, *calls = _markers(message, index)
+        calls = _call_markers(message, index)
         if any(call not in chat.positions for call in calls):
             raise _left_out("tool calls")
         if not (chat.shows(index) or self._is_in_prompts_only(chat, index)):
             if not calls:
                 raise _left_out(f"{message['role']} messages")
-            self._report.warn("the chat template leaves out the text beside a tool call", origin)
+            what = "the chat template leaves out the text beside a tool call"
+            self._report.warn(what, chat.conversation.origin)
 
     def _is_in_prompts_only(self, chat: RenderedChat, index: int) -> bool:
         """Returns whether this is a system message that the template writes only in a prompt."""
-        if chat.marked[index]["role"] != "system":
+        messages = chat.conversation.messages
+        if messages[index]["role"] != "system":
             return False
-        num_asked = index + len(_through_question(chat.marked[index:]))
-        marked = replace(chat.conversation, messages=chat.marked)
+        num_asked = index + len(_through_question(messages[index:]))
+        marked = replace(chat.conversation, messages=self._marked_start(chat))
         return _marker(index) in (self.prompt(marked, num_asked) or "")
 
     def _ignores_tools(self, chat: RenderedChat) -> bool:
@@ -456,11 +517,12 @@ class ChatTemplate:
             start = min(start, end - len(answer))
         if not _calls(message):
             return [(start, _closed(chat, end, delimiters))]
+        marked = self._marked_start(chat, index + 1)
         # Usually the next message, if there is one, comes after this one's text.
         if chat.positions.get(_marker(index + 1), end) >= end:
-            return [(start, self._calls_end(chat, chat.marked[: index + 1], delimiters))]
+            return [(start, self._calls_end(chat, marked, delimiters))]
         # Gemma 4 writes the tools' responses between a turn's calls and its text.
-        calls_only = [*chat.marked[:index], {**chat.marked[index], "content": ""}]
+        calls_only = [*marked[:index], {**marked[index], "content": ""}]
         text_span = (end - len(answer), _closed(chat, end, delimiters))
         calls_span = (start, self._calls_end(chat, calls_only, delimiters))
         return [calls_span, text_span]
@@ -551,6 +613,7 @@ class ChatTemplate:
         return re.compile(rf"\s*(?:{choices})" if ending else ""), ending
 
 
+@lru_cache(maxsize=4096)
 def _marker(index: int, part: int = 0) -> str:
     """Returns the marker of message `index`.
 
@@ -559,9 +622,8 @@ def _marker(index: int, part: int = 0) -> str:
     return f"{_STEM}{index:07d}{part:05d}{_STEM}"
 
 
-def _markers(message: Message, index: int) -> list[str]:
-    """Returns the marker of the content, then that of each tool call."""
-    return [_marker(index, part) for part in range(1 + len(_calls(message)))]
+def _call_markers(message: Message, index: int) -> list[str]:
+    return [_marker(index, 1 + number) for number in range(len(_calls(message)))]
 
 
 def _with_markers(message: Message, index: int) -> Message:
@@ -572,8 +634,7 @@ def _with_markers(message: Message, index: int) -> Message:
         marked["content"] = body + _marker(index) + rest
     calls = _calls(message)
     if calls:
-        call_markers = _markers(message, index)[1:]
-        marked["tool_calls"] = list(map(_marked_call, calls, call_markers))
+        marked["tool_calls"] = list(map(_marked_call, calls, _call_markers(message, index)))
     return marked
 
 
@@ -593,7 +654,7 @@ def _split(message: Message) -> tuple[str, str]:
     """
     content = _content(message)
     body = content.rstrip()
-    if message["role"] == "user":
+    if message["role"] == "user" and body.endswith(">"):
         body = _CLOSING_TAG.sub("", body) or body
     return body, content[len(body) :]
 
@@ -687,11 +748,9 @@ def _align(chat: RenderedChat, partial: str) -> int:
 
 def _follow(text: str, start: int, expected: str) -> int:
     """Advances from `start` for as long as `text` agrees with `expected`."""
-    end = min(start + len(expected), len(text))
-    for position in range(start, end):
-        if text[position] != expected[position - start]:
-            return position
-    return end
+    if text.startswith(expected, start):
+        return start + len(expected)
+    return start + len(commonprefix([text[start : start + len(expected)], expected]))  # noqa: RUF071
 
 
 def _after(marker: str, text: str) -> str:

@@ -32,7 +32,6 @@ from p2pdiloco.data.chat.rendering import (
     from_first_question,
 )
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
-from p2pdiloco.data.chat.turn_tokenizer import TokenizedText, TurnTokenizer
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.records import (
     ChatPiece,
@@ -46,6 +45,7 @@ from p2pdiloco.data.records import (
 )
 from p2pdiloco.data.sharding.groups import group_keys
 from p2pdiloco.data.sharding.packing import Continued, end_of_document_id
+from p2pdiloco.data.tokenizing.caching_tokenizer import CachingTokenizer, TokenizedText
 from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat, load
@@ -198,7 +198,7 @@ class ChatEncoder:
             )
         self._data = data
         self._tokenizer = tokenizer
-        self._turns = TurnTokenizer(tokenizer, self._template.ending())
+        self._cache = CachingTokenizer(tokenizer, self._template.ending())
         self._report = report
         self._unknown = UnknownTokens(tokenizer)
         self._space_stripping_ids = {
@@ -232,11 +232,11 @@ class ChatEncoder:
 
     def _long_enough(self, texts: list[str]) -> list[TokenizedText]:
         """Tokenizes the start of each text, and more of it if that fills no sequence."""
-        encodings = self._turns.encode([text[: self._character_limits[0]] for text in texts])
+        encodings = self._cache.encode([text[: self._character_limits[0]] for text in texts])
         for index, text in enumerate(texts):
             for cut, longer in pairwise(self._character_limits):
                 if len(text) > cut and len(encodings[index]) < self._num_tokens_needed:
-                    [encodings[index]] = self._turns.encode([text[:longer]])
+                    [encodings[index]] = self._cache.encode([text[:longer]])
         return encodings
 
     def _rendered(self, records: Iterable[Record]) -> Iterator[tuple[Conversation, RenderedChat]]:

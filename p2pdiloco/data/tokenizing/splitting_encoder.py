@@ -18,9 +18,9 @@ from p2pdiloco.data.chat.rendering import (
 )
 from p2pdiloco.data.chat.sequences import ChatSequencer
 from p2pdiloco.data.chat.splitting import ChatSplitter, PlannedPiece
-from p2pdiloco.data.chat.turn_tokenizer import TokenizedText
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.records import ChatPiece, Conversation, DataReport, Example
+from p2pdiloco.data.tokenizing.caching_tokenizer import TokenizedText
 from p2pdiloco.data.tokenizing.examples import ChatEncoder, num_characters
 
 
@@ -142,7 +142,7 @@ class SplittingEncoder(ChatEncoder):
             sequences = sequencer.sequences(template.render(piece))
         except UnusableChatError:
             return self._data.sequence_length + 1
-        return max(self._turns.count([each.text for each in sequences]))
+        return max(map(len, self._cache.encode([each.text for each in sequences])))
 
     @cached_property
     def _unreported(self) -> tuple[ChatTemplate, ChatSequencer]:
