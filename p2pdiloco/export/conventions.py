@@ -17,6 +17,7 @@ from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, Thinking, defaul
 from p2pdiloco.data.chat.row_defaults import usual_system_message
 from p2pdiloco.data.chat.thinking import thinking_off
 from p2pdiloco.data.classes import classes_among
+from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.export.plain_rows import opening_of_rows
@@ -29,6 +30,8 @@ the shards of the owner's sample, because the bootstrap peer may write the expor
 SYSTEM_FILE = "system_message.txt"
 """The file in an export that holds the system message, for people and for `sample`."""
 
+TEXT_TOKENS = 50_000
+"""The tokens of the texts on which tokenizers are compared, each of which encodes them all."""
 SAMPLE_SIZE = 200
 """The most examples that are decoded back into text. That takes well under a second."""
 
@@ -106,7 +109,7 @@ def row_opening_of(examples: Sequence[Example], tokenizer: PreTrainedTokenizerBa
 
 def texts_of(examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase) -> list[str]:
     """Returns some examples as a program would send them: chats rendered, documents bare."""
-    sample = sample_of(examples)
+    sample = list(until_full(sample_of(examples), lambda each: len(each.tokens), TEXT_TOKENS))
     if all(each.is_target.all() for each in sample):
         return [str(tokenizer.decode(each.tokens, skip_special_tokens=True)) for each in sample]
     return list(decoded([each.tokens for each in sample], tokenizer))

@@ -6,12 +6,14 @@ from os.path import commonprefix
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS, ChatTemplate, is_empty
-from p2pdiloco.data.formats.reservoir import evenly_spaced
-from p2pdiloco.data.records import Conversation, DataReport
+from p2pdiloco.data.formats.reservoir import evenly_spaced, until_full
+from p2pdiloco.data.records import Conversation, DataReport, Example
 from p2pdiloco.data.tokenizing.preparation import Preparation
 
 ANSWERS_TRIED = 8
 """The most answers of one chat that are tried. Each needs all that precedes it to be tokenized."""
+TOKENS_TRIED = 200_000
+"""No further chat is tried once the sequences have this many tokens."""
 
 CHARACTERS_BEFORE = 60
 CHARACTERS_AFTER = 100
@@ -28,7 +30,7 @@ def prompt_warnings(preparation: Preparation, asking: PreTrainedTokenizerBase) -
     template = ChatTemplate(preparation.tokenizer, DataReport())
     mismatches = []
     num_answers = 0
-    for chat, sequences in preparation.tried_chats():
+    for chat, sequences in until_full(preparation.tried_chats(), _num_tokens, TOKENS_TRIED):
         learnt = [_decoded(each.tokens.tolist(), asking) for each in sequences]
         for prompt in _prompts(template.prepared(chat), asking):
             num_answers += 1
@@ -42,6 +44,11 @@ def prompt_warnings(preparation: Preparation, asking: PreTrainedTokenizerBase) -
             f"suggests. In {origin}, {_difference(prompt, learnt)}; data.chat_template names "
             "another template"
         )
+
+
+def _num_tokens(tried: tuple[Conversation, list[Example]]) -> int:
+    _, sequences = tried
+    return sum(len(each.tokens) for each in sequences)
 
 
 def _prompts(chat: Conversation, asking: PreTrainedTokenizerBase) -> Iterator[str]:

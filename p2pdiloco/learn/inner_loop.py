@@ -346,17 +346,17 @@ class InnerLoop(MicroBatchLoop[Row]):
                 "this model's linear attention runs as a slow loop; to speed it up, make sure that "
                 "gcc or clang is installed, and run: " + install_command("flash-linear-attention")
             )
-        self._stream = stream
+        self.stream = stream
         self._dealt = stream if isinstance(stream, DealtStream) else None
         register_pass_context(self.model, self._forward_context)
 
     @property
     def cursor(self) -> int:
-        return self._stream.cursor
+        return self.stream.cursor
 
     @cursor.setter
     def cursor(self, value: int) -> None:
-        self._stream.cursor = value
+        self.stream.cursor = value
 
     def tune_kernels(self, clock: Callable[[], float]) -> None:
         """Measures which form of attention is the fastest here. `clock` returns seconds."""
@@ -401,7 +401,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         return min(times_s)
 
     def _next_examples(self, batch_size: int) -> Sequence[Row]:
-        examples = _as_examples(self._stream.next_batch(batch_size))
+        examples = as_examples(self.stream.next_batch(batch_size))
         self._processed_tokens = count_processed(examples, self._objective.num_sequences)
         # The layout merges the sequences of a chat into a tree again, as far as memory allows.
         sequences = [sequence for example in examples for sequence in example.sequences()]
@@ -541,7 +541,7 @@ class InnerLoop(MicroBatchLoop[Row]):
         return sum(example.num_targets for row in examples for example in row)
 
 
-def _as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[Example]:
+def as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[Example]:
     """Returns a batch as examples. In an array, each row is one whose tokens are all targets."""
     if isinstance(batch, np.ndarray):
         return [Example(row, np.ones(len(row), np.bool_)) for row in batch]

@@ -122,7 +122,7 @@ def _take_steps(spec: RunSpec, case: Case) -> Outcome:
         start = Start("", "", "node", "cuda", 1, case.preferences.model_dump_json())
         fit = fitting.choose_fit(spec, start, PREFIX_TOKENS).fit
     loop = loop_of(spec, fit, [], "cuda")
-    chats = loop._stream = _Chats([PREFIX_TOKENS])
+    chats = loop.stream = _Chats([PREFIX_TOKENS])
     loop.step()  # probes the model, and makes the moments
     loading_bytes = torch.cuda.max_memory_reserved()
     torch.cuda.reset_peak_memory_stats()

@@ -259,8 +259,8 @@ def test_a_node_that_would_compute_something_else_is_noticed(
 
 
 def test_a_slow_step_is_told_in_minutes() -> None:
-    step = StepFacts(loss=1, step_s=123, device="cpu", precision="bf16")
-    assert step.line() == "loss 1.000; about 2 min on one CPU thread here, in bf16"
+    step = StepFacts(loss=1, step_s=123, device="cpu", precision="bf16", num_threads=1)
+    assert step.line() == "loss 1.000; about 2 min on 1 CPU thread here, in bf16"
 
 
 @pytest.mark.parametrize(

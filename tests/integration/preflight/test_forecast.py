@@ -18,10 +18,10 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
+from p2pdiloco_daemon.owner.preflight.first_step import CHECK_NODE, ShortStream, Updates
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware, OwnNode
 from p2pdiloco_daemon.owner.preflight.report import Checked
 from p2pdiloco_daemon.owner.preflight.summary import summary_rows
-from p2pdiloco_daemon.owner.preflight.timing import CHECK_NODE, BatchTime, time_updates
 from p2pdiloco_daemon.training.learner.answers import time_token
 
 CHATS = DataSpec(source="files", paths=("chats.jsonl",))
@@ -74,12 +74,18 @@ def test_the_benchmark_reads_the_forecast_that_is_printed(checked: Checked) -> N
             assert seconds == pytest.approx(getattr(each, phase), rel=0.05, abs=1)
 
 
-def test_a_short_and_a_long_example_forecast_the_same_batch(folder: Path, checked: Checked) -> None:
-    """The clock counts the tokens that the model reads, and the run affords one timed example."""
+@pytest.mark.parametrize("length", [32, 256])
+def test_a_short_a_long_and_a_cut_example_forecast_the_same_batch(
+    folder: Path, checked: Checked, length: int
+) -> None:
+    """The clock counts the tokens that the model reads, so there is time for only one update."""
     spec = DRAFT.with_genesis(checked.genesis)
-    task = open_task(spec, RunFiles.in_directory(folder / "run"))
+    single = spec.model_copy(update={"inner": spec.inner.model_copy(update={"batch_size": 1})})
+    task = open_task(single, RunFiles.in_directory(folder / "run"))
     model = task.model()
     trainer = task.trainer(model, CHECK_NODE, "cpu", Fit("float32", 1))
+    stream = ShortStream(task, model, length, has_overhead=False)
+    trainer.stream = stream
     trainer.step()
     read: list[int] = []
 
@@ -89,13 +95,12 @@ def test_a_short_and_a_long_example_forecast_the_same_batch(folder: Path, checke
     model.get_input_embeddings().register_forward_pre_hook(count)
     data = checked.report.data
     mean_batch = spec.inner.batch_size * data.num_tokens / data.num_examples
-    rough = BatchTime(step_s=1000, overhead_s=0)
+    updates = Updates(trainer, 1, stream, lambda: sum(read))
     for _ in range(12):
-        timed = time_updates(
-            spec, task, trainer, rough, lambda: sum(read), step_tokens=80, num_members=1
-        )
-        assert timed.step_s == pytest.approx(mean_batch, rel=0.25)
-    assert len(read) == 12 and max(read) > 3 * min(read)
+        loss, timed = updates.test_and_time(spec.inner.batch_size, 0.0, starts_slowly=False)
+        assert loss > 0 and timed.step_s == pytest.approx(mean_batch, rel=0.25)
+    assert len(read) == 12 and max(read) <= length
+    assert length < 100 or max(read) > 3 * min(read)
 
 
 @pytest.mark.exhaustive

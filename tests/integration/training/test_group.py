@@ -242,7 +242,7 @@ def _meet_mishaps() -> None:
     for is_sharded in (False, True):
         alone, loop = (_loop(_with_rare_parameter(), spec, fit, how) for how in (None, is_sharded))
         alone._packs = loop._packs = False  # or other rows would be as long as the rare one
-        loop._stream.skip = dist.get_rank()  # as if a shard of the data had just arrived
+        loop.stream.skip = dist.get_rank()  # as if a shard of the data had just arrived
         assert loop.step().loss == pytest.approx(alone.step().loss)
         before = _weights(loop)
         np.testing.assert_allclose(before, _weights(alone), atol=1e-6)

@@ -14,12 +14,12 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed, training_shards
 from p2pdiloco_daemon.owner.preflight import outlook, report
 from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
+from p2pdiloco_daemon.owner.preflight.first_step import FirstStep
 from p2pdiloco_daemon.owner.preflight.forecast import Group
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.machines import who_can_join
 from p2pdiloco_daemon.owner.preflight.run_writing import Built
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
-from p2pdiloco_daemon.owner.preflight.timing import Timings
 from p2pdiloco_daemon.training.code_facts import CodeFacts
 from p2pdiloco_daemon.training.memory.estimates import disk_bytes, node_bytes
 
@@ -32,11 +32,9 @@ class Tried:
     """What the preflight check has measured on the model, rebuilt as a node would build it."""
 
     logit_difference: float
-    step: report.StepFacts
+    step: FirstStep
     balancing_weight: float
     load_s: float
-    timings: Timings | None
-    """None if the run's duration cannot be forecast."""
 
 
 def assess(
@@ -50,7 +48,7 @@ def assess(
     gguf: report.GgufFacts | None,
 ) -> report.Report:
     """Returns the report on a run. `tried` is None if this machine cannot hold the model."""
-    step = tried.step if tried else None
+    step = tried.step.facts if tried else None
     model_facts = _model_facts(spec, built, inputs, tried)
     needs = _needs(spec, step.precision if step else "float32")
     groups = _groups(spec, built, model_facts, step)
@@ -126,7 +124,7 @@ def _groups(
     gpus = {"gaming GPUs": outlook.gaming_gpus(spec, num_parameters, input_tokens, step_tokens)}
     if step is None:
         return gpus
-    kind = "CPU threads" if step.device == "cpu" else "GPUs"
+    kind = "machines" if step.device == "cpu" else "GPUs"
     measured = Group(step_tokens=step_tokens, step_s=step.step_s, overhead_s=step.overhead_s)
     return {f"{kind} like this one": measured} | gpus
 

@@ -13,23 +13,17 @@ import gc
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
 
-import numpy as np
 import torch
 from platformdirs import user_cache_path
 from safetensors import SafetensorError
-from transformers import PreTrainedModel
 
 from p2pdiloco.errors import NotFiniteError, TooLittleMemoryError, UserError, one_line
-from p2pdiloco.learn.cross_entropy import head_of
-from p2pdiloco.learn.inner_loop import InnerLoop
-from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.limits.settings import spare_threads
 from p2pdiloco.models.adapters import without_adapter
 from p2pdiloco.models.experts import balancing_coefficient
@@ -48,13 +42,12 @@ from p2pdiloco.models.memory.fit import (
 )
 from p2pdiloco.models.probes import require_same_logits
 from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.owner.preflight import report, timing
+from p2pdiloco_daemon.owner.preflight import report
 from p2pdiloco_daemon.owner.preflight.assessment import (
     Tried,
     assess,
@@ -64,6 +57,7 @@ from p2pdiloco_daemon.owner.preflight.assessment import (
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.durations import forecast_run, is_evaluated
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import keep_forecast
+from p2pdiloco_daemon.owner.preflight.first_step import take_first_step
 from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.owner.preflight.input_record import begin_record
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -98,11 +92,6 @@ from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.system.terminal import say
-from p2pdiloco_daemon.training.learner.answers import sample_prompts, time_token
-
-TEST_STEP_IMAGES = 8
-"""The images in a test step on the CPU. A single image would say little about the time of a batch,
-and would skip batch normalization."""
 
 _UNCHECKED = (
     "The names and shapes of its tensors are right, but it was not checked that its weights are "
@@ -177,19 +166,19 @@ def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked
 
 def _forecast(task: Task, built: Built, request: CheckRequest, tried: Tried) -> TimeForecast | None:
     """Returns the forecast of the run's duration, if it has one, and stores that of its parts."""
-    timings = tried.timings
-    if timings is None:
+    spec = task.spec
+    if not (has_foreseeable_end(spec) and built.data):
         keep_work_forecast(request.directory, WorkForecast.of_loading(tried.load_s))
         return None
-    spec = task.spec
     step_tokens = step_tokens_of(spec, built)
     if is_evaluated(spec):
-        token_s = timings.batch.step_s / step_tokens
+        token_s = tried.step.facts.step_s / step_tokens
         keep_forecast(spec, request.directory, token_s, task.score_tokens(), task.held_out_size())
     work, forecast = forecast_run(
         task,
         built.data,
-        timings,
+        tried.step,
+        load_s=tried.load_s,
         step_tokens=step_tokens,
         num_members=request.num_members,
         elapsed_s=max(0.0, time.time() - request.began_at),
@@ -306,16 +295,20 @@ def _try_with_placement(
         logits = task.probe(model) if untrained is None else untrained
         difference = require_same_logits(model, logits, expected)
         task.require_faithful(model)
+    num_threads = None
+    if placement.device == "cpu":
+        node = request.hardware.node or OwnNode()
+        num_threads = node.num_threads or spare_threads(usable_cores())
     with timer("taking a test step"):
-        stepped = _take_test_step(built, task.files, model, placement, precision)
-    step = stepped.facts
-    timings = None
-    if has_foreseeable_end(spec) and built.data:
-        with timer("timing the training"):
-            timings = _time_training(built, request, stepped, model, load_s)
-        if timings.num_threads in (None, 1):  # `step` stands for a GPU or one thread.
-            step = step.model_copy(update=timings.batch._asdict())
-    del stepped  # frees the optimizer
+        step = take_first_step(
+            spec,
+            task.files,
+            model,
+            placement.device,
+            placement.fit or fit_on_cpu(spec, placement, precision),
+            has_data=built.data is not None,
+            num_threads=num_threads,
+        )
     if workload.generates:
         # A generation engine gets its own model unless this one is held in float32.
         held = precision if precision in HALVES else placement.precision
@@ -326,7 +319,7 @@ def _try_with_placement(
                 model = task.policy(held, placement.device)
         with timer("generating a test answer"):
             workload.try_generating(spec, model, placement.device)
-    return Tried(difference, step, balancing_weight, load_s, timings)
+    return Tried(difference, step, balancing_weight, load_s)
 
 
 def _segments_folder(request: CheckRequest) -> Path | None:
@@ -372,132 +365,6 @@ def _as_user_errors(directory: Path) -> Iterator[None]:
             f"({type(error).__name__}: {one_line(error)}); check its configuration, such as the "
             "numbers of heads"
         ) from error
-
-
-class _CountingStream:
-    """Supplies dummy tokens in place of data that the owner lacks: rollouts, or members' data."""
-
-    cursor = 0
-
-    def __init__(self, length: int) -> None:
-        # The row has at most 256 tokens, whose low ids suit even a tiny vocabulary.
-        self._tokens = np.arange(min(length, 256), dtype=np.int64) % 32
-
-    def next_batch(self, batch_size: int) -> np.ndarray:
-        return np.tile(self._tokens, (batch_size, 1))
-
-
-class _TestStep(NamedTuple):
-    """The result of the test step, and the trainer that has taken it."""
-
-    facts: report.StepFacts
-    task: Task
-    trainer: LocalModel
-    warm_up_s: float
-    """The time from the loaded model to the start of that step."""
-
-
-def _take_test_step(
-    built: Built,
-    files: RunFiles,
-    model: PreTrainedModel,
-    placement: ModelPlacement,
-    precision: Precision | None,
-) -> _TestStep:
-    """Takes the test step, and returns its loss and its time, scaled to a whole batch.
-
-    On a CPU it times a small part of a batch. On a GPU it times the second whole batch, because the
-    first is slow. The fit is planned as a member would, in `precision` if that is given.
-    """
-    began_at = time.perf_counter()
-    activate(placement.device, is_exact=built.spec.rolls_out_exactly)
-    inner = built.spec.inner
-    on_cpu = placement.device == "cpu"
-    batch_size = inner.batch_size
-    if on_cpu:
-        batch_size = min(batch_size, TEST_STEP_IMAGES if built.images else 1)
-    test_inner = inner.model_copy(update={"batch_size": batch_size})
-    spec = built.spec.model_copy(update={"inner": test_inner})
-    fit = placement.fit or fit_on_cpu(built.spec, placement, precision)
-    task = open_task(spec, files)
-    trainer: LocalModel
-    # Dummy tokens stand in for an RL run's rollouts, and for data that only members have.
-    if not built.data:
-        stream = _CountingStream(spec.data.sequence_length)
-        trainer = InnerLoop(
-            model, stream, spec.inner, fragments_of(spec), placement.device, fit=fit
-        )
-    else:
-        trainer = task.trainer(model, timing.CHECK_NODE, placement.device, fit)
-    if spec.traits.has_sequences:
-        head_of(model)  # its first call runs a pass, which must not be timed as part of the step
-    if isinstance(trainer, InnerLoop):
-        trainer.tune_kernels(time.process_time)
-    clock = time.process_time if on_cpu else time.perf_counter
-    prefix_tokens = task.prefix_tokens() if built.data else 0
-    overhead_s = timing.time_overhead(built.spec, trainer, prefix_tokens, clock)
-    warm_up_s = time.perf_counter() - began_at
-    loss, sample_s = _timed_steps(trainer, clock, num_steps=1 if on_cpu else 2)
-    overhead_s = min(overhead_s, sample_s)
-    facts = report.StepFacts(
-        loss=loss,
-        step_s=overhead_s + (sample_s - overhead_s) * inner.batch_size / batch_size,
-        overhead_s=overhead_s,
-        device=placement.device,
-        precision=fit.precision,
-    )
-    return _TestStep(facts, task, trainer, warm_up_s)
-
-
-def _time_training(
-    built: Built, request: CheckRequest, stepped: _TestStep, model: PreTrainedModel, load_s: float
-) -> timing.Timings:
-    """Times updates and sample answers with the threads that the owner's node will have."""
-    spec = built.spec
-    facts, task, trainer, warm_up_s = stepped
-    node = request.hardware.node or OwnNode()
-    num_threads = None
-    if facts.device == "cpu":
-        num_threads = node.num_threads or spare_threads(usable_cores())
-    rough = timing.BatchTime(facts.step_s, facts.overhead_s)
-    with timing.computing_with(num_threads) as clock:
-        if num_threads not in (None, 1):  # The test step had one thread.
-            overhead_s = timing.time_overhead(spec, trainer, task.prefix_tokens(), clock)
-            rough = timing.BatchTime(max(facts.step_s, overhead_s), overhead_s)
-        batch = timing.time_updates(
-            spec,
-            task,
-            trainer,
-            rough,
-            clock,
-            step_tokens=step_tokens_of(spec, built),
-            num_members=request.num_members,
-        )
-        answers = spec.traits.has_held_out and sample_prompts(task)
-        token_s = time_token(model, clock) if answers else 0.0
-    return timing.Timings(batch, load_s, warm_up_s, num_threads, token_s)
-
-
-def _timed_steps(
-    trainer: LocalModel, clock: Callable[[], float], num_steps: int
-) -> tuple[float, float]:
-    """Takes `num_steps` steps, and returns the loss of the first and the duration of the last.
-
-    A step whose gradient is not finite does not count. It is repeated while the loss scale can
-    still be lowered, and raises NotFiniteError after that.
-    """
-    losses: list[float] = []
-    while len(losses) < num_steps:
-        started = clock()
-        may_overflow = trainer.loss_scale > 1
-        result = trainer.step()
-        if result.tokens:  # a skipped step counts no tokens
-            losses.append(result.loss)
-        elif not may_overflow:
-            raise NotFiniteError(
-                f"the first step's gradient is not finite (loss {result.loss:.3g})"
-            )
-    return losses[0], clock() - started
 
 
 if __name__ == "__main__":

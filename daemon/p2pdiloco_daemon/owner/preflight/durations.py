@@ -8,11 +8,11 @@ from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.owner.preflight.first_step import FirstStep
 from p2pdiloco_daemon.owner.preflight.forecast import Group, forecast
 from p2pdiloco_daemon.owner.preflight.outlook import least_uplink_mbit
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
-from p2pdiloco_daemon.owner.preflight.timing import Timings
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.learner.answers import TIMED_TOKENS, sample_prompts
@@ -21,8 +21,9 @@ from p2pdiloco_daemon.training.learner.answers import TIMED_TOKENS, sample_promp
 def forecast_run(
     task: Task,
     data: DataFacts | None,
-    timings: Timings,
+    step: FirstStep,
     *,
+    load_s: float,
     step_tokens: float,
     num_members: int,
     elapsed_s: float,
@@ -31,9 +32,9 @@ def forecast_run(
     spec = task.spec
     group = Group(
         step_tokens=step_tokens,
-        step_s=timings.batch.step_s,
-        overhead_s=timings.batch.overhead_s,
-        shares_cores=(timings.num_threads or 0) >= usable_cores(),
+        step_s=step.facts.step_s,
+        overhead_s=step.facts.overhead_s,
+        shares_cores=(step.facts.num_threads or 0) >= usable_cores(),
     )
     evaluates = is_evaluated(spec)
     targets_per_token = data.num_targets / data.num_tokens if data else 1.0
@@ -45,13 +46,13 @@ def forecast_run(
         reading_s = target_s * targets_per_token
         return Work(
             elapsed_s=elapsed_s,
-            load_s=timings.load_s,
-            warm_up_s=timings.warm_up_s,
+            load_s=load_s,
+            warm_up_s=step.warm_up_s,
             steps_s=pace.run_s,
             period_s=expected.gain.period_s,
             merge_s=MergeWork(expected.gain.num_values, DENSITY_MAX, size).owner_s,
-            answers_s=_answers_s(task, answers_budget_s(pace.run_s), reading_s, timings.token_s),
-            trained_answers_s=_answers_s(task, ANSWERS_S_MAX, reading_s, timings.token_s),
+            answers_s=_answers_s(task, answers_budget_s(pace.run_s), reading_s, step.token_s),
+            trained_answers_s=_answers_s(task, ANSWERS_S_MAX, reading_s, step.token_s),
             standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,
@@ -63,7 +64,7 @@ def forecast_run(
     return work, TimeForecast(
         alone=forecast_duration(work.alone),
         together=forecast_duration(work.together),
-        num_threads=timings.num_threads,
+        num_threads=step.facts.num_threads,
         uplink_mbit_min=least_uplink_mbit(spec, group.of(num_members)),
     )
 

@@ -107,23 +107,21 @@ class ImageFacts(BaseModel):
 
 
 class StepFacts(BaseModel):
-    """The result of the test step.
-
-    On a GPU, that step trains on a whole batch. On a CPU, it uses one thread, and trains on one
-    example or a few images. In a run with an end, further updates may refine its time.
-    """
+    """The result of the test step, which trains on a few examples, cut short if they are long."""
 
     loss: float
     step_s: float
-    """The time of the step, scaled to a whole batch."""
+    """The time of the step, scaled to a whole batch of the data's usual examples."""
     device: str
     precision: Precision
     overhead_s: float = 0.0
     """The part of `step_s` that does not depend on the size of the batch. It is measured only in a
     run whose members choose their batch by it."""
+    num_threads: int | None = None
+    """The CPU threads of the step, which are those of the owner's node. It is None on a GPU."""
 
     def line(self) -> str:
-        where = "one CPU thread" if self.device == "cpu" else self.device
+        where = plural(self.num_threads, "CPU thread") if self.num_threads else self.device
         time = duration(self.step_s) if self.step_s < 60 else rough_duration(self.step_s)
         return f"loss {self.loss:.3f}; about {time} on {where} here, in {self.precision}"
 
