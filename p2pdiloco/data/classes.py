@@ -37,11 +37,14 @@ def count_answer(conversation: Conversation, answers: Answers) -> None:
         return
     answer = str(conversation.messages[-1].get("content") or "")
     for label in _labels(answer):
-        has_room = label in answers.counts or len(answers.counts) < CLASSES_MAX
-        if has_room and 0 < len(label) <= CLASS_CHARACTERS_MAX:
-            answers.counts[label] = answers.counts.get(label, 0) + 1
-        else:
-            answers.num_others += 1
+        _count(label, 1, answers)
+
+
+def add_answers(answers: Answers, later: Answers) -> None:
+    """Adds the counts of a later part of the data."""
+    answers.num_others += later.num_others
+    for label, count in later.counts.items():
+        _count(label, count, answers)
 
 
 def classes_among(answers: Answers) -> dict[str, int]:
@@ -72,6 +75,14 @@ def spelling_warnings(classes: Mapping[str, int]) -> Iterator[str]:
             f"answers: {'; '.join(groups[:GROUPS_SHOWN])}{more}. If they mean the same, spell them "
             "alike"
         )
+
+
+def _count(label: str, count: int, answers: Answers) -> None:
+    has_room = label in answers.counts or len(answers.counts) < CLASSES_MAX
+    if has_room and 0 < len(label) <= CLASS_CHARACTERS_MAX:
+        answers.counts[label] = answers.counts.get(label, 0) + count
+    else:
+        answers.num_others += count
 
 
 def _labels(answer: str) -> list[str]:

@@ -131,7 +131,7 @@ class Example:
 
     @property
     def num_targets(self) -> int:
-        return int(self.is_target[1:].sum())
+        return int(np.count_nonzero(self.is_target[1:]))
 
     @staticmethod
     def joined(sequences: Sequence["Example"]) -> "Example":
@@ -382,6 +382,9 @@ class DataReport:
     """The number of characters in the records of a chat task."""
     num_characters_lost: int = 0
     """How many of those characters are skipped or cut off."""
+    num_text_tokens: int = 0
+    num_unknown_tokens: int = 0
+    """The tokens of the data's own text that are learnt, and those that the tokenizer lacks."""
     lengths: dict[int, int] = field(default_factory=dict)
     """The characters in overlong records, by the power of two that would fit their tokens. Of a
     split chat, only the pieces that are still too long count."""
@@ -550,12 +553,17 @@ class DataReport:
         return [*skipped, *warned]
 
 
-def _add_note(notes: dict[str, Note], what: str, place: str) -> None:
+def add_notes(notes: dict[str, Note], later: Mapping[str, Note]) -> None:
+    """Adds the notes about a later part of the data."""
+    for what, note in later.items():
+        _add_note(notes, what, *note.places, count=note.count)
+
+
+def _add_note(notes: dict[str, Note], what: str, *places: str, count: int = 1) -> None:
     key = what if what in notes or len(notes) < NOTES_MAX else "other"
     note = notes.setdefault(key, Note())
-    note.count += 1
-    if len(note.places) < PLACES_MAX:
-        note.places.append(place)
+    note.count += count
+    note.places += places[: PLACES_MAX - len(note.places)]
 
 
 def _places(note: Note) -> str:

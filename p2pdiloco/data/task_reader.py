@@ -20,8 +20,9 @@ from p2pdiloco.spec.traits import TRAITS
 class TaskReader:
     """Reads documents and conversations. A task with other records has a subclass."""
 
-    saves_segments = True
-    """Whether the task's examples are only tokens, which `segments.py` can save for a restart."""
+    has_only_tokens = True
+    """Whether the task's examples are only tokens. Other processes can then make them, and
+    `segments.py` can save them for a restart."""
 
     rows_surveyed = 10_000
     """The number of rows to which a new draft of a spec is fitted. Reading them takes about a

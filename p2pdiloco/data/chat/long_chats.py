@@ -11,6 +11,9 @@ from p2pdiloco.data.records import Conversation
 def shortened(conversation: Conversation, num_tokens: int, num_characters: int) -> Conversation:
     """Returns the conversation with less of what lies beyond `num_tokens` or `num_characters`."""
     conversation = _without_late_exchanges(conversation, num_tokens)
+    values = (value for message in conversation.messages for value in message.values())
+    if not any(isinstance(value, str) and len(value) > 2 * num_characters for value in values):
+        return conversation
     messages = list(conversation.messages)
     for index, message in enumerate(conversation.messages):
         if index not in conversation.context_parts:

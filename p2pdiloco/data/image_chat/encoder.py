@@ -32,7 +32,7 @@ from p2pdiloco.spec import DataSpec
 class PictureReader(TaskReader):
     """Reads chats whose pictures are scaled for the model."""
 
-    saves_segments = False
+    has_only_tokens = False
     rows_surveyed = ROWS_SURVEYED
 
     def __init__(self, data: DataSpec, tokenizer: PreTrainedTokenizerBase) -> None:

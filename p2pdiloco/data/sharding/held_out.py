@@ -83,11 +83,13 @@ class Copies:
         found: set[bytes] = set()
         last_start = max(0, len(tokens) - _KEY_BYTES)
         starts = range(last_start + 1)
-        for start in {*starts[:_STRIDE], *starts[-_STRIDE:]}:
+        index = self._index
+        ends = (*starts[:_STRIDE], *starts[_STRIDE:][-_STRIDE:])
+        for start in [start for start in ends if tokens[start : start + _KEY_BYTES] in index]:
             key = tokens[start : start + _KEY_BYTES]
             if key in self._opening_keys and not self._begins_like_a_row(tokens[start:]):
                 continue
-            for indexed_row, indexed_tokens, indexed_start in self._index.get(key, ()):
+            for indexed_row, indexed_tokens, indexed_start in index[key]:
                 # Align the two rows at the key, and compare all that overlaps.
                 before = min(start, indexed_start)
                 one = tokens[start - before :]

@@ -5,7 +5,7 @@ is cut only where the tokenizer itself cuts it, so the result equals that for th
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, pairwise
@@ -99,7 +99,7 @@ class _PartCache:
         return list(map(self._known.__getitem__, parts))
 
 
-def _starts(items: Sequence[Sequence[object]]) -> npt.NDArray[np.int64]:
+def _starts(items: Sequence[Sized]) -> npt.NDArray[np.int64]:
     """Returns where each item would begin if they were joined, and where the last would end."""
     return np.fromiter(chain([0], map(len, items)), np.int64, len(items) + 1).cumsum()
 
@@ -111,18 +111,19 @@ def _turns(ending: str, text: str) -> list[str]:
 
 def _rows_of_whole(tokenizer: PreTrainedTokenizerBase, texts: Sequence[str]) -> list[_Rows]:
     """Tokenizes the texts in one call of the tokenizer."""
-    if not texts:
-        return []
-    batch = tokenizer(
-        list(texts), add_special_tokens=False, return_attention_mask=False, verbose=False
-    )
-    ids = batch["input_ids"]
-    starts = _starts(ids)
-    table = np.zeros((starts[-1], 3), np.int32)
-    table[:, 0] = np.fromiter(chain.from_iterable(ids), np.int32)
-    if batch.encodings:
-        spans = chain.from_iterable(encoding.offsets for encoding in batch.encodings)
-        table[:, 1:] = np.fromiter(chain.from_iterable(spans), np.int32).reshape(-1, 2)
+    if not tokenizer.is_fast:
+        ids = (tokenizer.encode(text, add_special_tokens=False, verbose=False) for text in texts)
+        return [np.array([(token, 0, 0) for token in each], np.int32).tobytes() for each in ids]
+    # The wrapper of transformers would take longer for a word than its tokenizing does.
+    backend = tokenizer.backend_tokenizer
+    backend.no_truncation()
+    backend.no_padding()
+    encodings = backend.encode_batch(texts, add_special_tokens=False)
+    starts = _starts(encodings)
+    spans = chain.from_iterable(encoding.offsets for encoding in encodings)
+    table = np.empty((starts[-1], 3), np.int32)
+    table[:, 0] = np.fromiter(chain.from_iterable(each.ids for each in encodings), np.int32)
+    table[:, 1:] = np.fromiter(chain.from_iterable(spans), np.int32).reshape(-1, 2)
     return [table[start:end].tobytes() for start, end in pairwise(starts.tolist())]
 
 

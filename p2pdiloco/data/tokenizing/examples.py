@@ -43,10 +43,16 @@ from p2pdiloco.data.records import (
     Omission,
     Record,
 )
+from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT
 from p2pdiloco.data.sharding.groups import group_keys
 from p2pdiloco.data.sharding.packing import Continued, end_of_document_id
 from p2pdiloco.data.tokenizing.caching_tokenizer import CachingTokenizer, TokenizedText
-from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens, continuation_ids, is_byte_tokenizer
+from p2pdiloco.data.tokenizing.tokenizer import (
+    continuation_ids,
+    is_byte_tokenizer,
+    surrounding_ids,
+    unknown_id,
+)
 from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat, load
 from p2pdiloco.spec import DataSpec
@@ -74,6 +80,9 @@ SPARE_TOKENS = 64
 """The extra tokens that are made before a cut and then discarded, because the last tokens may
 differ from those of the whole text."""
 
+UNKNOWN_SAMPLE_TOKENS = 100_000
+"""The number of tokens after which mostly unknown data is refused without reading the rest."""
+
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
 """Patterns that match up to the last end of a word, best first: one before a blank and another
 word, or one before a line break or punctuation (also Chinese), for text without blanks."""
@@ -85,7 +94,8 @@ _MARKED_EXCHANGES = Omission(
     'answers that are marked not to be learnt, with their questions (task = "chat" keeps both as '
     "context)"
 )
-UNKNOWN_TEXT = "some text becomes the tokenizer's unknown token"
+_UNKNOWN_TEXT = "some text becomes the tokenizer's unknown token"
+_TEXT_KEYS = (*REASONING_KEYS, "content", "tool_calls")
 
 Tokens = npt.NDArray[np.int64]
 _Item = TypeVar("_Item")
@@ -107,7 +117,7 @@ def to_examples(
     from_one_source = zip(repeat(0), records)
     task, encoder, numbered = choose_encoder(from_one_source, data, task, tokenizer, report)
     pieces = encoder.pieces(record for _, record in numbered)
-    return task, nonempty(encoder.examples(pieces), report)
+    return task, nonempty(checked(encoder.examples(pieces), report), report)
 
 
 class Encoder(Protocol[_Piece]):
@@ -124,7 +134,8 @@ class Encoder(Protocol[_Piece]):
     def examples(self, pieces: Iterable[_Piece]) -> Iterator[Example]:
         """Tokenizes pieces into examples.
 
-        The caller may divide the pieces among calls in any way.
+        The caller may divide the pieces in any way among calls, and among copies of this process.
+        A result may therefore depend on no earlier call. See `batches.py` for what may be reported.
         """
 
 
@@ -142,7 +153,7 @@ def choose_encoder(
     The number beside each record is the index of its source, and is only passed through.
     """
     if task is None:
-        head = next(_batches(records, lambda item: num_characters(item[1])), [])
+        head = next(in_batches(records, lambda item: num_characters(item[1])), [])
         task = guess_task([record for _, record in head])
         records = chain(head, records)
         if not TRAITS[task].marks_answers:
@@ -162,6 +173,26 @@ def guess_task(records: list[Record]) -> DataFormat:
 def nonempty(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:
     """Returns the examples, as an iterator that raises UserError if there is none."""
     return chain(_require_first(examples, report), examples)
+
+
+def checked(examples: Iterable[Example], report: DataReport) -> Iterator[Example]:
+    """Yields the examples, and raises UserError if most of the data is unusable in one way."""
+    for example in examples:
+        if report.num_text_tokens >= UNKNOWN_SAMPLE_TOKENS:
+            _require_mostly_known(report)
+        yield example
+    _require_prompts(report)
+    _require_mostly_known(report)
+
+
+def count_unknown(
+    unknown: int | None, read: Tokens, learnt: Tokens, origin: str, report: DataReport
+) -> None:
+    """Warns if the `unknown` token is among those `read`, and counts it among those `learnt`."""
+    report.num_text_tokens += len(learnt)
+    if unknown is not None and np.count_nonzero(read == unknown):
+        report.warn(_UNKNOWN_TEXT, origin)
+        report.num_unknown_tokens += int(np.count_nonzero(learnt == unknown))
 
 
 def report_unusable(error: UnusableChatError, record: Record, report: DataReport) -> None:
@@ -200,7 +231,7 @@ class ChatEncoder:
         self._tokenizer = tokenizer
         self._cache = CachingTokenizer(tokenizer, self._template.ending())
         self._report = report
-        self._unknown = UnknownTokens(tokenizer)
+        self._unknown_id = unknown_id(tokenizer)
         self._space_stripping_ids = {
             i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip
         }
@@ -216,7 +247,7 @@ class ChatEncoder:
         return num_characters(piece)
 
     def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
-        for batch in _batches(self._rendered(pieces), lambda pair: len(pair[1].text)):
+        for batch in in_batches(self._rendered(pieces), lambda pair: len(pair[1].text)):
             encodings = self._long_enough([chat.text for _, chat in batch])
             for (whole, chat), encoding in zip(batch, encodings, strict=True):
                 try:
@@ -228,7 +259,6 @@ class ChatEncoder:
                     # The later pieces of a chat follow its first one in any case.
                     follows = isinstance(example, ChatPiece) and example.opening is None
                     yield example if follows else with_group_keys(example, whole)
-        self._unknown.require_mostly_known()
 
     def _long_enough(self, texts: list[str]) -> list[TokenizedText]:
         """Tokenizes the start of each text, and more of it if that fills no sequence."""
@@ -309,7 +339,6 @@ class ChatEncoder:
 
         It also adds the chat's warnings, lost characters and answer to the report.
         """
-        size = num_characters(chat.conversation)
         texts = [
             (chat.text, encoding),
             *((each.sequence.text, each.encoding) for each in sequences),
@@ -317,17 +346,17 @@ class ChatEncoder:
         too_long = [pair for pair in texts if self._is_long(*pair)]
         longest = max(too_long, key=lambda pair: len(pair[0]), default=None)
         if longest:
+            size = num_characters(chat.conversation)
             self._report.note_long(_estimated_tokens(*longest), size)
         if longest and self._data.long_rows == "skip":
             raise LeftOutChatError(f"longer than {self._limit}")
         length = self._data.sequence_length
         examples = []
         for each in sequences:
-            ids = each.encoding.ids
-            is_target = self._mask(each, length)
-            example = self._new_example(each.sequence, np.array(ids[:length], np.int64), is_target)
+            tokens = each.encoding.ids[:length].astype(np.int64)
+            example = self._new_example(each.sequence, tokens, self._mask(each, length))
             if example.num_targets:
-                self._count_unknown(example, ids, chat.conversation.origin)
+                self._count_unknown(example, chat.conversation.origin)
                 examples.append(example)
         if not examples:
             raise LeftOutChatError(
@@ -345,11 +374,10 @@ class ChatEncoder:
         share_lost = 1 - num_kept / len(text)
         self._report.num_characters_lost += round(share_lost * size)
 
-    def _count_unknown(self, example: Example, ids: npt.NDArray[np.int32], origin: str) -> None:
+    def _count_unknown(self, example: Example, origin: str) -> None:
         # The template's own tokens would dilute the share of unknown ones.
-        self._unknown.count(example.tokens[example.is_target][:-1], origin)
-        if self._unknown.id is not None and self._unknown.id in ids:
-            self._report.warn(UNKNOWN_TEXT, origin)
+        learnt = example.tokens[example.is_target][:-1]
+        count_unknown(self._unknown_id, example.tokens, learnt, origin, self._report)
 
     @cached_property
     def _sequencer(self) -> ChatSequencer:
@@ -414,12 +442,12 @@ class TextEncoder:
         self._length = data.sequence_length
         self._is_guessed = is_guessed
         self._template = ChatTemplate(tokenizer, report) if tokenizer.chat_template else None
-        self._tokenizer = tokenizer
+        self._cache = CachingTokenizer(tokenizer)
         self._report = report
         self._is_bytes = is_byte_tokenizer(tokenizer)
-        self._unknown = UnknownTokens(tokenizer)
+        self._unknown_id = unknown_id(tokenizer)
         self._end_id = end_of_document_id(tokenizer)
-        self._start_ids = _leading_special_ids(tokenizer)
+        self._start_ids, _ = surrounding_ids(tokenizer)
         self._continuation_ids = continuation_ids(tokenizer)
         """The tokens that begin inside a UTF-8 character, before which no example should end."""
 
@@ -466,21 +494,16 @@ class TextEncoder:
             for _, chunk in chunks:
                 yield chunk, np.frombuffer(chunk.text.encode(), np.uint8).astype(np.int64)
             return
-        for batch in _batches(chunks, self.num_characters):
+        for batch in in_batches(chunks, self.num_characters):
             encoded = self._encode([context + chunk.text for context, chunk in batch])
             for (context, chunk), with_context in zip(batch, encoded, strict=True):
                 ids = self._without_context(context, with_context, chunk.text)
-                num_unknown = self._unknown.count(np.array(ids, np.int64), chunk.origin)
-                if num_unknown:
-                    self._report.warn(UNKNOWN_TEXT, chunk.origin)
+                own = np.array(ids, np.int64)
+                count_unknown(self._unknown_id, own, own, chunk.origin, self._report)
                 yield chunk, np.array(self._with_special_tokens(chunk, ids), np.int64)
-        self._unknown.require_mostly_known()
 
     def _encode(self, texts: list[str]) -> list[list[int]]:
-        encoded = self._tokenizer(
-            texts, add_special_tokens=False, return_attention_mask=False, verbose=False
-        )
-        return list(encoded["input_ids"])
+        return [each.ids.tolist() for each in self._cache.encode(texts)]
 
     def _without_context(self, context: str, ids: list[int], text: str) -> list[int]:
         """Removes the tokens of `context` from the start of `ids`.
@@ -501,14 +524,6 @@ class TextEncoder:
         if chunk.is_last and self._end_id is not None and self._end_id not in last:
             ids = [*ids, self._end_id]
         return ids
-
-
-def _leading_special_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """Returns the special tokens that the tokenizer puts before every text."""
-    probe = tokenizer("a", return_special_tokens_mask=True)
-    # The added 0 ends the search if every token is special.
-    num_leading = [*probe["special_tokens_mask"], 0].index(0)
-    return list(probe["input_ids"][:num_leading])
 
 
 def _chunks(documents: Iterable[Document]) -> Iterator[tuple[str, Document]]:
@@ -608,11 +623,11 @@ def _without_marked_exchanges(chat: Conversation) -> Conversation:
 
 def _plain_text(conversation: Conversation) -> str:
     """Joins the tools and the messages of a conversation with blank lines, without a template."""
-    keys = (*REASONING_KEYS, "content", "tool_calls")
-    values = (message.get(key) for message in conversation.messages for key in keys)
+    messages = conversation.messages
+    values = [message[key] for message in messages for key in _TEXT_KEYS if key in message]
     parts = filter(None, [conversation.tools, *values])
     return "\n\n".join(
-        part if isinstance(part, str) else json.dumps(part, ensure_ascii=False) for part in parts
+        [part if isinstance(part, str) else json.dumps(part, ensure_ascii=False) for part in parts]
     )
 
 
@@ -620,7 +635,7 @@ def num_characters(record: Record) -> int:
     return len(record.text if isinstance(record, Document) else _plain_text(record))
 
 
-def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
+def in_batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
     """Groups items into batches that end at `BATCH_CHARACTERS` or `BATCH_ROWS`."""
     batch: list[_Item] = []
     total = 0
@@ -633,6 +648,30 @@ def _batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[l
             total = 0
     if batch:
         yield batch
+
+
+def _require_mostly_known(report: DataReport) -> None:
+    """Raises UserError if more than half of the tokens so far are unknown."""
+    if 2 * report.num_unknown_tokens > report.num_text_tokens:
+        note = report.warnings.get(_UNKNOWN_TEXT) or report.warnings["other"]
+        share = report.num_unknown_tokens / report.num_text_tokens
+        raise UserError(
+            f"the tokenizer turns {share:.0%} of the data into its unknown token, first in "
+            f"{note.places[0]}; use a model or a data.tokenizer that covers the data's language"
+        )
+
+
+def _require_prompts(report: DataReport) -> None:
+    """Raises UserError if most rows are preference pairs without a prompt.
+
+    The answers of the other pairs then only happen to begin alike, and have no prompt either.
+    """
+    skipped = report.skipped.items()
+    counts = {cause: note.count for cause, note in skipped if cause.startswith(NO_PROMPT)}
+    total = sum(counts.values())
+    if 2 * total > report.num_rows:
+        cause = max(counts, key=counts.__getitem__)
+        raise UserError(f"in {total:,} of the {report.num_rows:,} rows read, {cause}")
 
 
 def _require_first(examples: Iterator[Example], report: DataReport) -> Iterator[Example]:

@@ -24,25 +24,21 @@ class Overview:
     defaults: PromptDefaults
     chats: list[Conversation]
     """A uniform sample of the chats."""
-    report: DataReport
 
     @classmethod
-    def of(
-        cls, records: Iterable[Record], report: DataReport, tokenizer: PreTrainedTokenizerBase
-    ) -> Self:
-        """Goes through the records, in bounded memory. `report` is that of their reading."""
+    def of(cls, records: Iterable[Record], tokenizer: PreTrainedTokenizerBase) -> Self:
+        """Goes through the records, in bounded memory."""
         tally = ChatTally()
         chats = tally.counted(record for record in records if isinstance(record, Conversation))
         sample = reservoir(chats, lambda chat: (chat, 1), CHATS_KEPT)
-        return cls(tally.defaults(tokenizer), sample, report)
+        return cls(tally.defaults(tokenizer), sample)
 
-    def needs_all_rows(self, data: DataSpec) -> bool:
+    def needs_all_rows(self, data: DataSpec, report: DataReport) -> bool:
         """Returns whether this start of the data leaves any decision to the other rows."""
-        report = self.report
         if report.names_splits or report.labels or report.answer_numbers.column:
             return True
         if data.split_column or any(map(report.may_name_splits, report.column_splits)):
             return True
-        # A second download is worth its time only if these defaults would change later rows.
+        # Waiting for a whole download is worth its time only if these defaults change later rows.
         changes_rows = self.defaults.system or self.defaults.thinking.is_off
         return bool(self.chats and (changes_rows or not data.dataset))

@@ -4,10 +4,10 @@ As in TRL's `DPOTrainer`, every token after the shared prompt is a target, and a
 too long loses its end.
 """
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import islice
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
@@ -22,15 +22,16 @@ from p2pdiloco.data.chat.rendering import (
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.records import ChatText, Conversation, DataReport, Document, Example, Record
 from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT, num_shared
+from p2pdiloco.data.tokenizing.caching_tokenizer import CachingTokenizer
 from p2pdiloco.data.tokenizing.examples import (
     CHARACTERS_PER_TOKEN,
-    UNKNOWN_TEXT,
+    count_unknown,
+    in_batches,
     num_characters,
     report_unusable,
     with_group_keys,
 )
-from p2pdiloco.data.tokenizing.tokenizer import UnknownTokens
-from p2pdiloco.errors import UserError
+from p2pdiloco.data.tokenizing.tokenizer import surrounding_ids, unknown_id
 from p2pdiloco.spec import DataSpec
 
 _NO_PAIR = (
@@ -46,6 +47,17 @@ _SEVERAL_TURNS = (
     "chosen and rejected differ before their last answer, so the later messages of users and tools "
     "are compared too"
 )
+
+
+@dataclass(frozen=True, slots=True)
+class _PairTexts:
+    """The text of a pair's prompt, and that of each side with its prompt."""
+
+    prompt: str
+    chosen: str
+    rejected: str
+    lacks_special_tokens: bool = False
+    """Whether the texts still need the tokens that the tokenizer puts around any text."""
 
 
 class PairEncoder:
@@ -64,10 +76,10 @@ class PairEncoder:
             ChatTemplate(tokenizer, self._pair_report) if tokenizer.chat_template else None
         )
         self._special_ids = set(tokenizer.all_special_ids)
-        self._unknown = UnknownTokens(tokenizer)
+        self._unknown_id = unknown_id(tokenizer)
+        self._cache = CachingTokenizer(tokenizer, self._template.ending() if self._template else "")
+        self._surrounding_ids = surrounding_ids(tokenizer)
         self._characters_max = data.sequence_length * CHARACTERS_PER_TOKEN[-1]
-        self._num_records = 0
-        self._without_prompt = Counter[str]()
 
     def pieces(self, records: Iterable[Record]) -> Iterator[Record]:
         return (each for each in records if isinstance(each, Conversation) or each.is_first)
@@ -78,41 +90,44 @@ class PairEncoder:
         return sum(num_characters(side) for side in sides if isinstance(side, Record))
 
     def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
-        for record in pieces:
-            self._num_records += 1
+        for batch in in_batches(pieces, self.num_characters):
+            pairs = list(self._written(batch))
+            tokens = self._tokens([texts for _, texts, _ in pairs])
+            for (record, _, warnings), ids in zip(pairs, tokens, strict=True):
+                try:
+                    example = self._example(record, *ids)
+                except UnusableChatError as error:
+                    self._skip(record, error)
+                    continue
+                self._report.note(warnings, record.origin)
+                yield with_group_keys(example, record)
+
+    def _written(self, records: list[Record]) -> Iterator[tuple[Record, _PairTexts, list[str]]]:
+        """Yields each usable pair with its texts and its warnings, and reports the others."""
+        for record in records:
             self._report.num_characters += self.num_characters(record)
             self._pair_report.warnings.clear()
             try:
-                example = self._example(record)
+                yield record, self._texts(record), list(self._pair_report.warnings)
             except UnusableChatError as error:
                 self._skip(record, error)
-                continue
-            for warning in self._pair_report.warnings:
-                self._report.warn(warning, record.origin)
-            yield with_group_keys(example, record)
-        self._require_prompts()
-        self._unknown.require_mostly_known()
+
+    def _tokens(self, pairs: list[_PairTexts]) -> Iterator[list[list[int]]]:
+        """Tokenizes as much of each pair's three texts as a sequence can use, in one batch."""
+        texts = [text for pair in pairs for text in (pair.prompt, pair.chosen, pair.rejected)]
+        encodings = iter(self._cache.encode([text[: self._characters_max] for text in texts]))
+        for pair in pairs:
+            before, after = self._surrounding_ids if pair.lacks_special_tokens else ([], [])
+            yield [before + each.ids.tolist() + after for each in islice(encodings, 3)]
 
     def _skip(self, record: Record, error: UnusableChatError) -> None:
-        cause = str(error)
         self._report.num_characters_lost += self.num_characters(record)
         report_unusable(error, record, self._report)
-        if cause.startswith(NO_PROMPT):
-            self._without_prompt[cause] += 1
 
-    def _require_prompts(self) -> None:
-        """Raises UserError if most pairs have no prompt.
-
-        The answers of the other pairs then only happen to begin alike, and have no prompt either.
-        """
-        count = self._without_prompt.total()
-        if 2 * count > self._num_records:
-            [(cause, _)] = self._without_prompt.most_common(1)
-            raise UserError(f"in {count:,} of the {self._num_records:,} rows read, {cause}")
-
-    def _example(self, record: Record) -> Example:
+    def _example(
+        self, record: Record, prompt: list[int], chosen: list[int], rejected: list[int]
+    ) -> Example:
         """Returns a pair's example, cut to the sequence length, or raises UnusableChatError."""
-        prompt, chosen, rejected = self._encode_pair(record)
         length = self._data.sequence_length
         longest = max(len(chosen), len(rejected))
         limit = f"data.sequence_length = {length} tokens"
@@ -128,21 +143,21 @@ class PairEncoder:
         if self._special_ids.issuperset(chosen[:start]):
             raise UnusableChatError(NO_PROMPT)
         if is_long:
-            self._pair_report.warn(f"truncated to {limit}", record.origin)
+            self._report.warn(f"truncated to {limit}", record.origin)
             share_kept = sum(map(len, sides)) / (len(chosen) + len(rejected))
             num_lost = round(self.num_characters(record) * (1 - share_kept))
             self._report.num_characters_lost += num_lost
         sequences = [Example(np.array(each), np.arange(len(each)) >= start) for each in sides]
-        self._unknown.count(sequences[0].tokens[start:], record.origin)
-        if any(self._unknown.id in side for side in sides):
-            self._pair_report.warn(UNKNOWN_TEXT, record.origin)
+        read = np.concatenate([each.tokens for each in sequences])
+        learnt = sequences[0].tokens[start:]
+        count_unknown(self._unknown_id, read, learnt, record.origin, self._report)
         return Example.joined(sequences)
 
-    def _encode_pair(self, chosen: Record) -> list[list[int]]:
-        """Returns the tokens of the prompt, and those of each side with its prompt."""
+    def _texts(self, chosen: Record) -> _PairTexts:
+        """Returns the texts of a pair, or raises UnusableChatError."""
         rejected = chosen.rejected
         if isinstance(chosen, Document) and isinstance(rejected, Document):
-            return self._encode_documents(chosen, rejected)
+            return self._document_texts(chosen, rejected)
         if not (isinstance(chosen, Conversation) and isinstance(rejected, Conversation)):
             raise UnusableChatError(rejected if isinstance(rejected, str) else _NO_PAIR)
         if chosen.messages == rejected.messages:
@@ -156,11 +171,11 @@ class PairEncoder:
         if self._template is None and len(chosen.messages) == len(rejected.messages) == 2:
             question = str(chosen.messages[0]["content"])
             sides = [f"{question}{answer['content']}" for answer in answers]
-            return self._encode_plain(question, *sides)
-        return self._encode_chats(chosen, rejected, first)
+            return self._plain_texts(question, *sides)
+        return self._chat_texts(chosen, rejected, first)
 
-    def _encode_documents(self, chosen: Document, rejected: Document) -> list[list[int]]:
-        """Encodes a pair whose prompt is the start that its two texts share."""
+    def _document_texts(self, chosen: Document, rejected: Document) -> _PairTexts:
+        """Returns the texts of a pair whose prompt is the start that its two sides share."""
         text = chosen.text.rstrip()
         is_unanswered = text.endswith(":")  # For example, a transcript may end with "Assistant:".
         if is_unanswered and rejected.text.startswith(text):
@@ -168,14 +183,12 @@ class PairEncoder:
         if self._data.system:
             self._pair_report.warn(_NO_SYSTEM, chosen.origin)
         if self._template and isinstance(chosen, ChatText):
-            sides = [self._encode(self._template.closed(side.text)) for side in (chosen, rejected)]
-            return [sides[0], *sides]
-        return self._encode_plain(chosen.text, chosen.text, rejected.text)
+            sides = [self._template.closed(side.text) for side in (chosen, rejected)]
+            return _PairTexts(sides[0], sides[0], sides[1])
+        return self._plain_texts(chosen.text, chosen.text, rejected.text)
 
-    def _encode_chats(
-        self, chosen: Conversation, rejected: Conversation, first: int
-    ) -> list[list[int]]:
-        """Renders and tokenizes the prompt and both sides. The answers begin at message `first`."""
+    def _chat_texts(self, chosen: Conversation, rejected: Conversation, first: int) -> _PairTexts:
+        """Renders the prompt and both sides. The answers begin at message `first`."""
         if self._template is None:
             raise UnusableChatError("a conversation needs a template (see data.chat_template)")
         if chosen.context_parts or rejected.context_parts:
@@ -185,7 +198,7 @@ class PairEncoder:
             self._pair_report.warn(_SEVERAL_TURNS, chosen.origin)
         text, start = self._side(chosen, first)
         other, _ = self._side(rejected, first)
-        return [self._encode(each) for each in (text[:start], text, other)]
+        return _PairTexts(text[:start], text, other)
 
     def _side(self, side: Conversation, first: int) -> tuple[str, int]:
         """Returns the text of one side, and where its answer at `first` begins in it.
@@ -210,17 +223,10 @@ class PairEncoder:
         assert self._template
         return ChatSequencer(self._template, self._pair_report)
 
-    def _encode_plain(self, prompt: str, *sides: str) -> list[list[int]]:
-        """Tokenizes the prompt and the sides as plain text, and adds missing start and end
-        tokens."""
+    def _plain_texts(self, prompt: str, *sides: str) -> _PairTexts:
+        """Returns the texts of a pair without a template, with any missing start and end tokens."""
         end = self._tokenizer.eos_token or ""
         begin = self._tokenizer.bos_token
-        ended = [side if side.rstrip().endswith(end) else side + end for side in sides]
+        chosen, rejected = (side if side.rstrip().endswith(end) else side + end for side in sides)
         has_begin = bool(begin and prompt.startswith(begin))
-        return [self._encode(text, add_special_tokens=not has_begin) for text in (prompt, *ended)]
-
-    def _encode(self, text: str, *, add_special_tokens: bool = False) -> list[int]:
-        """Tokenizes as much of a text as a sequence can use."""
-        start = text[: self._characters_max]
-        ids = self._tokenizer.encode(start, add_special_tokens=add_special_tokens, verbose=False)
-        return list(ids)
+        return _PairTexts(prompt, chosen, rejected, lacks_special_tokens=not has_begin)

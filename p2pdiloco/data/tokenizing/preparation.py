@@ -1,10 +1,11 @@
 """Turns a spec's data into examples, and resumes after an interruption.
 
 An `Overview` of the rows first decides the template's defaults and finds the data's own test rows.
+If that takes all rows, they wait in a `RecordStore`, so the files are still read once.
 
-The data is always tokenized in the same segments, so the examples do not depend on whether or where
-the work was interrupted. A later attempt loads the saved segments and skips the files that they
-cover. It rereads the start of the file in which they end, without tokenizing that part.
+The data is always tokenized in the same segments and batches, so the examples do not depend on the
+number of cores, or on where the work was interrupted. A later attempt loads the saved segments. It
+passes over the files that they cover, and over the start of the file in which they end.
 """
 
 import hashlib
@@ -12,10 +13,9 @@ import json
 import math
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
 from copy import deepcopy
 from importlib.metadata import version
-from itertools import chain, groupby, islice
+from itertools import chain, dropwhile, groupby, islice
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -30,25 +30,29 @@ from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.records import Conversation, DataReport, Example, Progress, Record
 from p2pdiloco.data.sources import require_within_limit
 from p2pdiloco.data.task_reader import reader_for
+from p2pdiloco.data.tokenizing.batches import BatchEncoder, BatchMap, map_in_process
 from p2pdiloco.data.tokenizing.examples import (
     Encoder,
+    checked,
     choose_encoder,
     guess_task,
+    in_batches,
     nonempty,
     num_characters,
 )
 from p2pdiloco.data.tokenizing.overview import Overview
+from p2pdiloco.data.tokenizing.progress_meter import ProgressMeter
+from p2pdiloco.data.tokenizing.record_store import RecordStore
 from p2pdiloco.data.tokenizing.segments import Position, SegmentLog
 from p2pdiloco.data.tokenizing.tokenizer import is_byte_tokenizer
 from p2pdiloco.data.tokenizing.validation import Validation, validation_in_data
-from p2pdiloco.errors import UserError
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.traits import TRAITS
 
 SEGMENT_CHARACTERS = 1 << 23
 """The characters in a segment. An interruption loses at most one segment of work, and a segment's
-examples are held in memory."""
+records and examples are held in memory."""
 
 PIECE_CHARACTERS_MIN = 100
 """The least size with which a piece counts towards a segment, since the example of a shorter piece
@@ -93,6 +97,8 @@ class Preparation:
         require_within_limit(self._sources, data, are_bytes=is_byte_tokenizer(tokenizer))
         self._log: SegmentLog | None = None
         self._position = Position()
+        self._has_stored_records = False
+        self._meter = ProgressMeter(None, None)
         self._chats_to_try: list[Conversation] = []
         self.defaults = defaults_in(tokenizer)
         """The defaults that the rows call for, once `examples` has been called."""
@@ -114,53 +120,62 @@ class Preparation:
         data = self._data.model_copy(update={"long_rows": "skip"})
         _, encoder, _ = choose_encoder(iter(()), data, self._task, self.tokenizer, report)
         for chat in self._chats_to_try:
-            with suppress(UserError):  # A single row may look like a fault of the whole data.
-                examples = encoder.examples(encoder.pieces([chat]))
-                sequences = [
-                    each for example in examples for each in example.sequences(traits.num_sequences)
-                ]
-                if sequences:
-                    yield chat, sequences
+            examples = encoder.examples(encoder.pieces([chat]))
+            sequences = [each for one in examples for each in one.sequences(traits.num_sequences)]
+            if sequences:
+                yield chat, sequences
 
-    def examples(self, progress: Progress | None = None) -> tuple[DataFormat, Iterator[Example]]:
+    def examples(
+        self, progress: Progress | None = None, map_batches: BatchMap = map_in_process
+    ) -> tuple[DataFormat, Iterator[Example]]:
         """Returns the task and the examples, as `to_examples` does.
 
-        `data.max_tokens` only reduces the total that `progress` gets. `write_shards` enforces it.
+        `map_batches` may share the tokenizing among several cores. The examples may go beyond
+        `data.max_tokens`, which `write_shards` enforces.
         """
-        meter = _ProgressMeter(progress, self._data.max_tokens)
+        self._meter = ProgressMeter(progress, self._data.max_tokens)
         before = deepcopy(self._report)
-        records = self._reader.records(self._sources, self._report, meter.on_bytes)
+        records = self._read()
         head = self._head(records)
+        overview = Overview.of(map(itemgetter(1), head), self._given_tokenizer)
         following = list(islice(records, 1))
         records = chain(head, following, records)
-        first = [record for _, record in head]
-        overview, data = self._overview(first, progress, has_more=bool(following))
-        if data != self._data:
-            has_other_rows = data.split_column != self._data.split_column
-            self._adopt(data)
-            self._report.restore(before)
-            if has_other_rows:
-                return self.examples(progress)
-            records = self._reader.records(self._sources, self._report, meter.on_bytes)
+        self._has_stored_records = bool(following) and overview.needs_all_rows(
+            self._data, self._report
+        )
+        if self._has_stored_records:
+            overview, records = self._overview_of_all(records)
+        if self._has_stored_records or not following:
+            data = settled(self._data, self._report)
+            if data != self._data:
+                self._adopt(data)
+                self._report.restore(before)
+                return self.examples(progress, map_batches)
         self.defaults = overview.defaults
         self._chats_to_try = overview.chats
         self.validation = self.validation or validation_in_data(
             self._data,
             self._base,
             self._sources,
-            overview.report,
-            self._task or guess_task(first),
+            self._task or guess_task([record for _, record in head]),
             self.tokenizer,
             self._report,
         )
-        if self._folder and self._reader.saves_segments:
+        if not self._reader.has_only_tokens:
+            map_batches = map_in_process  # Other examples may need torch, which cannot be forked.
+        elif self._folder:
             self._log = SegmentLog(self._folder, self._key())
         task, encoder, records = choose_encoder(
-            self._without_copies(records), self._data, self._task, self.tokenizer, self._report
+            records, self._data, self._task, self.tokenizer, self._report
         )
         self._task = task
-        examples = meter.counted(self._resumed(encoder, records, meter))
-        return task, self._checked(nonempty(examples, self._report))
+        examples = checked(self._resumed(encoder, records, map_batches), self._report)
+        return task, self._with_few_bad_rows(nonempty(examples, self._report))
+
+    def _read(self, start: int = 0) -> _Numbered:
+        """Reads the sources from the index `start` on."""
+        records = self._reader.records(self._sources, self._report, self._meter.on_bytes, start)
+        return self._meter.reading(records)
 
     def _head(self, records: _Numbered) -> list[tuple[int, Record]]:
         """Takes the first records, which take about a second to read."""
@@ -170,24 +185,15 @@ class Preparation:
         rows = islice(records, self._reader.rows_surveyed)
         return list(until_full(rows, lambda item: _segment_share(item[1]), size))
 
-    def _overview(
-        self, first: list[Record], progress: Progress | None, *, has_more: bool
-    ) -> tuple[Overview, DataSpec]:
-        """Returns the overview, and the table [data] with what it has settled.
-
-        If a decision needs more than the `first` records, all are read an extra time.
-        """
-        data = self._data
-        overview = Overview.of(first, self._report, self._given_tokenizer)
-        if has_more:
-            if not overview.needs_all_rows(data):
-                return overview, data
-            report = DataReport()
-            records = map(itemgetter(1), self._reader.records(self._sources, report, progress))
-            room = CHARACTERS_PER_TOKEN_MAX * (data.max_tokens or math.inf)
-            trained_on = until_full(records, num_characters, room)
-            overview = Overview.of(trained_on, report, self._given_tokenizer)
-        return overview, settled(data, overview.report)
+    def _overview_of_all(self, records: _Numbered) -> tuple[Overview, _Numbered]:
+        """Returns the overview of all rows that are trained on, and the records once more."""
+        store = RecordStore(self._folder.parent if self._folder else None)
+        trained_on = records
+        if self._data.max_tokens:
+            room = CHARACTERS_PER_TOKEN_MAX * self._data.max_tokens
+            trained_on = until_full(records, lambda item: num_characters(item[1]), room)
+        stored = map(itemgetter(1), store.keeping(trained_on))
+        return Overview.of(stored, self._given_tokenizer), chain(store, records)
 
     def _adopt(self, data: DataSpec) -> None:
         """Reads all data, also `data.eval_paths`, with what the overview has settled."""
@@ -196,7 +202,7 @@ class Preparation:
         if self.validation:
             self.validation = Validation(data, self._base, self._task, self._given_tokenizer)
 
-    def _checked(self, examples: Iterator[Example]) -> Iterator[Example]:
+    def _with_few_bad_rows(self, examples: Iterator[Example]) -> Iterator[Example]:
         """Yields the examples, and counts the bad rows at their end, or at `data.max_tokens`."""
         num_left = self._data.max_tokens or math.inf
         for example in examples:
@@ -206,14 +212,8 @@ class Preparation:
             yield example
         require_few_bad_rows(self._data, self._report)
 
-    def _without_copies(self, records: _Numbered) -> _Numbered:
-        """Yields the records that are no copies of validation records."""
-        for index, record in records:
-            if not (self.validation and self.validation.leaves_out(record, self._report)):
-                yield index, record
-
     def _resumed(
-        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]], meter: "_ProgressMeter"
+        self, encoder: Encoder[Any], records: _Numbered, map_batches: BatchMap
     ) -> Iterator[Example]:
         """Yields the examples of the saved segments, and then tokenizes the rest of the data."""
         saved_report = None
@@ -221,57 +221,54 @@ class Preparation:
         for position, saved_report, examples in segments:
             self._position = position
             self._report.restore(saved_report)
+            self._meter.on_examples(examples)
             yield from examples
+        start = self._position
+        records = self._meter.taking(records)
+        if saved_report:
+            self._report.restore(DataReport())  # The saved report covers what is passed over.
+            if self._has_stored_records:
+                records = dropwhile(lambda item: item[0] < start.source, records)
+            else:
+                records = self._meter.taking(self._read(start.source))
         pieces = self._pieces(encoder, records)
         if saved_report:
-            start = self._position
-            self._report.restore(DataReport())  # The saved report covers what is reread.
-            rest = self._reader.records(self._sources, self._report, meter.on_bytes, start.source)
-            pieces = self._pieces(encoder, self._without_copies(rest))
-            deque(islice(pieces, start.num_pieces), maxlen=0)  # Skip the pieces that were saved.
+            deque(islice(pieces, start.num_pieces), maxlen=0)
             self._report.restore(saved_report)
-        yield from self._tokenized(encoder, pieces)
+        yield from self._tokenized(encoder, pieces, map_batches)
 
-    def _pieces(
-        self, encoder: Encoder[Any], records: Iterator[tuple[int, Record]]
-    ) -> Iterator[Any]:
-        """Yields the encoder's pieces, and keeps `_position` just after the latest piece."""
+    def _pieces(self, encoder: Encoder[Any], records: _Numbered) -> Iterator[tuple[Any, int]]:
+        """Yields the encoder's pieces with their sizes, and keeps `_position` after the latest."""
         for source, group in groupby(records, itemgetter(0)):
-            source_records = map(itemgetter(1), group)
-            for number, piece in enumerate(encoder.pieces(source_records), 1):
+            trained_on = (record for _, record in group if not self._is_held_out(record))
+            for number, piece in enumerate(encoder.pieces(trained_on), 1):
                 self._position = Position(source, number)
-                yield piece
+                yield piece, max(encoder.num_characters(piece), PIECE_CHARACTERS_MIN)
 
-    def _tokenized(self, encoder: Encoder[Any], pieces: Iterator[Any]) -> Iterator[Example]:
-        """Tokenizes segment by segment.
+    def _is_held_out(self, record: Record) -> bool:
+        return bool(self.validation and self.validation.leaves_out(record, self._report))
 
-        Only full segments are saved, so small data writes no file.
-        """
-        num_characters = 0
-
-        def segment(first: object) -> Iterator[Any]:
-            nonlocal num_characters
-            for piece in chain([first], pieces):
-                num_characters += max(encoder.num_characters(piece), PIECE_CHARACTERS_MIN)
-                yield piece
-                if num_characters >= SEGMENT_CHARACTERS:
-                    return
-
+    def _tokenized(
+        self, encoder: Encoder[Any], pieces: Iterator[tuple[Any, int]], map_batches: BatchMap
+    ) -> Iterator[Example]:
+        """Tokenizes segment by segment. Only full ones are saved, so small data writes no file."""
+        encode = BatchEncoder(encoder, self._report)
+        # A whole segment is read ahead, which must not take much more than `max_tokens` needs.
+        room = min(SEGMENT_CHARACTERS, self._data.max_tokens or SEGMENT_CHARACTERS)
         for first in pieces:
-            num_characters = 0
+            segment = _Segment(chain([first], pieces), room, self._meter)
             examples = []
-            for example in encoder.examples(segment(first)):
-                examples.append(example)
-                yield example
-            if self._log and num_characters >= SEGMENT_CHARACTERS:
+            for index, batch in enumerate(map_batches(encode, segment.batches())):
+                batch.add_to(self._report)
+                self._meter.on_examples(batch.examples, segment.records_taken[index])
+                examples += batch.examples
+                yield from batch.examples
+            if self._log and segment.size >= SEGMENT_CHARACTERS:
                 self._log.append(self._position, self._report, examples)
 
     def _key(self) -> str:
-        """Returns a digest of everything that the examples depend on.
-
-        That excludes `max_tokens`.
-        """
-        tokenizer = self._given_tokenizer
+        """Returns a digest of everything that the examples depend on, except `max_tokens`."""
+        tokenizer = self.tokenizer
         rules = tokenizer.backend_tokenizer.to_str() if tokenizer.is_fast else tokenizer.get_vocab()
         inputs = [
             [version(name) for name in ("p2pdiloco", "transformers")],
@@ -288,33 +285,25 @@ def _segment_share(record: Record) -> int:
     return max(num_characters(record), PIECE_CHARACTERS_MIN)
 
 
-class _ProgressMeter:
-    """Reports progress in bytes read.
+class _Segment:
+    """Takes pieces until they fill the `room`, and groups them into batches meanwhile."""
 
-    With `max_tokens`, the total is the number of bytes that those tokens need at the rate so far.
-    """
+    def __init__(self, pieces: Iterator[tuple[Any, int]], room: int, meter: ProgressMeter) -> None:
+        self._pieces = pieces
+        self._room = room
+        self._meter = meter
+        self.size = 0
+        self.records_taken: list[int] = []
+        """For each batch, how many records of the data are tokenized once it is done."""
 
-    def __init__(self, progress: Progress | None, max_tokens: int | None) -> None:
-        self._progress = progress
-        self._max_tokens = max_tokens
-        self._num_tokens = 0
+    def batches(self) -> Iterator[list[Any]]:
+        for batch in in_batches(self._fitting(), itemgetter(1)):
+            self.records_taken.append(self._meter.num_taken)
+            yield [piece for piece, _ in batch]
 
-    def counted(self, examples: Iterator[Example]) -> Iterator[Example]:
-        for example in examples:
-            self._num_tokens += len(example.tokens)
-            yield example
-
-    def on_bytes(self, done: int, total: int | None) -> None:
-        if self._progress:
-            self._progress(done, self._bytes_to_read(done, total))
-
-    def _bytes_to_read(self, done: int, total: int | None) -> int | None:
-        """Estimates how many of the `total` bytes will be read, or returns None if unknown."""
-        if not (self._max_tokens and total):
-            return total
-        if not self._num_tokens:
-            return None
-        needed = done * self._max_tokens // self._num_tokens
-        if not needed:
-            return 0
-        return min(total, max(done, needed))
+    def _fitting(self) -> Iterator[tuple[Any, int]]:
+        for piece, size in self._pieces:
+            self.size += size
+            yield piece, size
+            if self.size >= self._room:
+                return

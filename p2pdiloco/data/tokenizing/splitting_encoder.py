@@ -126,7 +126,7 @@ class SplittingEncoder(ChatEncoder):
                 self._report.note_long(planned.num_tokens, size)
                 self._report.long_chats.num_answers_cut += 1
                 self._note_truncation(text, each.encoding, size, origin)
-            self._count_unknown(example, ids, origin)
+            self._count_unknown(example, origin)
             examples.append(example)
         return examples
 

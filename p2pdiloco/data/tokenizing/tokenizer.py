@@ -7,8 +7,6 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import numpy as np
-import numpy.typing as npt
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import (
     AutoTokenizer,
@@ -19,9 +17,6 @@ from transformers import (
 from transformers.utils import cached_file
 
 from p2pdiloco.errors import UserError, one_line
-
-UNKNOWN_SAMPLE_TOKENS = 100_000
-"""The number of tokens after which mostly unknown data is refused without reading the rest."""
 
 _ADVICE = 'set data.tokenizer to a folder or hub name that has the model\'s tokenizer, or "bytes"'
 
@@ -97,36 +92,19 @@ def continuation_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
     return frozenset(index for name, index in vocabulary.items() if name.startswith(starts))
 
 
-class UnknownTokens:
-    """Counts the tokens that stand for text outside the vocabulary."""
+def unknown_id(tokenizer: PreTrainedTokenizerBase) -> int | None:
+    """Returns the token that stands for text outside the vocabulary, if there is one."""
+    # GPT-2 and others name their end token as the unknown one, and never need it.
+    is_shared = tokenizer.unk_token_id in (tokenizer.eos_token_id, tokenizer.bos_token_id)
+    return None if is_shared else tokenizer.unk_token_id
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
-        # GPT-2 and others name their end token as the unknown one, and never need it.
-        is_shared = tokenizer.unk_token_id in (tokenizer.eos_token_id, tokenizer.bos_token_id)
-        self.id = None if is_shared else tokenizer.unk_token_id
-        self._num_tokens = 0
-        self._num_unknown = 0
-        self._first_origin = ""
 
-    def count(self, tokens: npt.NDArray[np.int64], origin: str) -> int:
-        """Counts `tokens` and returns how many are unknown. May raise as `require_mostly_known`."""
-        num_unknown = 0 if self.id is None else int(np.count_nonzero(tokens == self.id))
-        if not self._num_unknown:
-            self._first_origin = origin
-        self._num_unknown += num_unknown
-        self._num_tokens += len(tokens)
-        if self._num_tokens >= UNKNOWN_SAMPLE_TOKENS:
-            self.require_mostly_known()
-        return num_unknown
-
-    def require_mostly_known(self) -> None:
-        """Raises UserError if more than half of the tokens so far are unknown."""
-        if 2 * self._num_unknown > self._num_tokens:
-            raise UserError(
-                f"the tokenizer turns {self._num_unknown / self._num_tokens:.0%} of the data into "
-                f"its unknown token, first in {self._first_origin}; use a model or a "
-                "data.tokenizer that covers the data's language"
-            )
+def surrounding_ids(tokenizer: PreTrainedTokenizerBase) -> tuple[list[int], list[int]]:
+    """Returns the special tokens that the tokenizer puts before every text, and those after it."""
+    probe = tokenizer("a", return_special_tokens_mask=True)
+    ids = list(probe["input_ids"])
+    own = [index for index, is_added in enumerate(probe["special_tokens_mask"]) if not is_added]
+    return (ids[: own[0]], ids[own[-1] + 1 :]) if own else (ids, [])
 
 
 def _load_pretrained(source: str) -> PreTrainedTokenizerBase:

@@ -156,18 +156,17 @@ def validation_in_data(
     data: DataSpec,
     base: Path,
     training: Sequence[Source],
-    seen: DataReport,
     task: DataFormat,
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
 ) -> Validation | None:
     """Returns the first of the data's evaluation splits that the task can use, if there is any.
 
-    `seen` is the report of a reading of the `training` sources. A split that is of no use, such as
-    test rows without answers, is noted in `report`.
+    `report` is that of a reading of the `training` sources. A split that is of no use, such as
+    test rows without answers, is noted in it.
     """
     files = evaluation_sources(data, base)
-    inside = set(seen.other_splits) if seen.names_splits else set()
+    inside = set(report.other_splits) if report.names_splits else set()
     splits = {*inside, *(file.split for file in files)} - selected_splits(data.split)
     for split in preferred_first(splits):
         mixed = training if split in inside else ()

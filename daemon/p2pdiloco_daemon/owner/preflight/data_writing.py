@@ -30,6 +30,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
+from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool
 from p2pdiloco_daemon.system.progress import progress_bar
 from p2pdiloco_daemon.training.preview import Preview
 
@@ -82,8 +83,8 @@ def write_data(
         return WrittenData(task, example_tokens_max)
     data_set = inputs.data
     files.data.mkdir(parents=True, exist_ok=True)
-    with progress_bar("tokenizing") as progress:
-        data_task, examples = data_set.examples(progress)
+    with progress_bar("tokenizing") as progress, WorkerPool(inputs.machine.num_cores) as pool:
+        data_task, examples = data_set.examples(progress, pool.map)
         validation = data_set.validation
         held_out = validation.examples(data_task, data_set.tokenizer) if validation else None
         num_embeddings = probes.num_embeddings(model)

@@ -11,6 +11,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode
 from p2pdiloco_daemon.owner.preflight.model_placement import devices_to_try, free_bytes_on
 from p2pdiloco_daemon.owner.preflight.report import LengthFacts
+from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.device import choose_devices, count_gpus
 from p2pdiloco_daemon.training.memory import resources
@@ -39,6 +40,8 @@ class OwnMachine:
         gpu_bytes = {gpu: free_bytes_on(gpu) for gpu in resources.gpus_of(self.options)}
         limit_bytes = self._node.limit_bytes if self._node else None
         self._free = resources.free_memory(gpu_bytes, limit_bytes)
+        self.num_cores = (self._node.num_threads if self._node else None) or usable_cores()
+        """The cores that may prepare the data, for which the owner waits."""
         self.avoids_fp16 = False
         """Whether the model has overflowed fp16, so that a learner will do without it."""
         self._chosen_length: int | None = None

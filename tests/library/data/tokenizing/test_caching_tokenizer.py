@@ -1,7 +1,7 @@
 """A turn or a word is tokenized about once, and the result is that for the whole text."""
 
+from collections.abc import Sequence
 from random import Random
-from unittest.mock import patch
 
 import pytest
 from family_templates import FAMILY_TEMPLATES, QWEN3
@@ -23,6 +23,20 @@ CHAT = [
     {"role": "user", "content": "Thanks"},
     {"role": "assistant", "content": "😀"},
 ]
+
+
+@pytest.fixture
+def tokenized(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Collects the texts that reach the tokenizer."""
+    seen: list[str] = []
+    tokenize = caching_tokenizer._rows_of_whole
+
+    def spy(tokenizer: PreTrainedTokenizerBase, texts: Sequence[str]) -> list[bytes]:
+        seen.extend(texts)
+        return tokenize(tokenizer, texts)
+
+    monkeypatch.setattr(caching_tokenizer, "_rows_of_whole", spy)
+    return seen
 
 
 def assert_same_as_whole(tokenizer: PreTrainedTokenizerBase) -> None:
@@ -89,7 +103,9 @@ KINDS: dict[str, tuple[bool, dict[str, object], list[AddedToken]]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_any_kind_of_tokenizer_gives_the_tokens_of_the_whole_text(kind: str) -> None:
+def test_any_kind_of_tokenizer_gives_the_tokens_of_the_whole_text(
+    kind: str, tokenized: list[str]
+) -> None:
     is_cached, steps, added = KINDS[kind]
     parts = [*"    \n\t.,'>1é東😀\u0301\u00a0\x1c", " to", " be", "or", "'s", "1234", "<x>", "\r\n"]
     random = Random(0)
@@ -100,24 +116,19 @@ def test_any_kind_of_tokenizer_gives_the_tokens_of_the_whole_text(kind: str) -> 
     trainer = trainers.BpeTrainer(vocab_size=400, special_tokens=["?"], show_progress=False)
     backend.train_from_iterator(texts, trainer)
     backend.add_tokens(added)
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend)
-    cache = CachingTokenizer(tokenizer)
+    cache = CachingTokenizer(PreTrainedTokenizerFast(tokenizer_object=backend))
+    tokenized.clear()
     for ours, whole in zip(cache.encode(texts), backend.encode_batch(texts), strict=True):
         assert ours.ids.tolist() == whole.ids
         assert list(map(tuple, ours.offsets.tolist())) == whole.offsets
-    with patch.object(type(tokenizer), "__call__", autospec=True, side_effect=AssertionError):
-        if is_cached:
-            cache.encode(texts)
+    assert (sum(map(len, tokenized)) < sum(map(len, texts))) == is_cached
 
 
 @pytest.mark.parametrize("length", [1024, 16384], ids=["split", "whole"])
-def test_a_chat_of_many_answers_is_tokenized_about_once(length: int) -> None:
+def test_a_chat_of_many_answers_is_tokenized_about_once(length: int, tokenized: list[str]) -> None:
     chat = reasoning_chat(30, 40)
     tokenizer = QWEN3.tokenizer()
     data = DataSpec(sequence_length=length, long_rows="split", prefix_trees=False)
     records = iter([Conversation(chat["messages"], "")])
-    kind = type(tokenizer)
-    with patch.object(kind, "__call__", autospec=True, side_effect=kind.__call__) as spy:
-        assert len(list(to_examples(records, data, "chat", tokenizer, DataReport())[1])) == 30
-    num_tokenized = sum(len(text) for call in spy.call_args_list for text in call.args[1])
-    assert 0 < num_tokenized < 1.5 * len(str(chat))
+    assert len(list(to_examples(records, data, "chat", tokenizer, DataReport())[1])) == 30
+    assert 0 < sum(map(len, tokenized)) < 1.5 * len(str(chat))

@@ -127,6 +127,20 @@ def test_an_interrupted_preparation_gives_the_same_shards_and_report(kind: str) 
     assert len(saved) >= 4 and saved == {path: path.stat().st_ino for path in saved}
 
 
+def test_chats_are_read_once_although_all_decide_the_defaults() -> None:
+    data = files("chats")
+    _, _, made = start(data, DataReport())
+    shutil.rmtree("data")
+    assert len(list(made)) == 900
+
+
+def test_the_progress_only_grows_and_ends_at_the_total() -> None:
+    calls: list[tuple[int, int]] = []
+    prepare(files("chats"), lambda *call: calls.append(call))
+    assert calls == sorted(calls) and calls[-1][0] == calls[-1][1]
+    assert len({done for done, total in calls if done > total / 2}) > 20
+
+
 def test_segments_do_not_change_the_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = prepare(data := files("one document"))
     monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 10**9)
