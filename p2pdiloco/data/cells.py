@@ -9,11 +9,12 @@ import json
 import math
 import re
 from decimal import Decimal
+from functools import lru_cache
 from typing import Self
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.limits import NESTING_MAX, TOO_DEEP, RowError
+from p2pdiloco.data.limits import NAMES_REMEMBERED, NESTING_MAX, TOO_DEEP, RowError
 
 Row = tuple[str, JsonValue | RowError]
 """A row's location, and its value or the reason why it could not be parsed."""
@@ -204,6 +205,7 @@ def abridged(name: str, length: int = 60) -> str:
     return name if len(name) <= length else f"{name[:kept]}...{name[-kept:]}"
 
 
+@lru_cache(NAMES_REMEMBERED)
 def column_name(name: str) -> str:
     """Returns the form in which the names of columns are compared."""
     return "_".join(name.strip("\ufeff\u200b").lower().split())

@@ -2,16 +2,14 @@
 
 All are compared with a name as `cells.column_name` gives it. `marks.py` has the names of marks.
 
-The first three parts decide which columns are read where the spec names none. The last part only
+The first two parts decide which columns are read where the spec names none. The last part only
 helps `tables/` to choose the columns of a new run.
 """
 
 import re
-from enum import Flag, auto
 from functools import lru_cache
 
 from p2pdiloco.data.limits import NAMES_REMEMBERED
-from p2pdiloco.data.marks import mark_meaning
 
 UNNAMED = re.compile(r"unnamed_\d+")
 """The name of a column whose cell in the header is empty. It ends with the column's position."""
@@ -33,6 +31,10 @@ TOOLS = ("tools", "functions")
 CHOSEN = ("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred_output")
 REJECTED = (*(name.replace("chosen", "rejected") for name in CHOSEN[:-1]), "non_preferred_output")
 SPLIT_COLUMNS = ("split", "data_split", "dataset_split", "set", "subset", "partition", "is_test")
+FLAG_PREFIX = "is_"
+"""Begins the name of a column that says yes or no to one split, such as `is_test`."""
+METADATA = ("meta", "metadata", "info", "extra_info")
+"""The columns whose fields count as columns for splits and marks, as in `metadata.split`."""
 GROUP_ID = re.compile(r"(conv(ersation)?|chat|dialog(ue)?|thread|session|doc(ument)?|group)_?id")
 CLASS_NAME = re.compile(
     r"(.*_)?(label|class|category|categories|intent|sentiment|emotion|target|tag)s?(_text|_name)?"
@@ -54,71 +56,14 @@ PASSAGE_NAME = re.compile(rf"({'|'.join(PASSAGES)}|ctx|doc)s?")
 SUBJECT_NAME = re.compile(r"(.*_)?(text|content|description|summary|review)")
 """Matches what nested questions are about, if their row has neither a passage nor a picture."""
 
-# What the words of any other name suggest. Parquet's columns of numbers are read only with a hint.
-
-
-class Hint(Flag):
-    """The kinds of values that a name suggests."""
-
-    MEDIA = auto()
-    CONTENT = auto()
-    """A part of a prompt or of an answer."""
-    TRAINING = auto()
-    """How the row is learnt, as with `weight`."""
-    JUDGEMENT = auto()
-    """How good the row is, as with `rating`."""
-    FAULT = auto()
-    """A true value speaks against learning the row, as with `toxic`."""
-
-
-_INPUTS = (
-    rf"({'|'.join((*REQUESTS, *CONTEXTS))}|document|article|table|schema|evidence|choice|option"
-    r"|text|content|message)s?|[a-e]"
-)
-"""The words for a part of a prompt. The letters are the options of a multiple choice."""
-_CONTENT_WORD = re.compile(
-    rf"{_INPUTS}|({'|'.join(_REPLIES)}|hint|conversation|tool|rationale|explanation|thought"
-    r"|refusal)s?|user|assistant|system|history|reasoning|thinking|cot|chosen|rejected|kwargs"
-)
-_HINTING_WORDS = {
-    Hint.MEDIA: re.compile(r"(image|img|picture|photo|video|audio|attachment)s?|(inline|file)data"),
-    Hint.TRAINING: re.compile(r"train(ing|able)?|learn|loss|mask(s|ed)?|weights?|ignore|exclude"),
-    Hint.JUDGEMENT: re.compile(
-        r"(label|score|rating|reward|vote|preference)s?|quality|correct(ness)?|helpfulness|feedback"
-        r"|verdict|rank|thumbs|good|valid|verified|approved|accepted|keep"
-    ),
-    Hint.FAULT: re.compile(
-        r"not|masked|ignored?|skip(ped)?|excluded?|drop(ped)?|discard(ed)?|deleted|removed|rejected"
-        r"|bad|wrong|incorrect|invalid|negative|toxic|unsafe|harmful|flagged|spam|duplicate|test"
-        r"|impossible|unanswerable|truncated"
-    ),
-}
-HARMLESS_NAME = re.compile(
-    r"original_.*|(.*_)?(ids?|uuid|hash|source|title|license|signature)|eot|ipython|is_error"
-    r"|redacted|parallel_tool_calls|tool_plan|custom_instruction|skip_prompt_formatting"
-)
-"""Matches a row's provenance, and the fields of known formats that mean nothing for training."""
-
-
-@lru_cache(NAMES_REMEMBERED)
-def hints_of(name: str) -> Hint:
-    """Returns all that the words of a name suggest. For content, only the last word counts."""
-    hints = Hint(0)
-    if HARMLESS_NAME.fullmatch(name):
-        return hints
-    for hint, pattern in _HINTING_WORDS.items():
-        if any(map(pattern.fullmatch, _words(name))):
-            hints |= hint
-    if _CONTENT_WORD.fullmatch(_last_word(name)):
-        hints |= Hint.CONTENT
-    if mark_meaning(name) is not None:
-        hints |= Hint.TRAINING
-    return hints
+_MEDIA_WORD = re.compile(r"(image|img|picture|photo|video|audio|attachment)s?|(inline|file)data")
+_PROVENANCE = re.compile(r"original_.*|(.*_)?(ids?|uuid|hash|source|title|license|signature)")
 
 
 @lru_cache(NAMES_REMEMBERED)
 def is_media(name: str) -> bool:
-    return Hint.MEDIA in hints_of(name)
+    """Returns whether a column is named like pictures or recordings, unlike `image_id`."""
+    return any(map(_MEDIA_WORD.fullmatch, _words(name))) and not _PROVENANCE.fullmatch(name)
 
 
 # The names from which the columns of a new run are guessed.
@@ -140,7 +85,11 @@ VERDICT_WORD = re.compile(
 """Finds a word that suggests a judgement between two answers."""
 WORSE_WORD = re.compile("bad|worse|wrong|incorrect|los[et]|negative|reject|dispreferred")
 """Finds a word that suggests the rejected side of a pair."""
-_INPUT_WORD = re.compile(rf"{_INPUTS}|(sentence|paragraph|review|premise)s?")
+_INPUT_WORD = re.compile(
+    rf"({'|'.join((*REQUESTS, *PASSAGES))}|table|schema|evidence|choice|option|text|message"
+    r"|sentence|review|premise)s?|[a-e]"
+)
+"""Matches a word for a part of a prompt. The letters are the options of a multiple choice."""
 
 
 def names_an_input(name: str) -> bool:
@@ -149,7 +98,7 @@ def names_an_input(name: str) -> bool:
     `option_a` is, but `num_options` and `answer_text` are not.
     """
     is_ruled_out = any(word in (*COMPLETIONS, "num", "n", "has", "is") for word in _words(name))
-    if is_ruled_out or HARMLESS_NAME.fullmatch(name):
+    if is_ruled_out or _PROVENANCE.fullmatch(name):
         return False
     return bool(_INPUT_WORD.fullmatch(_last_word(name)))
 

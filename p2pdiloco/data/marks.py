@@ -7,7 +7,7 @@ from functools import lru_cache
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import as_stored
-from p2pdiloco.data.limits import NAMES_REMEMBERED
+from p2pdiloco.data.limits import NAMES_REMEMBERED, RowError
 
 VERDICTS = ("label", "kto_tag", "desirable", "is_desirable", "undesirable")
 """The marks that judge an answer, as in data for KTO."""
@@ -34,16 +34,19 @@ _RATINGS = {
     }.items()
     for word in words.split()
 }
-_NUMBER = re.compile(r"[-+]?\d{1,20}(\.\d{0,20})?")
+NUMBER = re.compile(r"[-+]?\d{1,20}(\.\d{0,20})?")
 
 
 def read_marks(fields: Mapping[str, JsonValue]) -> dict[str, bool]:
     """Returns the fields that are marks, each with whether it says to learn.
 
-    A field whose value is neither yes nor no, such as a weight of 0.5, is left out.
+    A field whose value is neither yes nor no, such as a weight of 0.5, is left out. Raises RowError
+    for a mask, which says what to learn in a way that cannot be followed.
     """
     marks: dict[str, bool] = {}
     for name, value in fields.items():
+        if name.endswith("mask") and may_mark(name):
+            _require_no_mask(name, value)
         meaning = mark_meaning(name)
         if meaning is None:
             continue
@@ -51,6 +54,21 @@ def read_marks(fields: Mapping[str, JsonValue]) -> dict[str, bool]:
         if said is not None:
             marks[name] = said == meaning
     return marks
+
+
+def may_mark(name: str) -> bool:
+    """Returns whether `read_marks` looks at a field of this name."""
+    return name == "mask" or mark_meaning(name) is not None
+
+
+def _require_no_mask(name: str, value: JsonValue) -> None:
+    if isinstance(value, list) and value:
+        raise RowError(f"{name} is a list, but only whole rows, messages and parts can be marked")
+    if name == "mask" and truth(value) is not None:
+        raise RowError(
+            "some trainers learn what has a mask of 1, and others what has 0; rename mask to train "
+            "or to masked"
+        )
 
 
 @lru_cache(NAMES_REMEMBERED)
@@ -62,20 +80,6 @@ def mark_meaning(name: str) -> bool | None:
     if _LEAVE_OUT.fullmatch(letters):
         return False
     return None
-
-
-def label_kind(value: JsonValue) -> str:
-    """Returns "0", "1" or "2" for a number that says no, yes or neither.
-
-    It returns "false" or "true" for a boolean, and "no", "yes" or "other" for anything else.
-    """
-    text = str(as_stored(value)).strip().lower()
-    if text in ("false", "true"):
-        return text
-    said = label_truth(value)
-    if _NUMBER.fullmatch(text):
-        return {False: "0", True: "1", None: "2"}[said]
-    return {False: "no", True: "yes", None: "other"}[said]
 
 
 def label_truth(value: JsonValue) -> bool | None:
@@ -93,7 +97,7 @@ def truth(value: JsonValue) -> bool | None:
     value = as_stored(value)
     if isinstance(value, str):
         word = value[:50].strip().lower()
-        return truth(float(word)) if _NUMBER.fullmatch(word) else _WORDS.get(word)
+        return truth(float(word)) if NUMBER.fullmatch(word) else _WORDS.get(word)
     if isinstance(value, int | float) and (value == 1 or value <= 0):
         return value == 1
     return None

@@ -49,9 +49,10 @@ from p2pdiloco.data.hub import open_remote, selected_rows
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import first_bytes, shown, skipped_lines
 from p2pdiloco.data.records import Conversation, DataReport, Document, Progress, Record
+from p2pdiloco.data.row_shapes.converter import RowConverter
 from p2pdiloco.data.row_shapes.lost_fields import content_of
 from p2pdiloco.data.row_shapes.nested_rows import flat_rows
-from p2pdiloco.data.row_shapes.rows import RowConverter, Shapes
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.row_splits import split_of_row, within
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, list_sources, unreadable
 from p2pdiloco.errors import UserError, one_line

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, fields
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple, get_args
-from zlib import crc32
 
 import numpy as np
 import numpy.typing as npt
@@ -297,6 +296,8 @@ class LabelUse:
     answer: int | None
     """The checksum of the answer that all of them have, or None if their answers differ."""
     count: int = 0
+    is_stated: bool = True
+    """Whether all their answers contain the label, which is then evidently a class."""
 
 
 @dataclass(slots=True)
@@ -307,6 +308,8 @@ class NumericAnswers:
     first_place: str = ""
     ruled_out: dict[str, str] = field(default_factory=dict)
     """For each value of `data.answer_numbers`, the first row that it does not fit."""
+    rivals_of_text: dict[str, str] = field(default_factory=dict)
+    """For each way to count, a row in which the number points to a choice that has another text."""
 
     def add(self, column: str, fitting: Container[AnswerNumbers], place: str) -> None:
         self.column = self.column or column
@@ -375,7 +378,7 @@ class DataReport:
     skipped: dict[str, Note] = field(default_factory=dict)
     """Files and rows, by cause."""
     warnings: dict[str, Note] = field(default_factory=dict)
-    """Data that is trained on, but perhaps not as its owner expects."""
+    """Faults of the data or the model that remain although the data is read as it is meant."""
     roles: dict[str, Role] = field(default_factory=dict)
     """Every column that a row had, with its use."""
     num_characters: int = 0
@@ -388,8 +391,6 @@ class DataReport:
     lengths: dict[int, int] = field(default_factory=dict)
     """The characters in overlong records, by the power of two that would fit their tokens. Of a
     split chat, only the pieces that are still too long count."""
-    columns: Tally = field(default_factory=Tally)
-    """The characters in all rows, and those lost in each unused column."""
     files: Tally = field(default_factory=Tally)
     """The bytes in all files, including those inside archives, and the bytes lost for each
     cause."""
@@ -419,7 +420,7 @@ class DataReport:
     """The skipped rows that cannot be used, unlike those that are left out on purpose. Its only
     place is the first row, with the cause."""
     labels: dict[str, LabelUse] = field(default_factory=dict)
-    """The rows with a `label` of unknown meaning, by `marks.label_kind`."""
+    """The rows with a `label` that may be a verdict, by that label in lower case."""
     answer_numbers: NumericAnswers = field(default_factory=NumericAnswers)
 
     def note_long(self, num_tokens: int, num_characters: int) -> None:
@@ -460,13 +461,6 @@ class DataReport:
     def _count_bad_rows(self, count: int, cause: str, place: str) -> None:
         self.bad_rows.count += count
         self.bad_rows.places = self.bad_rows.places or [f"{place}: {cause}"]
-
-    def note_label(self, kind: str, value: str, answer: str, place: str) -> None:
-        checksum = crc32(answer.strip().casefold().encode())
-        use = self.labels.setdefault(kind, LabelUse(place, value, checksum))
-        use.count += 1
-        if use.answer != checksum:
-            use.answer = None
 
     def note_split(self, split: str, place: str) -> None:
         _add_note(self.other_splits, split, place)
@@ -538,6 +532,13 @@ class DataReport:
         if len(names) > ROLE_NAMES_SHOWN:
             names[ROLE_NAMES_SHOWN:] = [f"and {len(names) - ROLE_NAMES_SHOWN} more"]
         return names
+
+    def left_out_line(self) -> str:
+        """Returns all that is left out on purpose: columns, nested fields and parts of rows."""
+        names = ", ".join([*self.columns_with("left out"), *self.unused_fields])
+        parts = [f"{what} ({note.count:,})" for what, note in self.left_out.items()]
+        exports = self.exports.summary() if self.exports.total else ""
+        return "; ".join(filter(None, [names, *parts, exports]))
 
     def role_line(self) -> str:
         """Returns a line such as "input: text; answer: label; left out: id", or "" where there is

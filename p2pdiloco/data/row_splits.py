@@ -6,16 +6,10 @@ from typing import Self
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import ClassNumber, Row, column_name, is_blank
-from p2pdiloco.data.column_names import SPLIT_COLUMNS
+from p2pdiloco.data.column_names import FLAG_PREFIX, METADATA, SPLIT_COLUMNS
 from p2pdiloco.data.marks import truth
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, split_in, split_named
-
-FLAG_PREFIX = "is_"
-"""Begins the name of a column that says yes or no to one split, such as `is_test`."""
-
-_METADATA = ("meta", "metadata", "info", "extra_info")
-"""The columns whose fields count as columns, with names such as `metadata.split`."""
 
 
 class InSplit(str):
@@ -60,13 +54,20 @@ def split_of_row(
     return split
 
 
+def flagged_split(column: str) -> str | None:
+    """Returns the evaluation split to which a column such as `is_test` says yes or no."""
+    is_flag = column.startswith(FLAG_PREFIX)
+    split = split_named(column.removeprefix(FLAG_PREFIX)) if is_flag else None
+    return split if split in EVALUATION_SPLITS else None
+
+
 def _cells(row: object, learnt_columns: Container[str]) -> Iterator[tuple[str, str, JsonValue]]:
     """Yields the column, its name without the prefix of metadata, and the value of each cell."""
     for key, cell in row.items() if isinstance(row, dict) else ():
         name = column_name(key)
         if name in learnt_columns:
             continue
-        if name in _METADATA and isinstance(cell, dict):
+        if name in METADATA and isinstance(cell, dict):
             for field, value in cell.items():
                 yield f"{name}.{column_name(field)}", column_name(field), value
         else:
@@ -75,9 +76,9 @@ def _cells(row: object, learnt_columns: Container[str]) -> Iterator[tuple[str, s
 
 def _split_of_cell(name: str, cell: JsonValue) -> str | None:
     """Returns the split that is the whole of a cell, or to which a flag says yes."""
-    flagged = name.startswith(FLAG_PREFIX) and split_named(name.removeprefix(FLAG_PREFIX))
-    if flagged in EVALUATION_SPLITS:
-        return str(flagged) if truth(cell) else TRAIN
+    flagged = flagged_split(name)
+    if flagged:
+        return flagged if truth(cell) else TRAIN
     return split_named(_text(cell))
 
 

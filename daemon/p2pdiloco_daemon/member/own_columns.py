@@ -1,21 +1,18 @@
 """Decides how a member's own files are read.
 
-The run's columns apply if they suit the files, and the member has named no others. Otherwise the
+The run's columns apply if the files have them, and the member has named no others. Otherwise the
 columns are chosen as for a `train` that has no terminal to ask at.
 """
 
 from collections.abc import Mapping, Sequence
-from itertools import islice
 from pathlib import Path
 
 from pydantic import ValidationError
 
 from p2pdiloco.data.cells import column_name
-from p2pdiloco.data.reader import read_records
-from p2pdiloco.data.records import Conversation, DataReport
-from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
-from p2pdiloco.data.tables.columns import ColumnChoice, Keys, unsettled_columns, with_keys
-from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
+from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.tables.columns import ColumnChoice, Keys, with_keys
+from p2pdiloco.data.tables.survey import DataSurvey, SampleCache, read_error
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
@@ -27,11 +24,6 @@ _TABLE_KEYS = {*COLUMN_KEYS, "header", "labelled", "other_tables"}
 """The keys of a run that describe its owner's table."""
 _HERE = Path()
 """The base of a member's paths, which are absolute."""
-_LEAD_ROWS = 32
-"""Pictures count as readable once the usable rows lead the others by this many. That is unlikely
-in a file of mostly unusable rows, and decodes only a few photos."""
-_SIDE_MAX = 64
-"""Those pictures are thrown away, so they are scaled to a size that is quick to encode."""
 
 
 def own_data_spec(
@@ -49,7 +41,7 @@ def own_data_spec(
     data = _validated(dict(of_run) | others)
     if task.traits.classifies_images:
         return with_keys(data, named), []
-    if not named and _is_readable(data, task):
+    if not named and _applies(data, task):
         return data, []
     shared = of_run.model_dump(exclude=_TABLE_KEYS)
     data = _validated(shared | {"class_names": True} | others)
@@ -85,51 +77,23 @@ def _validated(values: Mapping[str, object]) -> DataSpec:
         raise UserError(f"{key}: {first['msg'].removeprefix('Value error, ')}") from error
 
 
-def _is_readable(data: DataSpec, task: TaskDefinition) -> bool:
-    """Returns whether the task can learn the start of the data without further keys."""
-    if task.traits.takes_pictures:
-        return _has_readable_pictures(data)
-    if task.traits.reader != TaskTraits().reader:
+def _applies(data: DataSpec, task: TaskDefinition) -> bool:
+    """Returns whether the files have the columns that the run names, or its task needs none."""
+    traits = task.traits
+    if traits.reader != TaskTraits().reader and not traits.takes_pictures:
         return True  # An extension reads formats of its own.
-    if task.traits.marks_answers and _needs_other_columns(data, task):
-        return False
-    try:
-        records = islice(read_records(data, _HERE, DataReport()), BAD_ROWS_MAX)
-        if task.rows == "pairs":
-            return any(record.rejected for record in records)
-        if task.traits.marks_answers:
-            return any(isinstance(record, Conversation) for record in records)
-        return any(records)
-    except UserError:
-        return False
-
-
-def _needs_other_columns(data: DataSpec, task: TaskDefinition) -> bool:
-    """Returns whether the files lack the run's columns, or need some where the run names none."""
-    # A signed spec has every key, so a default in it does not tell that the owner has chosen.
-    survey = DataSurvey(_validated(data.model_dump(exclude_defaults=True)), _HERE)
     tables = [*Shapes(data).named, *data.other_tables]
-    if any(survey.with_columns(list(map(column_name, names))).rows for names in tables):
-        return False
-    return bool(tables or unsettled_columns(survey, wants_pairs=task.rows == "pairs"))
-
-
-def _has_readable_pictures(data: DataSpec) -> bool:
-    # imported late: a run of text does not need Pillow
-    from p2pdiloco.data.image_chat.reader import read_picture_chats
-
-    report = DataReport()
-    chats = read_picture_chats(data, _HERE, report, side_max=_SIDE_MAX)
-    try:
-        for num_usable, _ in enumerate(chats, 1):
-            if num_usable >= sum(note.count for note in report.skipped.values()) + _LEAD_ROWS:
-                break
-    except UserError:
-        return False
-    return True
+    if data.image_column:
+        answer = (data.completion_column,) if data.completion_column else ()
+        tables = [(data.image_column, *names) for names in tables or [answer]]
+    if not tables:
+        return not traits.marks_answers and read_error(data, _HERE) is None
+    survey = DataSurvey(data, _HERE)
+    return any(survey.with_columns(list(map(column_name, names))).rows for names in tables)
 
 
 def _with_picture_columns(data: DataSpec, named: Keys) -> DataSpec:
+    # imported late: a run of text does not need Pillow
     from p2pdiloco.data.image_chat.detection import find_picture_folder, find_pictures
 
     survey = DataSurvey(data, _HERE)

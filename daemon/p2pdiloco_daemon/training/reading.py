@@ -18,10 +18,9 @@ def reading_rows(preview: Preview, files: DataReport) -> dict[str, str]:
     rows = {
         "reads": preview.what_is_read(files),
         "learns": preview.what_is_learnt(files),
-        "left out": ", ".join(files.columns_with("left out")),
+        "left out": files.left_out_line(),
     }
     if is_interpreted(files):
-        rows["unseen"] = ", ".join(files.unused_fields)
         rows["changed"] = "; ".join(files.changed)
         if not _is_shown_whole(preview, rows["reads"], rows["learns"]):
             rows["example"] = f'"{_shortened(escaped(preview.whole))}"'

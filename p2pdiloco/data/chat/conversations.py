@@ -39,7 +39,7 @@ def read_conversation(
     *,
     is_pair: bool,
 ) -> tuple[Conversation, list[str]]:
-    """Returns the conversation in the columns of `shape`, and the warnings about its messages.
+    """Returns the conversation in the columns of `shape`, and the remarks on its messages.
 
     In a preference pair only the last answer is learnt. The turns before it are the prompt that
     both sides share.
@@ -57,7 +57,7 @@ def read_conversation(
         {index: turns[index].pieces for index in answers if turns[index].pieces},
         marked_turns=frozenset(i for i in answers if turns[i].pieces or not turns[i].is_learnt),
     )
-    return conversation, [warning for each in turns for warning in each.warnings]
+    return conversation, [remark for each in turns for remark in each.remarks]
 
 
 def read_question(
@@ -74,13 +74,13 @@ def read_question(
     if not turns:
         raise RowError(f"column {column} has no message before its answer")
     conversation = Conversation([each.message for each in turns], origin, read_tools(tools))
-    return conversation, [warning for each in turns for warning in each.warnings]
+    return conversation, [remark for each in turns for remark in each.remarks]
 
 
 def with_other_answer(
     chat: Conversation, value: JsonValue, column: str
 ) -> tuple[Conversation, list[str]] | None:
-    """Returns the chat with `value` in place of its last answer, and the warnings about `value`.
+    """Returns the chat with `value` in place of its last answer, and the remarks on `value`.
 
     Returns None if `value` has a user message, and is therefore a chat of its own.
     """
@@ -94,8 +94,8 @@ def with_other_answer(
     while messages and messages[-1]["role"] in replaced:
         messages.pop()
     messages += [each.message for each in answer]
-    warnings = [warning for each in answer for warning in each.warnings]
-    return Conversation(messages, chat.origin, chat.tools), warnings
+    remarks = [remark for each in answer for remark in each.remarks]
+    return Conversation(messages, chat.origin, chat.tools), remarks
 
 
 def holds_messages(value: JsonValue) -> bool:
@@ -222,7 +222,7 @@ def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
     if not system:
         return turns
     if not turns or turns[0].role != "system":
-        return [replace(turn("system", system), warnings=tuple(content.warnings)), *turns]
+        return [replace(turn("system", system), remarks=tuple(content.remarks)), *turns]
     if turns[0].message["content"] != system:
         raise RowError("the system column differs from the conversation's system message")
     return turns

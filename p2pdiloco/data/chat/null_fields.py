@@ -20,11 +20,12 @@ _CALLS_OF_PARTS = ("input", "functionCall", "function_call")
 """The keys under which a part of a message has its call, in Anthropic's and Gemini's formats."""
 _ARGUMENTS = ("arguments", "args", "input")
 _REMOVED = Change("keys that a table has filled with null are removed from tools and calls")
-_DOUBTFUL = "a tool call is learnt with an argument that is null, and that no tool declares"
 
 
 def without_filled_nulls(cells: Cells) -> tuple[Cells, list[str]]:
     """Returns the cells with tools and calls as Parquet would give them, and remarks on that."""
+    if not any(name in TOOLS or holds_messages(value) for name, value in cells.items()):
+        return cells, []
     parsed = {name: _with_messages_parsed(value) for name, value in cells.items()}
     messages = _objects_among(parsed.values())
     parts = _objects_among(each[key] for each in messages for key in _PARTS if key in each)
@@ -36,18 +37,18 @@ def without_filled_nulls(cells: Cells) -> tuple[Cells, list[str]]:
     if not (in_tools or in_calls):
         return cells, []
     # No author gives a user's message or a text the call null, or a parameter the schema null.
+    # Nor does one give a call an argument that the row's tools lack.
     questions = [each for each in messages if each.get("role") == "user"]
     texts = [each for each in parts if each.get("text")]
     is_filled = (
         any(key in each for each in questions for key in _CALLS)
         or any(key in each for each in texts for key in _CALLS_OF_PARTS)
         or any(parent == "properties" for parent, _ in in_tools)
+        or any(parent in _ARGUMENTS and key not in str(tools) for parent, key in in_calls if tools)
     )
-    if is_filled:
-        return {name: _cleaned(name, value) for name, value in parsed.items()}, [_REMOVED]
-    declared = str(tools)
-    is_doubtful = any(parent in _ARGUMENTS and key not in declared for parent, key in in_calls)
-    return cells, [_DOUBTFUL] if is_doubtful else []
+    if not is_filled:
+        return cells, []
+    return {name: _cleaned(name, value) for name, value in parsed.items()}, [_REMOVED]
 
 
 def _with_messages_parsed(value: JsonValue) -> JsonValue:

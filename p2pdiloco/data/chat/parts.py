@@ -11,8 +11,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import as_text, column_name, take
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.marks import read_marks
-from p2pdiloco.data.records import Change, Message, Piece
-from p2pdiloco.data.unused import unused_in_chat
+from p2pdiloco.data.records import Change, Message, Omission, Piece
 
 _TEXTS = ("text", "input_text", "output_text", "refusal")
 _THOUGHTS = ("thinking", "reasoning", "reasoning_text", "summary_text", "thought")
@@ -33,7 +32,7 @@ class Content:
     calls: list[JsonValue] = field(default_factory=list)
     results: list[Message] = field(default_factory=list)
     """Tools' responses, which some formats put into the user's message."""
-    warnings: list[str] = field(default_factory=list)
+    remarks: list[str] = field(default_factory=list)
 
     @property
     def text(self) -> str:
@@ -46,8 +45,8 @@ def read_content(value: JsonValue, *, is_tool: bool = False) -> Content:
         return Content([(as_text(value, "a message"), True)])
     parts = value if isinstance(value, list) else [value]
     if is_tool and not (parts and all(map(_is_known_part, parts))):
-        return Content([(json.dumps(value, ensure_ascii=False), True)], warnings=[_RESULT_AS_JSON])
-    content = Content(warnings=[_RESULT_AS_PARTS] if is_tool else [])
+        return Content([(json.dumps(value, ensure_ascii=False), True)], remarks=[_RESULT_AS_JSON])
+    content = Content(remarks=[_RESULT_AS_PARTS] if is_tool else [])
     for part in parts:
         if isinstance(part, str):
             content.texts.append((part, True))
@@ -81,7 +80,7 @@ def _add_part(content: Content, part: Message) -> None:
         inner = part.get(kind)
         _add_result(content, dict(inner) if isinstance(inner, dict) else part)
     elif kind == "redacted_thinking":
-        content.warnings.append("reasoning that is redacted is not learnt")
+        content.remarks.append(Omission("reasoning that is redacted"))
     else:
         raise RowError(
             f"a message has a part of type {json.dumps(kind[:30])}, which is not text, reasoning "
@@ -118,8 +117,7 @@ def _add_text(content: Content, part: Message, *, is_thought: bool) -> None:
         content.thoughts += texts
     else:
         content.texts += texts
-    others = {key: item for key, item in part.items() if key not in marks}
-    content.warnings += [*inner.warnings, *unused_in_chat(others, "key {} of a part")]
+    content.remarks += inner.remarks
 
 
 def _add_result(content: Content, part: Message) -> None:
@@ -130,4 +128,4 @@ def _add_result(content: Content, part: Message) -> None:
     known = {key: value for key, value in names.items() if value is not None}
     content.results += [{"role": "tool", "content": inner.text, **known}, *inner.results]
     # The formats that have such parts define how a result is read, so that is no change.
-    content.warnings += [each for each in inner.warnings if not isinstance(each, Change)]
+    content.remarks += [each for each in inner.remarks if not isinstance(each, Change)]

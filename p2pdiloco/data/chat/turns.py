@@ -13,8 +13,7 @@ from p2pdiloco.data.chat.parts import Content, read_content
 from p2pdiloco.data.chat.reasoning import REASONING_KEYS
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.marks import read_marks
-from p2pdiloco.data.records import Change, Message, Piece
-from p2pdiloco.data.unused import unused_in_chat
+from p2pdiloco.data.records import Change, Message, Omission, Piece
 
 _CALL_ROLES = ("function_call", "tool_call")
 _ROLES = {
@@ -26,21 +25,25 @@ _ROLES = {
     **dict.fromkeys(("tool_response", "function_response"), "tool"),
 }
 _JOINED = Change("a remark and the tool calls after it are joined into one turn")
-_SUCCESSIVE = "successive answers are learnt as separate turns, so the model stops after the first"
-_UNCALLED = "a tool's result follows no call, so the model does not learn to ask for it"
+_NO_ANSWER = Omission("the marks that say to learn a message which is no answer")
+_NO_THINKER = Omission("reasoning in a message which is no answer")
+_ANALYSIS = (
+    "a message is in the channel analysis; put its text under the key thinking of the answer that "
+    "follows it"
+)
 _DECLARATIONS = ("functionDeclarations", "function_declarations")
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """A message, with what its row says about learning it and any warnings about it."""
+    """A message, with what its row says about learning it and any remarks on it."""
 
     message: Message
     is_learnt: bool = True
     """Whether the message is learnt. This matters only for the assistant's messages."""
     pieces: tuple[Piece, ...] = ()
     """The pieces of its reasoning and text if only some of them are learnt, and otherwise empty."""
-    warnings: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
     is_in_prompt: bool = False
     """Whether the message is part of a row's prompt, and is therefore not learnt either."""
 
@@ -71,8 +74,7 @@ def read_turns(value: JsonValue, column: str) -> list[Turn]:
 def with_calls_joined(turns: list[Turn]) -> list[Turn]:
     """Adds each message that only calls tools to the assistant's message before it.
 
-    As a turn of its own, it would teach the model to stop before the call. Other turns that
-    are out of order get a warning.
+    As a turn of its own, it would teach the model to stop before the call.
     """
     joined = turns[:1]
     for each in turns[1:]:
@@ -81,12 +83,8 @@ def with_calls_joined(turns: list[Turn]) -> list[Turn]:
         earlier = last.message.get("tool_calls", [])
         if isinstance(calls, list) and isinstance(earlier, list) and _continues(last, each):
             message = last.message | {"tool_calls": earlier + calls}
-            warnings = tuple(dict.fromkeys([*last.warnings, *each.warnings, _JOINED]))
-            joined[-1] = replace(last, message=message, warnings=warnings)
-        elif last.role == each.role == "assistant" and last.is_learnt:
-            joined.append(replace(each, warnings=(*each.warnings, _SUCCESSIVE)))
-        elif each.role == "tool" and last.role in ("system", "user"):
-            joined.append(replace(each, warnings=(*each.warnings, _UNCALLED)))
+            remarks = tuple(dict.fromkeys([*last.remarks, *each.remarks, _JOINED]))
+            joined[-1] = replace(last, message=message, remarks=remarks)
         else:
             joined.append(each)
     return joined
@@ -125,7 +123,7 @@ def _read_message(item: Message) -> list[Turn]:
         raise RowError(f"a message's role must be system, user, assistant or tool, got {got}")
     role = _ROLES[name]
     content = _take_content(fields, name)
-    results = [Turn(result, warnings=tuple(content.warnings)) for result in content.results]
+    results = [Turn(result, remarks=tuple(content.remarks)) for result in content.results]
     if results and not (content.text or content.thoughts or content.calls):
         return results
     return [*results, _marked_turn(role, content, fields)]
@@ -133,29 +131,30 @@ def _read_message(item: Message) -> list[Turn]:
 
 def _marked_turn(role: str, content: Content, fields: Message) -> Turn:
     """Builds a turn from its content and its other fields, and applies the marks among those."""
+    if fields.get("channel") == "analysis":
+        raise RowError(_ANALYSIS)
     marks = read_marks(fields)
-    warnings = content.warnings
+    remarks = content.remarks
     others = {k: v for k, v in fields.items() if k not in marks and k not in REASONING_KEYS}
     message: Message = {"role": role, "content": content.text, **others}
     if content.thoughts:
         key = next((name for name in REASONING_KEYS if name in fields), REASONING_KEYS[0])
         message[key] = "".join(text for text, _ in content.thoughts)
     if content.calls:
-        message["tool_calls"] = [_tool_call(call, warnings) for call in content.calls]
+        message["tool_calls"] = list(map(_tool_call, content.calls))
     all_pieces = (*content.thoughts, *content.texts)
     pieces = [(text, is_learnt) for text, is_learnt in all_pieces if text.strip()]
     are_learnt = [is_learnt for _, is_learnt in pieces]
     is_content_learnt = any(are_learnt) or not pieces or bool(content.calls)
-    is_learnt = all(marks.values()) and is_content_learnt
+    # A call cannot be masked by itself, so its mark applies to its message.
+    call_marks = [read_marks(_object(call, "a tool call")) for call in content.calls]
+    is_learnt = is_content_learnt and all(all(each.values()) for each in (marks, *call_marks))
     if role != "assistant" and marks and is_learnt:
-        warnings.append(f"a {role} message is marked to be learnt, but only answers are")
+        remarks.append(_NO_ANSWER)
     if role != "assistant" and content.thoughts:
-        warnings.append(f"the reasoning in a {role} message is not learnt")
-    if others.get("channel") == "analysis":
-        warnings.append("a message of the channel analysis is learnt as an answer")
-    warnings += unused_in_chat(others, "key {} of a message", [content.text])
+        remarks.append(_NO_THINKER)
     marked_pieces = () if all(are_learnt) else tuple(pieces)
-    return Turn(message, is_learnt, marked_pieces, tuple(warnings))
+    return Turn(message, is_learnt, marked_pieces, tuple(remarks))
 
 
 def _take_content(fields: Message, name: str) -> Content:
@@ -182,7 +181,7 @@ def _take_content(fields: Message, name: str) -> Content:
             pieces = inner.thoughts + inner.texts
             if pieces != content.thoughts:
                 content.thoughts += pieces
-            content.warnings += inner.warnings
+            content.remarks += inner.remarks
     return content
 
 
@@ -209,13 +208,11 @@ def _in_ranges(text: str, ranges: list[Message]) -> list[Piece]:
     return [*pieces, (text[done:], is_rest_learnt)]
 
 
-def _tool_call(value: JsonValue, warnings: list[str]) -> JsonValue:
-    """Returns a tool call in the form that templates take, and may add to `warnings`."""
+def _tool_call(value: JsonValue) -> JsonValue:
+    """Returns a tool call in the form that templates take."""
     call = _object(value, "a tool call")
     function = _function(call, "a tool call")
     arguments = take(function, "arguments", "parameters", "args", "input") or {}
-    if not all(read_marks(call).values()):
-        warnings.append("a tool call's mark not to learn it is ignored; mark its message")
     return {
         **({"id": call["id"]} if call.get("id") is not None else {}),
         "type": "function",

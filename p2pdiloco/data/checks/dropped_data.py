@@ -1,16 +1,14 @@
 """Warns when much of the data is not learnt, and says how to fix that.
 
-Data is dropped with skipped rows, truncated text, unused columns and skipped files.
+Data is dropped with skipped rows, truncated text and skipped files.
 """
 
 import re
-import shlex
 from collections.abc import Callable, Iterator
 from itertools import accumulate, chain
 
-from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import DataReport, Example, Tally
-from p2pdiloco.data.row_shapes.rows import EMPTY_TEXT
+from p2pdiloco.data.records import DataReport, Example
+from p2pdiloco.data.row_shapes.converter import EMPTY_TEXT
 from p2pdiloco.errors import UserError
 
 NOTABLE_SHARE = 0.1
@@ -18,9 +16,8 @@ NOTABLE_SHARE = 0.1
 the report."""
 
 MOST = 0.5
-"""The share of text in unused columns, or of bytes in skipped files, above which there is a
-warning. Empty rows also matter only from half of the rows on. The share is high because nearly all
-data has some of these to spare."""
+"""The share of bytes in skipped files above which there is a warning. Empty rows also matter only
+from half of the rows on. The share is high because nearly all data has some of these to spare."""
 
 _ROW = re.compile(r", (line|row) \d+($| = | \()")
 """Matches a place that names a row."""
@@ -49,17 +46,11 @@ def dropped_data_warnings(
             causes.insert(0, f"the usual cause: {max(counts, key=counts.__getitem__)}")
         lost = f"about {share:.0%} of the data is skipped or cut off, and is not trained on"
         yield "; ".join([lost, *causes])
-    if report.columns.share > MOST:
-        name = shlex.quote(shown(_largest(report.columns)))
-        yield (
-            f"about {report.columns.share:.0%} of the rows' text is in columns that the model "
-            f"never sees, most of it in {name}; add {name} to --prompt-column, or learn it with "
-            f"--completion-column {name} or --text-column {name} (in a file: data.text_column etc.)"
-        )
     if report.files.share > MOST:
+        cause = max(report.files.lost, key=report.files.lost.__getitem__)
         yield (
             f"about {report.files.share:.0%} of the files, by size, are not trained on; the usual "
-            f"cause: {_largest(report.files)}"
+            f"cause: {cause}"
         )
 
 
@@ -124,7 +115,3 @@ def _skipped_rows(report: DataReport, num_examples: int) -> dict[str, int]:
     if counts.get(EMPTY_TEXT, 0) < num_examples:
         counts.pop(EMPTY_TEXT, None)
     return counts
-
-
-def _largest(tally: Tally) -> str:
-    return max(tally.lost, key=tally.lost.__getitem__)

@@ -5,17 +5,13 @@ from typing import get_args
 from p2pdiloco.data.checks.split_doubts import found_split_column, require_clear_splits
 from p2pdiloco.data.limits import ACCEPT_BAD_ROWS
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import DataReport, LabelUse
+from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.row_shapes.row_marks import require_clear_labels
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.data import AnswerNumbers, DataSpec
 
 BAD_SHARE_MAX = 0.01
 """The share of bad rows that is skipped without the user's word. Most large data has a few."""
-
-_LABEL_FLAGS = (
-    "add --label-means class to learn all rows, or --label-means verdict to leave those out "
-    "(data.label_means)"
-)
 
 
 def settled(data: DataSpec, report: DataReport) -> DataSpec:
@@ -28,7 +24,7 @@ def settled(data: DataSpec, report: DataReport) -> DataSpec:
         return data.model_copy(update={"split_column": split_column})
     require_clear_splits(data, report)
     require_few_bad_rows(data, report)
-    _require_clear_labels(report.labels)
+    require_clear_labels(report.labels, data.label_means)
     numbers = _answer_numbers(report)
     return data.model_copy(update={"answer_numbers": numbers}) if numbers else data
 
@@ -51,10 +47,13 @@ def _answer_numbers(report: DataReport) -> AnswerNumbers | None:
     readings: list[AnswerNumbers] = [
         each for each in get_args(AnswerNumbers) if each not in found.ruled_out
     ]
-    if "text" in readings or len(readings) == 1:
+    rivals = [found.rivals_of_text[each] for each in readings if each in found.rivals_of_text]
+    if len(readings) == 1 or ("text" in readings and not rivals):
         return readings[0]
     doubt = f"no row tells whether it counts from 0 or from 1, as in {found.first_place}"
-    if not readings:
+    if "text" in readings:
+        doubt = f"it may as well be the text of another choice, as in {rivals[0]}"
+    elif not readings:
         doubt = (
             f"it does not count from 0 in {found.ruled_out['from-0']}, nor from 1 in "
             f"{found.ruled_out['from-1']}"
@@ -63,38 +62,4 @@ def _answer_numbers(report: DataReport) -> AnswerNumbers | None:
         f"column {shown(found.column)} seems to hold the number of the right choice, but {doubt}; "
         "add --answer-numbers from-0 or from-1, or --answer-numbers text to learn the numbers as "
         "they are (data.answer_numbers)"
-    )
-
-
-def _require_clear_labels(labels: dict[str, LabelUse]) -> None:
-    """Raises UserError if the column `label` may mean something else than it was taken for.
-
-    Booleans were taken for verdicts, and all else for classes. A label is evidently a class if it
-    is a number with a third value, or if it always comes with the same answer.
-    """
-    zero = labels.get("0")
-    if zero and "2" not in labels and not _decide_answers(zero, labels.get("1")):
-        raise _unclear(zero)
-    no = labels.get("no")
-    if no and not _decide_answers(no, labels.get("yes")):
-        raise _unclear(no)
-    false = labels.get("false")
-    true = labels.get("true")
-    if false and ("other" in labels or (true and _decide_answers(false, true))):
-        raise _unclear(false)
-
-
-def _decide_answers(negative: LabelUse, positive: LabelUse | None) -> bool:
-    """Returns whether each of two labels has one answer of its own, which its rows repeat."""
-    if positive is None:
-        return negative.count > 1 and negative.answer is not None
-    answers = {negative.answer, positive.answer}
-    return min(negative.count, positive.count) > 1 and None not in answers and len(answers) == 2
-
-
-def _unclear(use: LabelUse) -> UserError:
-    return UserError(
-        f"column label is {shown(use.first_value)} or the like in {use.count:,} of the rows, first "
-        f"in {use.first_place}. That may be a class, or a verdict that the answer is bad; "
-        f"{_LABEL_FLAGS}"
     )

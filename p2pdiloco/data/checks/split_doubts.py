@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 
+from p2pdiloco.data.column_names import FLAG_PREFIX
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.row_splits import FLAG_PREFIX
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import TRAIN, ambiguous_files, ambiguous_names, preferred_first
 from p2pdiloco.spec.data import DataSpec

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
 from p2pdiloco.data.paths import Search, glob_root, locate, shown, skipped_lines
-from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
+from p2pdiloco.data.records import Change, DataReport, ImageRecord, ImageSource
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files import splits as split_names
@@ -67,7 +67,7 @@ def folder_images(
     """
     search = Search(report, "train", private)
     folders = _FolderLayout(search, report, known).class_folders(paths)
-    _warn_of_doubtful_classes(folders, report, known)
+    _require_clear_classes(folders, known)
     splits = {folder.split for folder in folders}
     held_out = next(iter(preferred_first(splits)), None)
     if TRAIN not in splits:
@@ -265,7 +265,7 @@ class _FolderLayout:
                 self._report.skip("a folder beside those of the splits", shown(folder))
                 continue
             if split == TRAIN and any(each.split == TRAIN for each in found):
-                self._report.warn("a second folder is taken for training images", shown(folder))
+                self._report.note([Change("folders of training images are joined")], shown(folder))
             found += [_ClassFolder(each, split) for each in self._unwrapped(folder)]
         return found
 
@@ -310,10 +310,8 @@ def _ending(file: Path) -> str:
     return file.suffix.lower() or "."
 
 
-def _warn_of_doubtful_classes(
-    folders: Sequence[_ClassFolder], report: DataReport, known: Collection[str]
-) -> None:
-    """Warns of class folders that look like splits, or like folders of classes."""
+def _require_clear_classes(folders: Sequence[_ClassFolder], known: Collection[str]) -> None:
+    """Raises UserError for a class folder that looks like a split, or like a folder of classes."""
     inner = {each: _inner_names(each.path) for each in folders if each.split == TRAIN}
     labels = {folder.label for folder in inner}
     counts = Counter(name for names in (labels, *inner.values()) for name in names)
@@ -331,10 +329,9 @@ def _warn_of_doubtful_classes(
             why = "it is named like a split"
         else:
             continue
-        report.warn(
-            f"a folder is taken for one class, although {why} (name the folders that hold the "
-            "classes in data.paths, or confirm the classes in data.classes)",
-            shown(folder.path),
+        raise UserError(
+            f"{shown(folder.path)} may be no class, since {why}; name the folders that hold the "
+            "classes in data.paths, or confirm the classes in data.classes"
         )
 
 

@@ -30,7 +30,7 @@ from p2pdiloco.data.classification.folders import (
 from p2pdiloco.data.classification.tables import dataset_images, is_saved_dataset, parquet_images
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import locate, shown, skipped_lines
-from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource, Pixels, Progress
+from p2pdiloco.data.records import Change, DataReport, ImageRecord, ImageSource, Pixels, Progress
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -63,7 +63,7 @@ class _Outcome:
 
     png: bytes | None
     remark: str | None
-    """The reason why there is no PNG, or else a warning about the image, if any."""
+    """The reason why there is no PNG, or else how the image is changed, if any."""
     format: str = ""
 
 
@@ -121,7 +121,7 @@ def prepare_images(
                     continue
                 report.note_read(outcome.format, record.origin)
                 if outcome.remark:
-                    report.warn(outcome.remark, record.origin)
+                    report.note([Change(outcome.remark)], record.origin)
                 yield PreparedImage(outcome.png, record.label, record.origin, record.is_held_out)
             if progress:
                 done_bytes += sum(map(_num_bytes, chunk))

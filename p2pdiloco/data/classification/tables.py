@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from p2pdiloco.data.cells import column_name
+from p2pdiloco.data.checks.split_doubts import unsettled_column
 from p2pdiloco.data.classification.folders import class_name
 from p2pdiloco.data.column_names import SPLIT_COLUMNS
 from p2pdiloco.data.hub import explained, is_selection, local_files
-from p2pdiloco.data.marks import mark_meaning
+from p2pdiloco.data.marks import mark_meaning, truth
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
-from p2pdiloco.data.row_splits import split_of_row
+from p2pdiloco.data.row_splits import flagged_split, split_of_row
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import (
     EVALUATION_SPLITS,
@@ -29,7 +30,6 @@ from p2pdiloco.files.splits import (
 from p2pdiloco.spec import DataSpec
 
 _LABEL_COLUMNS = ("label", "labels", "class", "category", "target")
-_SELECTING = ("is_valid",)
 _HUB_FILE = re.compile(r"(zip://[^:]+::)?hf://[^:]+")
 
 
@@ -125,16 +125,14 @@ class _Table:
             self._image = self._column(features, "image", data.image_column, _images(features))
             self._label = self._column(features, "label", data.label_column, _labels(features))
             unused = [name for name in features if name not in (self._image, self._label)]
-            self._split_columns = [name for name in unused if column_name(name) in SPLIT_COLUMNS]
+            self._split_column = column_name(data.split_column or "")
+            self._split_columns = [] if data.split == "all" else self._columns_of_splits(unused)
+            self._marks = [name for name in unused if _may_mark(column_name(name))]
             self._features = features
-            self._rows = rows.select_columns([self._image, self._label, *self._split_columns])
+            used = [self._image, self._label, *self._split_columns, *self._marks]
+            self._rows = rows.select_columns(used)
             if isinstance(features[self._image], datasets.Image):
                 self._rows = self._rows.cast_column(self._image, datasets.Image(decode=False))
-        for other in sorted(set(features) - {self._image, self._label}):
-            if _may_exclude_rows(column_name(other)):
-                report.warn(
-                    f"column {shown(other)} may say what not to learn, and is ignored", place
-                )
         names = getattr(features[self._label], "names", None)
         self.names = None if names is None else [class_name(name) for name in names]
 
@@ -148,6 +146,9 @@ class _Table:
                 if split in other_splits[1:]:
                     self._report.note_split(split, origin)
                     continue
+                if not self._is_learnt(row):
+                    self._report.skip("a row that is marked not to be learnt", origin)
+                    continue
                 label = self._class_of(row[self._label])
                 if label is None:
                     self._report.skip("a row without a class", origin)
@@ -158,6 +159,18 @@ class _Table:
                     self._report.skip_bad_row("a row that does not contain its image", origin)
                 else:
                     yield ImageRecord(content, label, origin, is_held_out or split in other_splits)
+
+    def _columns_of_splits(self, unused: Sequence[str]) -> list[str]:
+        """Returns the columns that name splits. Raises UserError for a flag such as `is_valid`."""
+        known = (*SPLIT_COLUMNS, self._split_column)
+        for name in map(column_name, unused):
+            if flagged_split(name) and name not in known:
+                raise unsettled_column(name)
+        return [name for name in unused if column_name(name) in known]
+
+    def _is_learnt(self, row: Mapping[str, Any]) -> bool:
+        said = {name: truth(row[name]) for name in self._marks}
+        return all(said[name] in (None, mark_meaning(column_name(name))) for name in said)
 
     def _other_splits(self) -> list[str]:
         """Returns the evaluation splits that the rows name, unless there are no other rows."""
@@ -171,7 +184,7 @@ class _Table:
         for name in self._split_columns:
             names = dict(enumerate(getattr(self._features[name], "names", ())))
             cells[name] = names.get(row[name]) if names else row[name]
-        return split_of_row((self._place, cells)) or TRAIN
+        return split_of_row((self._place, cells), (), self._split_column) or TRAIN
 
     def _column(
         self, features: Mapping[str, Any], kind: str, named: str | None, found: list[str]
@@ -225,10 +238,8 @@ class _Table:
         return None
 
 
-def _may_exclude_rows(column: str) -> bool:
+def _may_mark(column: str) -> bool:
     """Returns whether a column is named like a mark not to learn the row."""
-    if column in _SELECTING:
-        return True
     return column not in _LABEL_COLUMNS and mark_meaning(column) is not None
 
 

@@ -54,7 +54,14 @@ class PictureReader(TaskReader):
     ) -> Iterator[tuple[int, Record]]:
         data = self._data
         return read_picture_sources(
-            sources, data, report, progress, start, side_max=self._side_max, question=data.question
+            sources,
+            data,
+            report,
+            progress,
+            start,
+            side_max=self._side_max,
+            question=data.question,
+            marks=self._marks,
         )
 
     def identity(self, record: Record) -> JsonValue:

@@ -18,7 +18,6 @@ from p2pdiloco.errors import UserError, one_line
 
 _CAPTION_ENDINGS = (".txt", ".caption")
 _CAPTION_FOLDERS = ("caption", "captions")
-_NESTED_CLASS = "pictures lie in folders within folders, and the innermost is learnt as their class"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,12 +27,8 @@ class PictureFolder(Source):
     answer: Literal["caption", "label"]
     pictures: tuple[tuple[Source, Source | None], ...]
     """Each picture, and the file of its caption."""
-    nested_class: str | None = None
-    """A class's folder that lies within another, which could be the class instead."""
 
     def rows(self, encoding: str | None, report: DataReport) -> Iterator[Row]:
-        if self.nested_class:
-            report.warn(_NESTED_CLASS, shown(self.nested_class))
         for picture, caption in self.pictures:
             path = Path(os.path.abspath(picture.name))
             try:
@@ -77,14 +72,14 @@ def _of_classes(images: Sequence[Source], root: str) -> PictureFolder | None:
     classes = {each.name for each in folders}
     if len(classes) < 2 or all(map(split_named, classes)):
         return None
-    has_one_parent = len({each.parent for each in folders}) == 1
-    return PictureFolder(
-        "file",
-        root,
-        answer="label",
-        pictures=tuple((image, None) for each in folders for image in by_folder[each]),
-        nested_class=None if has_one_parent else str(max(folders, key=lambda f: len(f.parts))),
-    )
+    # In folders within folders, either level could be the class. The level of splits is none.
+    parents = {
+        each.parent.parent if split_named(each.parent.name) else each.parent for each in folders
+    }
+    if len(parents) > 1:
+        return None
+    pictures = tuple((image, None) for each in folders for image in by_folder[each])
+    return PictureFolder("file", root, answer="label", pictures=pictures)
 
 
 def _caption_of(picture: Source, texts: dict[str, Source]) -> Source | None:

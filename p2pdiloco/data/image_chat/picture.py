@@ -12,7 +12,7 @@ from PIL import Image
 
 from p2pdiloco.data.classification.decoding import DEEP, TRANSPARENT, Decoded, decode_image
 from p2pdiloco.data.limits import PICTURE_BYTES_MAX, RowError
-from p2pdiloco.data.records import Change
+from p2pdiloco.data.records import Change, Omission
 
 JPEG_QUALITY = 90
 """Small print stays legible at this quality, and a photo takes a fraction of its size as PNG."""
@@ -44,6 +44,8 @@ class Picture:
     """How it differs from its file, for `DataReport.note`."""
     keeps_coordinates: bool = field(default=True, compare=False)
     """False if it has been scaled or turned."""
+    harm: str | None = field(default=None, compare=False)
+    """Why it no longer shows its content, so that a row cannot be learnt from it."""
 
     @property
     def digest(self) -> bytes:
@@ -67,25 +69,32 @@ def load_picture(content: Path | bytes, side_max: int, name: str = "") -> Pictur
     pixels.save(file, "JPEG", quality=JPEG_QUALITY)
     remarks = tuple(_remarks(decoded, pixels))
     keeps_coordinates = pixels.size == decoded.stored_size and not decoded.is_turned
-    return Picture(file.getvalue(), pixels.width, pixels.height, remarks, keeps_coordinates)
+    harm = _harm(decoded, pixels)
+    return Picture(file.getvalue(), pixels.width, pixels.height, remarks, keeps_coordinates, harm)
 
 
 def _remarks(decoded: Decoded, result: Image.Image) -> Iterator[str]:
-    """Yields the changes to a picture, and warnings if they have cost it its content."""
+    """Yields the changes to a picture."""
     side = max(result.size)
     if side < max(decoded.stored_size):
         yield Change(f"a picture is scaled down to {side} pixels (data.image_size)")
-    if 2 * side < max(decoded.stored_size) and side > THIN_RATIO * min(result.size):
-        yield "a long picture is scaled down to a thin strip; cut it into several"
     if decoded.is_turned:
         yield Change("a picture is turned upright, as its EXIF data says")
     if decoded.has_more_frames:
-        yield "only the first page or frame of a picture is seen"
+        yield Omission("all but the first page or frame of a picture")
     if decoded.caveat:
+        yield Change(_CONVERSIONS[decoded.caveat])
+
+
+def _harm(decoded: Decoded, result: Image.Image) -> str | None:
+    """Says how the changes have cost a picture its content, if they have."""
+    side = max(result.size)
+    if 2 * side < max(decoded.stored_size) and side > THIN_RATIO * min(result.size):
+        return "a long picture would be scaled down to a thin strip; cut it into several"
+    if decoded.caveat and np.ptp(np.asarray(result), axis=(0, 1)).max() < CONTRAST_MIN:
         conversion = _CONVERSIONS[decoded.caveat]
-        yield Change(conversion)
-        if np.ptp(np.asarray(result), axis=(0, 1)).max() < CONTRAST_MIN:
-            yield f"{conversion}, and is then nearly blank; save it as opaque 8-bit RGB"
+        return f"{conversion}, and is then nearly blank; save it as opaque 8-bit RGB"
+    return None
 
 
 def _num_bytes(content: Path | bytes) -> int:

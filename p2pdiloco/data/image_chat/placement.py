@@ -17,9 +17,9 @@ from p2pdiloco.data.chat.parts import PICTURE_TYPES
 from p2pdiloco.data.image_chat.chat import PICTURE_MARK
 from p2pdiloco.data.image_chat.references import listed_references, looks_like_picture, unwrapped
 from p2pdiloco.data.limits import RowError
-from p2pdiloco.data.records import Message
+from p2pdiloco.data.records import Change, Message, Omission
+from p2pdiloco.data.row_shapes.converter import PLACEHOLDER
 from p2pdiloco.data.row_shapes.lost_fields import lost_fields
-from p2pdiloco.data.row_shapes.rows import PLACEHOLDER
 from p2pdiloco.errors import UserError
 
 PICTURES_MAX = 64
@@ -43,7 +43,7 @@ class Placed:
 
     messages: list[Message]
     references: list[JsonValue]
-    warnings: list[str]
+    remarks: list[str]
 
 
 def with_marks(question: str, num_pictures: int) -> str:
@@ -73,17 +73,17 @@ class Placement:
         """Whether any message so far had a part that is a picture."""
         return bool(self._parts)
 
-    def lost_fields(self, listed: list[JsonValue]) -> dict[str, str]:
+    def lost_fields(self, listed: list[JsonValue]) -> list[str]:
         """Returns what the parts and the `listed` references hold beside their pictures."""
         objects = [each for each in (*self._parts, *listed) if isinstance(each, dict)]
         kept: JsonValue = [
             [unwrapped(each), each.get("index"), each.get("path")] for each in objects
         ]
-        fields: dict[str, str] = {}
+        paths: list[str] = []
         for each in objects:
             by_path = {f"<picture>.{key}": item for key, item in each.items() if key != "type"}
-            fields |= lost_fields(by_path, kept)
-        return fields
+            paths += lost_fields(by_path, kept)
+        return list(dict.fromkeys(paths))
 
     def tagged(self, cell: JsonValue) -> JsonValue:
         """Returns the cell with a tag in place of each picture in its messages."""
@@ -117,7 +117,7 @@ class Placement:
         if not parts:
             return _before_first_question(marked, listed)
         if all(map(_has_own_picture, parts)):
-            unused = "the picture column is not used, since the messages give their own pictures"
+            unused = Omission("the column of pictures, since the messages give their own")
             return Placed(marked, list(parts), [unused] if listed else [])
         return Placed(marked, _matched(parts, listed), [])
 
@@ -202,10 +202,10 @@ def _before_first_question(messages: list[Message], listed: list[JsonValue]) -> 
     if not questions:
         raise RowError("it has pictures, but no user message for them")
     questions[0]["content"] = PICTURE_MARK * len(listed) + str(questions[0]["content"])
-    warnings = []
+    remarks: list[str] = []
     if len(listed) > 1 and len(questions) > 1:
-        warnings.append("without placeholders, all pictures stand before the first question")
-    return Placed(messages, listed, warnings)
+        remarks.append(Change("pictures without placeholders stand before the first question"))
+    return Placed(messages, listed, remarks)
 
 
 def _matched(parts: Sequence[Message], listed: list[JsonValue]) -> list[JsonValue]:

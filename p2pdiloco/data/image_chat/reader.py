@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import IO
 
 from p2pdiloco.data.cells import Row
+from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.classification.folders import is_named_like_image
 from p2pdiloco.data.formats.excerpts import EXCERPT_ROWS
 from p2pdiloco.data.formats.reservoir import reservoir
@@ -86,9 +87,10 @@ def read_picture_sources(
     *,
     side_max: int,
     question: str | None = None,
+    marks: TemplateMarks = NO_TEMPLATE,
 ) -> Iterator[tuple[int, PictureChat]]:
     """Like `read_picture_chats` for `sources[start:]`, with the index of each chat's source."""
-    shapes = PictureShapes(data, question or DEFAULT_QUESTION)
+    shapes = PictureShapes(data, question or DEFAULT_QUESTION, marks)
     reader = _PictureReader(data, shapes, report, progress, side_max)
     for index, chat in reader.numbered(sources, start):
         assert isinstance(chat, PictureChat)

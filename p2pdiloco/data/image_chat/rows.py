@@ -7,14 +7,15 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import column_name
 from p2pdiloco.data.chat.conversations import Cells
-from p2pdiloco.data.image_chat.chat import PictureChat
+from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
+from p2pdiloco.data.image_chat.chat import PICTURE_MARK, PictureChat
 from p2pdiloco.data.image_chat.placement import Placement
 from p2pdiloco.data.image_chat.references import PictureFiles, listed_references
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Conversation, DataReport
-from p2pdiloco.data.row_shapes.rows import RowConverter, Shapes
-from p2pdiloco.data.unused import report_lost_fields
+from p2pdiloco.data.row_shapes.converter import RowConverter
+from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -26,8 +27,12 @@ _NAME_THE_COLUMNS = (
     "and in data.prompt_column if it has questions"
 )
 _STALE_COORDINATES = (
-    "a picture is scaled or turned, and the coordinates in its chat are not; if they count pixels, "
-    "scale both to at most data.image_size yourself"
+    "its picture would be scaled or turned, and the coordinates in its chat would not; if they "
+    "count pixels, scale both yourself, and if not, confirm the size by setting data.image_size"
+)
+_RENDERED = (
+    "a message is already in the chat template, in which no picture can be placed; give the "
+    "messages without the template"
 )
 _COORDINATES = re.compile(
     r"[\[(=>](?=[\s\d.,]{0,60}?(?<![\d.])([2-9]|\d\d))"
@@ -47,12 +52,14 @@ class PictureShapes(Shapes):
 
     takes_pictures = True
 
-    def __init__(self, data: DataSpec, question: str) -> None:
+    def __init__(self, data: DataSpec, question: str, marks: TemplateMarks = NO_TEMPLATE) -> None:
+        self.is_size_confirmed = data.image_size is not None
         self.is_table = bool(data.image_column and data.completion_column)
         """Whether every row must have a picture. Chats may be mixed with those of text only."""
         self.question = question if self.is_table and not data.prompt_column else ""
         prompt = data.image_column if self.question else data.prompt_column
-        super().__init__(data.model_copy(update={"prompt_column": prompt, "class_names": True}))
+        keys = {"prompt_column": prompt, "class_names": True}
+        super().__init__(data.model_copy(update=keys), marks)
         self.pictures = (column_name(data.image_column),) if data.image_column else PICTURE_COLUMNS
         self.columns.update(self.pictures)
         if data.image_column and self.pictures[0] in _text_columns(data):
@@ -62,7 +69,7 @@ class PictureShapes(Shapes):
             )
 
     def without_names(self) -> "PictureShapes":
-        return PictureShapes(self._unnamed, self.question)
+        return PictureShapes(self._unnamed, self.question, self.template)
 
     def mismatch(self, names: Collection[str]) -> str:
         if self.named:
@@ -104,13 +111,20 @@ class PictureRowConverter(RowConverter):
         if self._shapes.is_table and not (listed or placement.has_parts):
             raise RowError(f"column {shown(self._shapes.pictures[0])} is missing or empty")
         placed = placement.place(chat.messages, listed)
+        texts = (str(each["content"]).replace(PICTURE_MARK, "") for each in placed.messages)
+        if any(map(self._shapes.template.is_rendered, texts)):
+            raise RowError(_RENDERED)
         pictures = tuple(self._files.load(reference) for reference in placed.references)
-        remarks = [*placed.warnings, *(remark for each in pictures for remark in each.remarks)]
+        for picture in pictures:
+            if picture.harm:
+                raise RowError(picture.harm)
         is_moved = not all(each.keeps_coordinates for each in pictures)
-        if is_moved and _COORDINATES.search(str(placed.messages)):
-            remarks.append(_STALE_COORDINATES)
+        may_be_stale = is_moved and not self._shapes.is_size_confirmed
+        if may_be_stale and _COORDINATES.search(str(placed.messages)):
+            raise RowError(_STALE_COORDINATES)
+        remarks = [*placed.remarks, *(remark for each in pictures for remark in each.remarks)]
         self._report.note(remarks, origin)
-        report_lost_fields(placement.lost_fields(listed), (), self._report, origin)
+        self._report.note_unused(placement.lost_fields(listed), origin)
         return PictureChat(
             messages=placed.messages,
             origin=origin,
@@ -121,12 +135,6 @@ class PictureRowConverter(RowConverter):
             pictures=pictures,
             subjects=(*chat.subjects, *(each.digest.hex() for each in pictures)),
         )
-
-    def _optional_columns(self, cells: Cells, shape: tuple[str, ...]) -> list[str]:
-        """Counts the picture column, which `_record` has emptied, among those that are used."""
-        optional = super()._optional_columns(cells, shape)
-        emptied = [name for name in self._shapes.pictures if cells.get(name) == ""]
-        return optional + [name for name in emptied if name not in (*optional, *shape)]
 
 
 def _text_columns(data: DataSpec) -> list[str]:

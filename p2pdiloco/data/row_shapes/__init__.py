@@ -1,5 +1,6 @@
-"""Turns a parsed row into a document, a conversation or a preference pair.
+"""Turns a parsed row into a document, a conversation, a preference pair or a task of RL.
 
-Start with `rows.py`. `nested_rows.py` flattens nested questions and answers, `pair_rows.py`
-recognizes pairs, and `choices.py` checks the answers of a multiple choice.
+Start with `rows.py`, which decides what each column is for. `converter.py` then builds the record.
+`nested_rows.py` flattens nested questions and answers first, and `lost_fields.py` names the fields
+that did not reach the record.
 """

@@ -33,6 +33,7 @@ _MAY_BE_ANSWERS = re.compile(r"(.*_)?(answer|solution)(s|s?_list|_?\d+)")
 """Matches the columns that may as well hold further right answers, which a prompt must not show."""
 _AMOUNT = re.compile(r"(.*_)?(rating|score|stars|grade|count)")
 """Matches the name of an answer that is a small number or a letter in its own right."""
+_LETTERS = set(ascii_uppercase[:10])
 _NUMBER = re.compile(r"(-?\d{1,3})(\.0)?")
 _LETTER = re.compile(r"\(?([A-Za-z])[.)]?")
 _QUOTED = re.compile(r"""'((?:[^'\\]|\\.)*)'|"((?:[^"\\]|\\.)*)\"""")
@@ -49,9 +50,11 @@ class Choices:
     """Whether `nested_rows.py` has already joined them to the row's passage."""
 
 
-def names_choices(name: str) -> bool:
-    """Returns whether a column is named like a list of choices, or like one of them."""
-    return bool(_ALL_CHOICES.fullmatch(name) or _ONE_CHOICE.fullmatch(name))
+def may_hold_choices(name: str) -> bool:
+    """Returns whether a column is named like choices or one of them, or is a nested `context`."""
+    is_letter = name.upper() in _LETTERS
+    is_named = _ALL_CHOICES.fullmatch(name) or _ONE_CHOICE.fullmatch(name)
+    return is_letter or bool(is_named) or name == "context"
 
 
 def choices_in(cells: Cells, answer_column: str) -> Choices | None:
@@ -131,10 +134,18 @@ def _mark_at(
     if numbers is None:  # Until all rows have been seen, any reading that fits will do.
         if readings:
             report.answer_numbers.add(column, readings, origin)
+        if answer not in choices.by_mark:  # A mark that the prompt shows is evidently meant.
+            others = (each for each, mark in readings.items() if _is_other(mark, answer, choices))
+            report.answer_numbers.rivals_of_text.update(dict.fromkeys(others, origin))
         return next(iter(readings.values()), None)
     if numbers not in readings and numbers != "text" and "text" not in readings:
         raise RowError(f"column {column} points to none of the choices, counted {numbers}")
     return readings.get(numbers)
+
+
+def _is_other(mark: str | None, answer: str, choices: Choices) -> bool:
+    """Returns whether a mark is that of a choice whose text is not the answer."""
+    return mark is not None and choices.by_mark[mark] != answer
 
 
 def _candidates(cells: Cells, answer: str) -> Choices | None:
@@ -149,7 +160,7 @@ def _candidates(cells: Cells, answer: str) -> Choices | None:
     names = [name for name in cells if _ONE_CHOICE.fullmatch(name)]
     # Beside a number, the columns a, b and c are as likely to be the terms of a calculation.
     if cells.keys() >= set("abcd" if _NUMBER.fullmatch(answer) else "abc"):
-        names = [name for name in cells if name.upper() in set(ascii_uppercase[:10])]
+        names = [name for name in cells if name.upper() in _LETTERS]
     if not names or any(isinstance(cells[name], list | dict) for name in names):
         return None
     # Each column keeps its letter, even if an earlier one is empty.

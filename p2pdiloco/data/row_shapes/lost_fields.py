@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import abridged, as_text, structured
 from p2pdiloco.data.chat.reasoning import REASONING_KEYS
 from p2pdiloco.data.limits import NESTING_MAX, RowError
-from p2pdiloco.data.marks import read_marks
+from p2pdiloco.data.marks import mark_meaning, truth
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Document, Record
 
@@ -44,21 +44,17 @@ _ID = re.compile(r"\d+|[\da-f-]{16,}")
 _JSON_START = re.compile(r"\s*[\[{]")
 
 
-def lost_fields(fields: Mapping[str, JsonValue], kept: JsonValue) -> dict[str, str]:
-    """Returns the path and the longest text of each field whose value is not in `kept`.
+def lost_fields(fields: Mapping[str, JsonValue], kept: JsonValue) -> list[str]:
+    """Returns the path of each field whose value is not in `kept`.
 
     An object of which nothing is kept counts as one field.
     """
     kept_values = dict.fromkeys(_texts(kept))
     if all(_is_among(value, kept_values) for value in fields.values()):
-        return {}
+        return []
     comparison = _Comparison(list(fields.values()), kept_values)
-    lost: dict[str, str] = {}
-    for name, value in fields.items():
-        for path, text in comparison.lost_in(value, name, depth=1):
-            key = shown(abridged(path))
-            lost[key] = max(text, lost.get(key, ""), key=len)
-    return lost
+    paths = (path for name in fields for path in comparison.lost_in(fields[name], name, depth=1))
+    return [shown(abridged(path)) for path in dict.fromkeys(paths)]
 
 
 def content_of(record: Record | str | None) -> JsonValue:
@@ -89,18 +85,16 @@ class _Comparison:
             if spelling or (len(text) >= QUOTE_CHARACTERS_MIN and self._spelling(text, self._text)):
                 self._found.add(text.strip())
 
-    def lost_in(self, value: JsonValue, path: str, depth: int) -> list[tuple[str, str]]:
+    def lost_in(self, value: JsonValue, path: str, depth: int) -> list[str]:
         if not isinstance(value, list | dict):
             return self._lost_value(as_text(value, path), path, depth)
         num_found_before = self._num_found
         lost = []
         for step, item in _items(value):
             lost += self.lost_in(item, path + step, depth + 1)
-        if self._num_found == num_found_before:
-            return [(path, text) for _, text in lost]
-        return lost
+        return [path] if lost and self._num_found == num_found_before else lost
 
-    def _lost_value(self, text: str, path: str, depth: int) -> list[tuple[str, str]]:
+    def _lost_value(self, text: str, path: str, depth: int) -> list[str]:
         if not text or text.isspace():
             return []
         if text.strip() in self._found:
@@ -108,7 +102,7 @@ class _Comparison:
             return []
         if text in self._parsed and depth < NESTING_MAX:
             return self.lost_in(self._parsed[text], path, depth)
-        return [(path, text)]
+        return [path]
 
     def _leaves(self, value: JsonValue, depth: int) -> Iterator[str]:
         if isinstance(value, list | dict):
@@ -165,7 +159,8 @@ def _is_structure(key: str, value: JsonValue) -> bool:
     if key in _STRUCTURE:
         return not isinstance(value, list | dict) and " " not in str(value)
     is_thought_flag = key == "thought" and isinstance(value, bool)
-    return is_thought_flag or bool(read_marks({key: value}))
+    is_mark = mark_meaning(key) is not None and truth(value) is not None
+    return is_thought_flag or is_mark
 
 
 def _texts(value: JsonValue) -> Iterator[str]:

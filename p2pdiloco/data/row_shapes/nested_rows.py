@@ -46,6 +46,7 @@ from p2pdiloco.data.row_shapes.lost_fields import lost_fields
 from p2pdiloco.data.row_shapes.nested_values import (
     as_cells,
     is_annotated,
+    is_redundant,
     marked_options,
     objects_in,
     option_lines,
@@ -53,7 +54,6 @@ from p2pdiloco.data.row_shapes.nested_values import (
     texts_in,
 )
 from p2pdiloco.data.row_shapes.rows import Shapes
-from p2pdiloco.data.unused import is_redundant, report_lost_fields
 from p2pdiloco.files.splits import split_in
 
 INHERITED_ITEMS_MAX = 100
@@ -66,11 +66,9 @@ _NO_QUESTIONS = ("history", "meta", "metadata", *OPTIONS, *TOOLS, *COMPLETIONS)
 
 _UNNESTED = Change("nested questions, answers, passages and options are taken apart")
 _ALTERNATIVES = Omission("all but the commonest of the annotated answers to a question")
-_LISTED_ANSWERS = (
-    "of the answers in a list, only the commonest is learnt (name its column with "
-    "--completion-column to learn the list)"
+_LISTED_ANSWERS = Omission(
+    "all but the commonest of the answers in a list (--completion-column learns the list)"
 )
-_OTHER_TABLE = "nested questions are learnt without the long list or object beside them"
 
 
 class RowOfDocument(dict[str, JsonValue]):
@@ -97,7 +95,7 @@ def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterat
             yield origin, row
             continue
         report.note([_UNNESTED, *flattener.remarks], origin)
-        report_lost_fields(lost_fields(row, list(flat)), (), report, origin)
+        report.note_unused(lost_fields(row, list(flat)), origin)
         for cells in flat:
             if _lacks_answer(cells, shapes):
                 yield origin, NothingToLearnError("a question has no answer")
@@ -209,8 +207,6 @@ class _Flattener:
             return []
         parent = _without(cells, *nested)
         tables = [name for name in parent.keys() - self._shapes.columns if _is_long(parent[name])]
-        if tables:
-            self.remarks.append(_OTHER_TABLE)
         parent = self._with_passage(_without(parent, *tables))
         return [parent | row for rows in nested.values() for row in rows]
 

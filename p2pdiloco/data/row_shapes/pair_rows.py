@@ -1,4 +1,4 @@
-"""Recognizes the rows that are preference pairs, and judges whether a pair has a prompt.
+"""Judges whether a preference pair has a prompt.
 
 A row without a prompt column may hold its prompt at the start of both sides. It may also have it in
 a column of an unusual name, and two answers often begin with the same words by chance.
@@ -8,12 +8,10 @@ import re
 import shlex
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
 
-from p2pdiloco.data.cells import NAME_CHARACTERS_MAX, abridged, is_blank
+from p2pdiloco.data.cells import NAME_CHARACTERS_MAX, abridged
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.column_names import CHOSEN
-from p2pdiloco.data.marks import truth
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Conversation, Document, Record
 
@@ -31,30 +29,6 @@ _NOTE = re.compile(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class PromptDoubt:
-    """A reason to think that a pair has lost its prompt."""
-
-    text: str
-    is_certain: bool
-    """Whether the pair is skipped. Otherwise the pair is kept, with a warning."""
-
-
-def rejected_column(cells: Cells, names: Sequence[str], *, has_chosen: bool) -> str | None:
-    """Returns which of `names` holds the rejected side, or None if the row is not a pair.
-
-    In a row without a chosen column, a column `rejected` may be a mere yes-or-no flag.
-    """
-    filled = [name for name in names if not is_blank(cells.get(name))]
-    if has_chosen:
-        present = (name for name in (*filled, *names) if name in cells)
-        return next(present, names[0])
-    is_flag = filled == ["rejected"] and truth(cells["rejected"]) is not None
-    if not filled or is_flag:
-        return None
-    return filled[0]
-
-
 def is_a_note(name: str) -> bool:
     """Returns whether a column only comments on the answers, as `score_chosen` does."""
     return name not in CHOSEN and bool(_NOTE.search(name))
@@ -69,30 +43,25 @@ def share_a_prompt(chosen: str, rejected: str) -> bool:
     return not _is_short(start) or 2 * len(start) > max(len(chosen), len(rejected))
 
 
-def prompt_doubt(
+def missing_prompt(
     chosen: Record, rejected: Record, unused: Cells, system: str | None
-) -> PromptDoubt | None:
-    """Returns a reason to doubt that the pair has its prompt, or None if there is none.
+) -> str | None:
+    """Returns why the pair has no prompt, or None if it has one.
 
-    `unused` holds the row's other columns. The spec's `system` message does not count as a prompt.
+    A system message or a word or two is the prompt only if none of the `unused` columns could be.
+    The spec's `system` message never is.
     """
     if isinstance(chosen, Document):
         other = rejected.text if isinstance(rejected, Document) else ""
+        if share_a_prompt(chosen.text, other):
+            return None
         prompt = chosen.text[: num_shared(chosen.text, other)].strip()
-        is_weak_prompt = not share_a_prompt(chosen.text, other)
     elif _said_by("user", chosen):
         return None
     else:
         prompt = _said_by("system", chosen).removeprefix((system or "").strip())
-        is_weak_prompt = True
     column = _likely_prompt(unused, prompt)
-    if not prompt or (is_weak_prompt and column):
-        return PromptDoubt(f"{NO_PROMPT}; {_advice(column)}", is_certain=True)
-    if column or is_weak_prompt:
-        found = "the start that they share" if column else "a system message or a word or two"
-        text = f"chosen and rejected have no other prompt than {found}; {_advice(column)}"
-        return PromptDoubt(text, is_certain=False)
-    return None
+    return f"{NO_PROMPT}; {_advice(column)}" if column or not prompt else None
 
 
 def num_shared(first: Sequence[object], *others: Sequence[object]) -> int:
@@ -117,6 +86,8 @@ def _likely_prompt(unused: Cells, prompt: str) -> str | None:
     lengths = {}
     for name, value in unused.items():
         text = value.strip() if isinstance(value, str) else ""
+        if is_a_note(name):
+            continue
         if name == "source" and _is_short(text):
             continue  # A short value names an origin. A longer one may be a text to translate.
         is_prose = " " in text or not text.isascii()

@@ -13,19 +13,22 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import Row, column_name, is_blank
 from p2pdiloco.data.chat.conversations import Cells, holds_messages, read_question
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
-from p2pdiloco.data.column_names import COMPLETIONS, PROMPTS, UNNAMED
+from p2pdiloco.data.column_names import UNNAMED
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import (
     MODEL_PROMPT,
     MODEL_TOOLS,
     Conversation,
     DataReport,
+    Omission,
     PromptRow,
 )
 from p2pdiloco.data.row_shapes.choices import with_choices
+from p2pdiloco.data.row_shapes.converter import RowConverter
+from p2pdiloco.data.row_shapes.layout import Layout
 from p2pdiloco.data.row_shapes.nested_rows import flat_rows
-from p2pdiloco.data.row_shapes.rows import RowConverter, Shapes
-from p2pdiloco.data.row_shapes.values import value_warnings
+from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.row_shapes.values import checked_cells, gap_in
 
 ROW_BYTES_MAX = 1 << 19
 """The largest row, as JSON. A row is read and sent to the task's code for each trajectory."""
@@ -97,18 +100,16 @@ class TaskConverter(RowConverter):
         stored = _columns_of(row)
         shapes = self._shapes.matching(cells)
         has_prompt = any(not is_blank(cells[name]) for shape in shapes for name in shape)
-        shape = self._shapes.of_row(cells) if has_prompt or self._use.needs_prompt else ()
-        # Reward functions may take any value, but an empty cell that stands in for an error would
-        # mislead them.
-        checked = [name for name, cell in cells.items() if name in shape or cell == ""]
-        required = shape if len(shape) == 1 else ()
-        warnings = value_warnings(cells, checked, required, nan_is_text=self._shapes.nan_is_text)
-        if not shape:
-            self._describe({}, tuple(cells) or ("none",), ())
-        chat = self._question(cells, shape, origin) if shape else Conversation([], origin)
-        self._report.note(list(warnings), origin)
-        if shape:
-            stored |= self._prompts(cells, shape, chat)
+        chat = Conversation([], origin)
+        if has_prompt or self._use.needs_prompt:
+            layout = self._shapes.layout(cells)
+            chat = self._question(cells, layout, origin)
+            stored |= self._prompts(cells, layout, chat)
+        else:
+            self._describe(tuple(cells) or ("none",), ())
+        # Reward functions may take any value, but get an empty cell in place of an error.
+        gaps = (gap_in(cells[name], name, nan_is_text=True) for name in cells if cells[name] == "")
+        self._report.note([Omission(f"the cells in which {gap}") for gap in gaps if gap], origin)
         if len(json.dumps(stored, ensure_ascii=False).encode()) > ROW_BYTES_MAX:
             raise RowError(f"it has more than {ROW_BYTES_MAX:,} bytes")
         if len(self._columns.union(stored)) > COLUMNS_MAX:
@@ -116,34 +117,28 @@ class TaskConverter(RowConverter):
         self._columns.update(stored)
         return TaskRecord(chat.messages, origin, chat.tools, row=stored)
 
-    def _question(self, cells: Cells, shape: tuple[str, ...], origin: str) -> Conversation:
+    def _question(self, cells: Cells, layout: Layout, origin: str) -> Conversation:
         """Returns all that the model reads before its answer."""
-        answer = self._answer_column(cells, shape)
-        is_chat = self._is_chat(cells, shape)
-        optional = self._optional_columns(cells, shape if is_chat else (*shape, answer))
-        has_choices = answer in cells and not holds_messages(cells[shape[0]])
-        choices = self._choices(cells, (*shape, answer)) if has_choices else None
-        used = (*shape, *optional, *(choices.columns if choices else ()))
-        self._describe({}, tuple(dict.fromkeys(used)), ())
+        choices = self._choices(cells, layout)
+        self._describe(tuple(dict.fromkeys(layout.used + (choices.columns if choices else ()))), ())
+        cells, remarks = checked_cells(cells, layout, nan_is_text=self._shapes.nan_is_text)
         lines = ""
         if choices:
+            shape = (*layout.inputs, str(layout.answer))
             numbers = self._shapes.answer_numbers
-            _, lines = with_choices(cells, (*shape, answer), choices, numbers, DataReport(), origin)
-            if not choices.are_in_context:
-                shape = tuple(name for name in shape if name not in choices.columns) or shape
-        content = {name: cells[name] for name in optional} | {shape[0]: self._input(cells, shape)}
-        chat, remarks = read_question(content, shape[0], origin, is_chat=is_chat)
+            _, lines = with_choices(cells, shape, choices, numbers, DataReport(), origin)
+        content, column, lines = self._question_cells(cells, layout, choices, lines)
+        chat, about_messages = read_question(content, column, origin, is_chat=layout.is_chat)
         self._shapes.template.require_readable(chat.messages)
-        if lines:
-            chat.messages[-1]["content"] = f"{chat.messages[-1]['content']}\n\n{lines}"
-        self._report.note(dict.fromkeys(remarks), origin)
+        self._append_choices(chat, lines)
+        self._report.note(remarks + about_messages, origin)
         return chat
 
-    def _prompts(self, cells: Cells, shape: tuple[str, ...], chat: Conversation) -> PromptRow:
+    def _prompts(self, cells: Cells, layout: Layout, chat: Conversation) -> PromptRow:
         """Returns the prompt that the code gets, and what the model gets beyond that."""
-        value = self._input(cells, shape)
-        is_chat = self._is_chat(cells, shape)
-        own, _ = read_question({shape[0]: value}, shape[0], chat.origin, is_chat=is_chat)
+        column = layout.inputs[0]
+        value = self._input(cells, layout.inputs)
+        own, _ = read_question({column: value}, column, chat.origin, is_chat=layout.is_chat)
         is_text = not holds_messages(value)
         prompts: PromptRow = {"prompt": own.messages[0]["content"] if is_text else [*own.messages]}
         if chat.messages != own.messages:
@@ -153,17 +148,6 @@ class TaskConverter(RowConverter):
         if chat.tools and self._use.takes_messages:
             prompts[MODEL_TOOLS] = chat.tools
         return prompts
-
-    def _answer_column(self, cells: Cells, shape: tuple[str, ...]) -> str:
-        """Returns the column of the right answer, by which choices are known, or else ""."""
-        named = [each[-1] for each in self._shapes.named if each[:-1] == shape]
-        names = named if self._shapes.named else COMPLETIONS
-        return next((name for name in names if name in cells), "")
-
-    def _is_chat(self, cells: Cells, shape: tuple[str, ...]) -> bool:
-        """Returns whether the row's column holds a whole chat, and not a prompt."""
-        is_prompt = shape[0] in PROMPTS or any(each[:-1] == shape for each in self._shapes.named)
-        return not is_prompt and holds_messages(cells[shape[0]])
 
 
 def _columns_of(row: JsonValue | RowError) -> PromptRow:

@@ -1,20 +1,18 @@
 """Checks that the cells which a row is learnt from hold text, and gives classes their names."""
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterator
 
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import ClassNumber, NoText, Unformatted
-from p2pdiloco.data.chat.conversations import holds_messages
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import Conversation
+from p2pdiloco.data.records import Conversation, Omission
+from p2pdiloco.data.row_shapes.layout import Layout
 
-CLASS_NUMBERS = (
-    "classes are learnt as numbers, although the data has names for them "
-    "(data.class_names = true learns the names)"
-)
+CLASS_NUMBERS = Omission("the names of the classes (data.class_names = true learns those)")
 
 _MISSING = re.compile(
     r"nan|NaN|NaT|<NA>|null|NULL|\\N|(\[object Object\],?)+"
@@ -26,52 +24,39 @@ _A_MISSING_VALUE = (
     "data.nan_is_text)"
 )
 
-_LOOKS = {
-    "a missing value, such as NaN or NULL": r"(nan|NaN|NaT|<NA>|null|NULL|-?inf|\\N)\Z",
-    "a spreadsheet's error value, such as #N/A": (
-        r"(#(N/A|NV|NAME\?|DIV/0!|[A-Z]{3,8}!|#{4,})|Err:\d{3})\Z"
-    ),
-    "a picture or other binary data": (
-        r"""b(['"]).*\1\Z|\{['"]bytes['"]: |data:\w+/[\w.+-]+;base64,|iVBORw0KGgo|/9j/4"""
-        r"|=(_xlfn\.)?DISPIMG\(|[^\0]*+\0"
-    ),
-    "the name of a picture or recording": r"\S{1,300}\.(?i:png|jpe?g|gif|webp|wav|mp[34]|flac)\Z",
-    "a program's placeholder, such as [object Object]": (
-        r"(\[object Object\],?)+\Z|System\.[\w.]+\[\]\Z|<[\w.]+ [^\n]{0,200} at 0x[0-9A-Fa-f]+>\Z"
-    ),
-}
-"""Patterns of what programs write in place of a value. Such a text may be intended, so it is still
-learnt, with a warning."""
-_PATTERNS = {looks: re.compile(pattern) for looks, pattern in _LOOKS.items()}
 
+def checked_cells(cells: Cells, layout: Layout, *, nan_is_text: bool) -> tuple[Cells, list[str]]:
+    """Returns the cells, empty where a used one has a missing value, and remarks on the used ones.
 
-def value_warnings(
-    cells: Mapping[str, JsonValue],
-    used: Iterable[str],
-    required: Collection[str],
-    *,
-    nan_is_text: bool,
-) -> Iterator[str]:
-    """Yields warnings about the cells of the `used` columns.
-
-    Raises RowError if a cell cannot be learnt, unless it counts as empty and its column is not
-    `required`. With `nan_is_text`, no text counts as a missing value.
+    Raises RowError if a used cell cannot be learnt, or if a required one has a missing value. With
+    `nan_is_text`, no text counts as missing.
     """
-    for name in used:
+    remarks: list[str] = []
+    for name in layout.used:
         cell = cells[name]
-        if isinstance(cell, NoText):
-            problem = f"column {shown(name)} holds {cell.content}"
-            if cell or name in required:
-                raise RowError(problem)
-            yield f"{problem}, and counts as empty"
-        elif name in required and isinstance(cell, str) and _MISSING.fullmatch(cell.strip()):
-            if not nan_is_text:
-                raise RowError(f"column {shown(name)} holds {_A_MISSING_VALUE}")
+        gap = gap_in(cell, name, nan_is_text=nan_is_text)
+        if gap and name in layout.required:
+            raise RowError(gap)
+        if gap:
+            cells = cells | {name: ""}
+            remarks.append(Omission(f"the cells in which {gap}"))
+        elif name not in layout.nested:
+            remarks += _remarks(cell, name)
         elif not holds_messages(cell):
-            for value in _leaves(cell):
-                warning = _warning(value, name)
-                if warning:
-                    yield warning
+            remarks += [remark for leaf in _leaves(cell) for remark in _remarks(leaf, name)]
+    return cells, remarks
+
+
+def gap_in(cell: JsonValue, column: str, *, nan_is_text: bool) -> str | None:
+    """Says what a cell holds in place of a value. Raises RowError for a value that is no text."""
+    if isinstance(cell, NoText):
+        problem = f"column {shown(column)} holds {cell.content}"
+        if cell:
+            raise RowError(problem)
+        return problem
+    if isinstance(cell, str) and not nan_is_text and _MISSING.fullmatch(cell.strip()):
+        return f"column {shown(column)} holds {_A_MISSING_VALUE}"
+    return None
 
 
 def require_answers(chat: Conversation) -> None:
@@ -95,35 +80,23 @@ def with_class_names(value: JsonValue) -> JsonValue:
 
 
 def _leaves(value: JsonValue) -> Iterator[JsonValue]:
-    """Yields the single values inside a value.
-
-    A null in a list is a missing label. It is yielded as "null", so that it gets a warning.
-    """
-    if isinstance(value, dict):
-        for item in value.values():
+    if isinstance(value, list | dict):
+        for item in value.values() if isinstance(value, dict) else value:
             yield from _leaves(item)
-    elif isinstance(value, list):
-        for item in value:
-            if item is None:
-                yield "null"
-            else:
-                yield from _leaves(item)
     else:
         yield value
 
 
-def _warning(value: JsonValue, column: str) -> str | None:
-    """Returns the warning about one value, if any. Raises RowError for a number without a class."""
+def _remarks(value: JsonValue, column: str) -> list[str]:
+    """Returns any remark on one value. Raises RowError if it cannot be learnt as it is shown."""
     match value:
         case ClassNumber(name=None):
             raise RowError(f"column {shown(column)} has no class, but a number such as -1")
         case ClassNumber():
-            return CLASS_NUMBERS
+            return [CLASS_NUMBERS]
         case Unformatted():
-            code = shown(value.code[:60])
-            return f"column {shown(column)} is learnt without its number format, {code}"
-        case str():
-            for looks, pattern in _PATTERNS.items():
-                if pattern.match(value):
-                    return f"column {shown(column)} seems to hold {looks}, which is learnt as text"
-    return None
+            raise RowError(
+                f"column {shown(column)} has a number format that cannot be applied, "
+                f"{shown(value.code[:60])}; store it as text, or save the table as CSV"
+            )
+    return []

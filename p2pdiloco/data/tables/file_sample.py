@@ -164,7 +164,7 @@ class FileSampler(FileReader[JsonValue]):
         if not self._shapes.named and _has_fixed_form(row):
             return SampledRow(RowKind.NO_TABLE, cells)
         with suppress(RowError):
-            shape = self._default_shapes.of_row(cells)
+            shape = self._default_shapes.layout(cells).shape
             # A lone column of text is no usual shape, since another column may hold its answer.
             if len(shape) > 1 or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
                 return SampledRow(RowKind.USUAL, cells, shape, isinstance(row, RowOfDocument))

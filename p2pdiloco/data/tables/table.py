@@ -25,7 +25,7 @@ from p2pdiloco.data.column_names import (
     names_an_answer,
 )
 from p2pdiloco.data.marks import mark_meaning
-from p2pdiloco.data.unused import is_redundant
+from p2pdiloco.data.row_shapes.nested_values import is_redundant
 
 EXAMPLE_CHARACTERS_MAX = 60
 """The characters of an example value that are kept, so that it fits a line with its column's

@@ -224,8 +224,7 @@ def test_the_length_is_named_if_nothing_fits_and_new_keeps_one_that_is_given() -
     ("row", "keys", "words"),
     [
         exhaustive(SHORT | {"answer": LONG * 6}, {}, "the model takes --max-length 8192 at most"),
-        (SHORT | {"ticket": "so it was " * 9}, {}, "add ticket to --prompt-column"),
-        exhaustive(SHORT | {"label": False}, {}, "undesirable (if not, add --label-means class)"),
+        (SHORT | {"label": False}, {}, "undesirable (if not, add --label-means class)"),
         exhaustive(
             {"text": "My card?", "category": "lost"}, {}, 'data.completion_column = "category"'
         ),

@@ -43,9 +43,9 @@ def found(pattern: str, folder: Path) -> list[Path]:
 
 def test_the_names_of_the_widest_table_are_judged_once(tmp_path: Path) -> None:
     write_table(tmp_path / "wide.csv", COLUMNS_MAX, num_rows=3)
-    column_names.hints_of.cache_clear()
+    column_names.is_media.cache_clear()
     assert num_records(tmp_path) == 3
-    assert column_names.hints_of.cache_info().misses <= COLUMNS_MAX
+    assert column_names.is_media.cache_info().misses <= COLUMNS_MAX
 
 
 @pytest.mark.parametrize("name", ["wide.csv", "wide.jsonl"])

@@ -60,13 +60,17 @@ def _amount_of_data(report: Report) -> str:
 def _reading(report: Report) -> dict[str, str]:
     """Returns the rows that say what the model reads and learns."""
     if report.images:
-        left_out = report.data.files.columns_with("left out") if report.data else []
+        files = report.data.files if report.data else DataReport()
         return {
             "learns": f"to tell {len(report.images.classes):,} classes of images apart",
-            "left out": ", ".join(left_out),
+            "left out": files.left_out_line(),
+            "changed": "; ".join(files.changed),
         }
     if report.code:
-        return {"learns": f"from the rewards of {shown(report.code.name)}"}
+        return {
+            "learns": f"from the rewards of {shown(report.code.name)}",
+            "left out": report.code.files.left_out_line() if report.code.files else "",
+        }
     return reading_rows(_preview(report.data), report.data.files) if report.data else {}
 
 

@@ -93,7 +93,7 @@ def survey(request: SurveyRequest) -> Survey:
         )
     wanted = draft.data_format if draft.task else None
     first, records = _sampled_records(data, wanted, inputs)
-    if CLASS_NUMBERS in inputs.report.warnings and "data.class_names" not in request.fixed:
+    if CLASS_NUMBERS in inputs.report.left_out and "data.class_names" not in request.fixed:
         data = data.model_copy(update={"class_names": True})
         inputs.report.restore(DataReport())
         first, records = _sampled_records(data, wanted, inputs)

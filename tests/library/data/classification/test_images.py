@@ -192,27 +192,33 @@ def test_splits_are_recognized_by_a_word_of_their_name(
         (["cat", "dog", "copy/cat", "copy/dog"], "also occur outside it"),
         (["all/all/train/cat", "all/all/valid/cat", "more"], "holds a folder that is named like"),
         (["train_images", "test_images", "masks"], "it is named like a split"),
-        ([f"{s}/{c}" for s in ("train_a", "train_b") for c in "xy"], "a second folder"),
-        ([f"{s}/{c}" for s in ("train", "train_masks", "val") for c in "xy"], "beside those"),
-        (["car", "train", "bullet train"], None),
-        (["n01/images", "n02/images"], None),
-        (["latest", "constraint", "oval"], None),
+        (["car", "test", "train"], "it is named like a split"),
     ],
 )
-def test_classes_that_may_be_splits_are_named(
-    tmp_path: Path, folders: list[str], why: str | None
+def test_classes_that_may_be_splits_are_refused_until_they_are_confirmed(
+    tmp_path: Path, folders: list[str], why: str
 ) -> None:
     write_photos(tmp_path / "photos", folders, 2)
+    with pytest.raises(UserError, match=f"{why}.*data.classes"):
+        Written(tmp_path, "photos")
+    classes = sorted({folder.partition("/")[0] for folder in folders})
+    assert list(Written(tmp_path, "photos", classes=tuple(classes)).counts) == classes
+
+
+@pytest.mark.parametrize(
+    ("folders", "note"),
+    [
+        ([f"{s}/{c}" for s in ("train_a", "train_b") for c in "xy"], "are joined"),
+        ([f"{s}/{c}" for s in ("train", "train_masks", "val") for c in "xy"], "beside those"),
+        (["car", "train", "bullet train"], ""),
+        (["n01/images", "n02/images"], ""),
+        (["latest", "constraint", "oval"], ""),
+    ],
+)
+def test_other_folders_raise_no_doubt(tmp_path: Path, folders: list[str], note: str) -> None:
+    write_photos(tmp_path / "photos", folders, 2)
     written = Written(tmp_path, "photos")
-    assert why in written.notes if why else not written.report.warnings
-    confirmed = Written(tmp_path / "photos", ".", classes=tuple(written.counts))
-    assert "taken for one class" not in confirmed.notes
-
-
-@pytest.mark.parametrize("paths", [["photos"], ["photos/car", "photos/test", "photos/train"]])
-def test_a_class_may_be_called_train(tmp_path: Path, paths: list[str]) -> None:
-    write_photos(tmp_path / "photos", ["car", "test", "train"])
-    assert list(Written(tmp_path, *paths).counts) == ["car", "test", "train"]
+    assert note in written.notes and (note or not written.report.warnings)
 
 
 @pytest.mark.parametrize(
@@ -314,6 +320,23 @@ def test_a_plain_parquet_file_of_bytes_and_numbers_is_read(tmp_path: Path) -> No
     written = Written(tmp_path, "rows.parquet")
     assert list(written.counts.items()) == [("9", 3), ("10", 3)]
     assert "row 1" in written.report.skipped["not an image"].places[0]
+
+
+@pytest.mark.usefixtures("tables")
+def test_flags_and_marks_in_a_table_of_images_are_never_ignored(tmp_path: Path) -> None:
+    import pyarrow.parquet
+
+    columns: dict[str, list[Any]] = {
+        "jpg": [encoded(photo(0, seed)) for seed in range(8)],
+        "label": ["a", "b"] * 4,
+        "is_valid": [False] * 6 + [True] * 2,
+        "weight": [0] + [1] * 7,
+    }
+    pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "rows.parquet")
+    with pytest.raises(UserError, match=r"data\.split_column=is_valid"):
+        Written(tmp_path, "rows.parquet")
+    written = Written(tmp_path, "rows.parquet", split_column="is_valid")
+    assert (written.counts, written.held_out_counts()) == ({"a": 2, "b": 3}, {"a": 1, "b": 1})
 
 
 @pytest.mark.usefixtures("tables")

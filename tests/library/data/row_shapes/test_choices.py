@@ -111,6 +111,14 @@ def test_numbers_are_texts_only_if_each_is_a_choice(
     assert learnt()[1] == expected
 
 
+def test_numbers_that_may_be_the_text_or_the_place_of_a_choice_are_refused() -> None:
+    write(rows_of({"choices": [3, 2, 1, 0]}, FROM_0))
+    with pytest.raises(UserError, match=r"text of another choice.*--answer-numbers"):
+        learnt()
+    assert learnt(answer_numbers="from-0")[1] == LETTERS
+    assert learnt(answer_numbers="text")[1] == list("0123")
+
+
 @pytest.mark.parametrize("answers", [FROM_0, FROM_1])
 def test_choices_keep_their_own_numbers(answers: list[int]) -> None:
     write(rows_of({"choices": [f"{n}. {text}" for n, text in enumerate(COLOURS, 1)]}, answers))

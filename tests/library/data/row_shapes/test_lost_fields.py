@@ -19,7 +19,12 @@ from costly_cases import exhaustive_but
 from PIL import Image
 
 from p2pdiloco.data.chat.conversations import holds_messages
-from p2pdiloco.data.image_chat.reader import read_picture_chats
+from p2pdiloco.data.chat.template_marks import TemplateMarks
+from p2pdiloco.data.image_chat.reader import (
+    list_picture_sources,
+    read_picture_chats,
+    read_picture_sources,
+)
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.lost_fields import content_of
@@ -152,14 +157,14 @@ def test_a_value_is_not_kept_because_another_happens_to_contain_it(
     assert told.endswith("rows: messages[].extra (1)")
 
 
-def test_a_long_text_inside_a_key_of_a_message_is_warned_of(tmp_path: Path) -> None:
+def test_a_long_text_inside_a_key_of_a_message_is_named(tmp_path: Path) -> None:
     question = {"role": "user", "content": "Sum up.", "extra": {"body": "word " * 50}}
     _, told = read(tmp_path, {"messages": [question, {"role": "assistant", "content": "No."}]})
-    assert "warning: field messages[].extra is not part of what the model sees" in told
+    assert told.endswith("rows: messages[].extra (1)")
 
 
 @pytest.mark.parametrize(
-    ("mode", "size", "answer", "warning"),
+    ("mode", "size", "answer", "cause"),
     [
         ("RGB", (200, 100), '{"bbox_2d": [110, 60, 130, 80]}', "coordinates"),
         ("RGB", (200, 100), "click(x=120, y=40)", "coordinates"),
@@ -175,14 +180,33 @@ def test_a_long_text_inside_a_key_of_a_message_is_warned_of(tmp_path: Path) -> N
         ("I;16", (20, 20), "A scan.", "nearly blank"),
     ],
 )
-def test_a_changed_picture_is_counted_and_a_harmed_one_warned_of(
-    tmp_path: Path, mode: str, size: tuple[int, int], answer: str, warning: str
+def test_a_changed_picture_is_counted_and_a_harmed_one_refused(
+    tmp_path: Path, mode: str, size: tuple[int, int], answer: str, cause: str
 ) -> None:
     Image.new(mode, size).save(tmp_path / "a.png")
-    (tmp_path / "a.json").write_text(
-        json.dumps({"image": "a.png", "prompt": "?", "answer": answer})
-    )
-    report = DataReport()
-    list(read_picture_chats(DATA, tmp_path, report, side_max=64))
-    assert len(report.changed) == 1
-    assert [warning in each for each in report.warnings] == ([True] if warning else [])
+    write(tmp_path / "a.json", {"image": "a.png", "prompt": "?", "answer": answer})
+    if cause:
+        with pytest.raises(UserError, match=cause):
+            list(read_picture_chats(DATA, tmp_path, DataReport(), side_max=64))
+    if cause in ("", "coordinates"):
+        data = DATA.model_copy(update={"image_size": 64 if cause else None})
+        report = DataReport()
+        list(read_picture_chats(data, tmp_path, report, side_max=64))
+        assert len(report.changed) == 1 and not report.problems()
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"image": "a.png", "prompt": "<go>user <image>Q<go>assistant", "answer": "A"},
+        {"image": "a.png", "prompt": "<image><go>user Q<go>assistant", "answer": "A"},
+        {"prompt": "<go>user Q<go>assistant", "answer": "A"},
+    ],
+)
+def test_rendered_text_beside_pictures_is_refused(tmp_path: Path, row: Any) -> None:
+    write(tmp_path / "a.json", row)
+    sources = list_picture_sources(DATA, tmp_path, DataReport())
+    marks = TemplateMarks(openings=("<go>user",), header="<go>assistant")
+    Image.new("RGB", (8, 8)).save(tmp_path / "a.png")
+    with pytest.raises(UserError, match="already in the chat template"):
+        list(read_picture_sources(sources, DATA, DataReport(), side_max=8, marks=marks))

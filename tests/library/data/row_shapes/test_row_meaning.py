@@ -75,6 +75,7 @@ class Learnt:
                 text = str(tokenizer.decode(example.tokens[list(run)])).removesuffix("<end>")
                 self.targets += [text] if is_target and text else []
         self.remarks = "\n".join(line for line in report.lines() if not line.startswith("read"))
+        self.left_out = report.left_out_line()
 
 
 def answered(content: object, **keys: object) -> dict[str, object]:
@@ -120,18 +121,29 @@ def labelled(answers: list[str], labels: list[object]) -> list[dict[str, object]
 
 
 @pytest.mark.parametrize("ending", ["jsonl", "csv", "parquet"])
-@pytest.mark.parametrize("labels", [[0, 1], [1, 0], [-1, 1], [0.0, 1.0]])
-def test_a_number_that_decides_the_answer_is_a_class(labels: list[object], ending: str) -> None:
-    answers = ["spam", "ham"] * 3
-    assert Learnt(*labelled(answers, labels * 3), ending=ending).targets == answers
+@pytest.mark.parametrize("answer", ["{label}", "That is {label}, since {row}."])
+@pytest.mark.parametrize(
+    "names",
+    [["negative", "positive", "neutral"], ["incorrect", "correct"], ["spam", "ham"], [0, 1]],
+)
+def test_a_label_that_its_answers_state_is_a_class(
+    names: list[object], answer: str, ending: str
+) -> None:
+    labels = names * 2
+    answers = [answer.format(label=label, row=f"#{n}x") for n, label in enumerate(labels)]
+    assert Learnt(*labelled(answers, labels), ending=ending).targets == answers
 
 
-@pytest.mark.parametrize("answer", ["{label}", "Class {index}", "That is {label}, since {row}."])
-@pytest.mark.parametrize("words", [["negative", "positive", "neutral"], ["incorrect", "correct"]])
-def test_a_word_that_the_answers_follow_is_a_class(words: list[str], answer: str) -> None:
-    labels = words * 2
-    answers = [answer.format(label=w, index=words.index(w), row=n) for n, w in enumerate(labels)]
-    assert Learnt(*labelled(answers, [*labels])).targets == answers
+@pytest.mark.parametrize("meaning", [None, "verdict"])
+def test_two_labels_in_unknown_words_are_refused_unless_they_are_classes(meaning: str) -> None:
+    rows = labelled(list("abcd"), ["schlecht", "gut"] * 2)
+    with pytest.raises(UserError, match=r"label is schlecht.*--label-means class.*true and false"):
+        Learnt(*rows, label_means=meaning)
+    assert Learnt(*rows, label_means="class").targets == list("abcd")
+
+
+def test_more_labels_in_unknown_words_are_classes() -> None:
+    assert len(Learnt(*labelled(list("abc"), ["Karte", "Konto", "Kredit"])).targets) == 3
 
 
 @pytest.mark.parametrize(
@@ -144,6 +156,8 @@ def test_a_word_that_the_answers_follow_is_a_class(words: list[str], answer: str
         (["a", "b", "c", "d"], ["thumbs_down", "thumbs_up"] * 2),
         (["a", "b", "c", "d"], ["Negative", "Positive"] * 2),
         (["a", "b", "c", "d"], [-1, 1] * 2),
+        (["No idea.", "Gladly."] * 2, [0, 1] * 2),
+        (["No idea.", "Gladly."] * 2, ["bad", "good"] * 2),
     ],
 )
 def test_a_label_that_may_be_a_class_or_a_verdict_is_refused_until_a_flag_settles_it(
@@ -404,7 +418,7 @@ def test_a_row_that_needs_a_picture_is_skipped(row: object, cause: str) -> None:
 
 def test_pictures_in_parquet_are_named_without_being_read() -> None:
     row = {**PAIR, "images": [{"bytes": b"\xff\xd8", "path": None}]}
-    assert "warning: column images" in Learnt(row, ending="parquet").remarks
+    assert Learnt(row, ending="parquet").left_out == "images"
     with pytest.raises(UserError, match="refer to column images"):
         Learnt({**row, "prompt": "<image>Q"}, ending="parquet")
 
@@ -416,28 +430,11 @@ def test_pictures_in_parquet_are_named_without_being_read() -> None:
         ("complex_cot", "Let me think. " * 20),
         ("videos", ["a.mp4"]),
         ("weight", 0.5),
-        ("loss_mask", [0, 1]),
-        ("mask", 1),
         ("rating", 1),
         ("reward", -0.3),
         ("usable", False),
         ("flagged", True),
         ("status", "rejected"),
-    ],
-    ids=lambda value: str(value)[:20],
-)
-def test_an_unused_long_text_picture_or_mark_gets_a_warning(name: str, value: object) -> None:
-    for ending in ("jsonl", "csv", "parquet"):
-        remarks = Learnt(*[{**PAIR, name: value}] * 3, ending=ending).remarks
-        assert remarks.startswith(f"warning: column {name} ") and remarks.endswith("(3 in all)")
-    assert f"key {name} of a message" in Learnt(answered("good", **{name: value})).remarks
-    in_part = answered([{"type": "text", "text": "good", name: value}])
-    assert f"key {name} of a part" in Learnt(in_part).remarks
-
-
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
         ("option_b", "x"),
         ("sql_context", "CREATE TABLE"),
         ("complex_cot", "hm"),
@@ -446,7 +443,7 @@ def test_an_unused_long_text_picture_or_mark_gets_a_warning(name: str, value: ob
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_any_other_unused_field_is_named_without_a_warning(name: str, value: object) -> None:
+def test_an_unused_field_is_named_without_a_warning(name: str, value: object) -> None:
     for row in (PAIR, {"text": "T"}):
         for ending in ("jsonl", "csv", "parquet"):
             report = DataReport()
@@ -458,18 +455,42 @@ def test_any_other_unused_field_is_named_without_a_warning(name: str, value: obj
     assert f"messages[].content[].{name} (1)" in Learnt(in_part).remarks
 
 
+@pytest.mark.parametrize("ending", ["jsonl", "parquet"])
+@pytest.mark.parametrize("mask", [{"mask": 1}, {"mask": 0}, {"loss_mask": [0, 1]}], ids=str)
+def test_a_mask_that_cannot_be_followed_is_refused(mask: dict[str, object], ending: str) -> None:
+    for row in (PAIR | mask, answered("good", **mask)):
+        with pytest.raises(UserError, match=r"rename mask|only whole rows"):
+            Learnt(row, ending=ending)
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {**PAIR, "metadata": {"train": False}},
+        answered("", tool_calls=[{"name": "f", "weight": 0}]),
+    ],
+)
+def test_a_mark_in_metadata_or_on_a_call_is_obeyed(row: object) -> None:
+    assert Learnt(row, answered("other")).targets == ["other"]
+
+
 @pytest.mark.parametrize(
     ("row", "words"),
     [
-        ({**PAIR, "metadata": {"train": False}}, "column metadata"),
-        ({"messages": [{**USER, "train": True}, GOOD]}, "a user message is marked to be learnt"),
+        ({"messages": [{**USER, "train": True}, GOOD]}, "a message which is no answer"),
         (answered([{"type": "redacted_thinking"}, "good"]), "redacted"),
-        (answered("", tool_calls=[{"name": "f", "weight": 0}]), "a tool call's mark"),
-        ({"text": "T", "weight": 0.5}, "column weight"),
+        ({"instruction": "Q", "input": "NaN", "output": "good"}, "column input holds a missing"),
     ],
 )
-def test_other_things_that_are_not_honoured_are_named(row: object, words: str) -> None:
-    assert words in Learnt(row, task="text").remarks
+def test_what_is_left_out_on_purpose_is_in_one_line(row: object, words: str) -> None:
+    learnt = Learnt(row)
+    assert words in learnt.left_out and "warning" not in learnt.remarks
+    assert learnt.texts == Learnt(PAIR).texts
+
+
+def test_reasoning_in_a_channel_is_not_learnt_as_an_answer() -> None:
+    with pytest.raises(UserError, match="channel analysis"):
+        Learnt({"messages": [USER, {**BAD, "channel": "analysis"}, GOOD]})
 
 
 @pytest.mark.parametrize(

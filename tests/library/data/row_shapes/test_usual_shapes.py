@@ -170,7 +170,7 @@ def test_questions_do_not_inherit_another_table() -> None:
     report = DataReport()
     list(read_records(DATA, Path(), report))
     assert "images" not in report.roles
-    assert "images" in report.unused_fields and report.warnings
+    assert "images" in report.unused_fields
 
 
 def test_a_remark_and_its_calls_are_one_turn() -> None:
@@ -329,9 +329,8 @@ def test_a_class_may_be_called_train() -> None:
     assert pictures_learnt("boat/0.png", "train/0.png")[0] == ["boat", "train"]
 
 
-def test_classes_within_other_folders_are_warned_of() -> None:
-    _, report = pictures_learnt("boat/monday/0.png", "buoy/friday/0.png")
-    assert "innermost" in str(report.warnings)
+def test_classes_within_other_folders_are_not_guessed() -> None:
+    assert pictures_learnt("boat/monday/0.png", "buoy/friday/0.png")[0] == []
 
 
 @pytest.mark.parametrize("text", ["captions/0.txt", "images/0.gt.txt"])
@@ -361,6 +360,8 @@ def test_replies_that_are_learnt_without_their_question_are_warned_of() -> None:
     assert "without the question beside it" in warnings()
 
 
-def test_a_result_without_a_call_is_warned_of() -> None:
-    write([{"messages": [CHAT[0], {"role": "tool", "content": "low"}, CHAT[1]]}])
-    assert "follows no call" in warnings()
+def test_a_null_argument_that_no_tool_declares_is_removed() -> None:
+    tools = [{"name": "tide", "parameters": {"properties": {"port": {"type": "string"}}}}]
+    write([{"messages": [CHAT[0], FILLED_CALL], "tools": tools}])
+    [call] = read()[0].messages[-1]["tool_calls"]
+    assert call["function"]["arguments"] == {"port": "North"}

@@ -45,6 +45,7 @@ class Read:
         self.prompts = [chat.messages[0]["content"] for chat in chats]
         self.answers = [chat.messages[-1]["content"] for chat in chats]
         self.remarks = "\n".join(report.problems())
+        self.left_out = report.left_out_line()
 
 
 def book_of(*rows: list[Any], merged: str = "", **formats: str) -> Workbook:
@@ -111,13 +112,11 @@ def test_a_date_in_a_built_in_format_of_east_asia_is_no_number() -> None:
     assert Read(name).answers == ["2024-02-01"]
 
 
-def test_a_format_that_cannot_be_applied_is_named_if_its_column_is_learnt() -> None:
-    german = "[$-407]d. mmmm yyyy"
-    book = book_of(["text", "label", "sent"], ["Q", 45323, 45323], B2=german, C2=german)
-    read = Read(saved(book))
-    assert read.answers == ["2024-02-01"]
-    assert "column label is learnt without its number format" in read.remarks
-    assert "sent" not in read.remarks
+def test_a_format_that_cannot_be_applied_is_refused_if_its_column_is_learnt() -> None:
+    name = saved(book_of(["text", "label", "sent"], ["Q", "x", 45323], C2="[$-407]d. mmmm yyyy"))
+    assert (Read(name).answers, Read(name).remarks) == (["x"], "")
+    with pytest.raises(UserError, match="column sent has a number format that cannot be applied"):
+        Read(name, completion_column="sent")
 
 
 @pytest.mark.parametrize("chunk_bytes", [40, 1 << 18])
@@ -224,9 +223,9 @@ def test_errors_and_formulas_without_results_are_named(
     book = book_of(["text", "label", "more"], ["a", "x", cell], ["b", cell, "m"])
     name = saved(book, SHEET, old, new)
     assert Read(name).answers == ["x"] and "column more" not in Read(name).remarks
-    remarks = Read(name, prompt_column=("text", "more")).remarks
-    assert f"skipped: column label holds {cause}" in remarks
-    assert f"\ncolumn more holds {cause}" in remarks
+    read = Read(name, prompt_column=("text", "more"))
+    assert f"skipped: column label holds {cause}" in read.remarks
+    assert f"column more holds {cause}" in read.left_out
 
 
 def test_formulas_without_results_are_named_in_a_column_that_is_not_learnt() -> None:
@@ -243,7 +242,7 @@ def test_a_formula_counts_as_its_saved_result() -> None:
 def test_an_error_in_the_columns_of_rewards_is_named() -> None:
     name = saved(book_of(["prompt", "answer"], ["a", "#REF!"]))
     list(read_prompts(name, DataSpec(), Path(), report := DataReport()))
-    assert "column answer holds an error value" in report.problems()[0]
+    assert "column answer holds an error value" in report.left_out_line()
 
 
 @pytest.mark.parametrize("name", ["t.parquet", "t.arrow"])
@@ -275,7 +274,8 @@ def test_all_shards_spell_a_value_alike() -> None:
 
 def test_a_period_is_not_learnt_as_a_number_in_silence() -> None:
     pandas.DataFrame({"text": ["Q"], "label": [pandas.Period("2024-01")]}).to_parquet("t.parquet")
-    assert "without its number format, period[M]" in Read("t.parquet").remarks
+    with pytest.raises(UserError, match=r"cannot be applied, period\[M\]"):
+        Read("t.parquet")
 
 
 def test_a_number_in_json_keeps_its_zeros() -> None:
@@ -309,7 +309,7 @@ def test_a_spec_without_the_key_keeps_the_numbers_and_is_told_of_the_names() -> 
     dataset_of([1, 0, -1], MOODS).to_parquet("t.parquet")
     read = Read("t.parquet")
     assert read.answers == ["1", "0"]
-    assert "data.class_names" in read.remarks and "column label has no class" in read.remarks
+    assert "data.class_names" in read.left_out and "column label has no class" in read.remarks
 
 
 def test_pictures_and_other_bytes_are_refused_as_text() -> None:
@@ -320,18 +320,10 @@ def test_pictures_and_other_bytes_are_refused_as_text() -> None:
             Read(name)
 
 
-@pytest.mark.parametrize(
-    "value",
-    [
-        *("inf", "b'\\x89PNG'", "a\0b"),
-        *("data:image/png;base64,AAAA", "cats/001.JPG", ["a", None], {"path": "a.wav"}),
-    ],
-    ids=ascii,
-)
-def test_what_stands_in_for_a_value_is_learnt_with_a_warning(value: Any) -> None:
+@pytest.mark.parametrize("value", ["inf", "b'\\x89PNG'", "cats/001.JPG"])
+def test_a_text_that_may_be_meant_is_learnt_as_it_is_written(value: str) -> None:
     Path("t.jsonl").write_text(json.dumps({"text": "Q", "label": value}))
-    read = Read("t.jsonl")
-    assert read.answers and "column label seems to hold" in read.remarks
+    assert Read("t.jsonl").answers == [value]
 
 
 @pytest.mark.parametrize("value", ["None", "NA", "N/A", "#1", "#tag", "nanny", {"date": None}])

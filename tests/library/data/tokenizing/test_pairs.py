@@ -130,23 +130,17 @@ def test_answers_without_their_questions_are_refused(
 
 
 @pytest.mark.parametrize(
-    ("row", "words"),
+    "row",
     [
-        (
-            {
-                "ticket": "So late.",
-                "chosen": "Dear Sir or Madam, yes",
-                "rejected": "Dear Sir or Madam, no",
-            },
-            "--prompt-column ticket",
-        ),
-        ({"chosen": "I will.", "rejected": "I won't."}, "a word or two"),
-        ({"system": "Rhyme.", "chosen": [GOOD], "rejected": [BAD]}, "a system message"),
+        {"chosen": "I will.", "rejected": "I won't."},
+        {"system": "Rhyme.", "chosen": [GOOD], "rejected": [BAD]},
     ],
 )
-def test_a_doubtful_prompt_gets_a_warning(tmp_path: Path, row: object, words: str) -> None:
+def test_a_short_start_is_the_prompt_unless_a_column_could_be(tmp_path: Path, row: Any) -> None:
     sides, remarks = read(tmp_path / "a.jsonl", row)
-    assert len(sides) == 2 and remarks.startswith("warning") and words in remarks
+    assert len(sides) == 2 and remarks == ""
+    with pytest.raises(UserError, match="--prompt-column ticket"):
+        read(tmp_path / "a.jsonl", row | {"ticket": "So late."})
 
 
 @pytest.mark.parametrize("start", ["The sky is", "今日の天気はとても"])
@@ -183,7 +177,7 @@ def test_a_system_message_that_is_left_out_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("chosen", "rejected", "words"),
     [
-        ([GOOD], [BAD | {"image": "a.png"}], "key image of a message"),
+        ([GOOD], [BAD | {"content": [{"type": "redacted_thinking"}, "bad"]}], "redacted"),
         ([GOOD], turns("", "x", "y", "z")[1:], "differ before their last answer"),
     ],
 )
