@@ -48,7 +48,8 @@ from p2pdiloco.spec import AdapterSpec, EndSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.chat import ChatTask
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL
-from p2pdiloco_daemon.owner.drafting.drafts import data_of, pretrained_draft
+from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
+from p2pdiloco_daemon.owner.drafting.locations import data_of
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS, forecast, pace_of
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs

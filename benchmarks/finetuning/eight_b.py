@@ -103,7 +103,7 @@ def make_run(work: Path, num_layers: int) -> None:
     options = ("--model", work / "base", "--data", work / "chats.jsonl", "--adapter", "lora")
     command({"peak_bytes": {}, "wall_s": {}}, "new", work / "run.toml", *options)
     draft, owner = (
-        resolve_draft(read_spec_file(work / "run.toml")),
+        resolve_draft(read_spec_file(work / "run.toml"), work),
         Identity.load_or_create(work / "run.key"),
     )
     with (

@@ -107,21 +107,21 @@ GOSSIPED_TEXT_ADAPTER: Recipe = {
 }
 
 
-def recipe_for(draft: RunSpec) -> Recipe:
+def recipe_for(draft: RunSpec, width: int | None = None) -> Recipe:
     """Returns the recipe for a draft.
 
     The choice depends only on `model`, `adapter`, `task`, `rl`, `data.source`, `sync.strategy`
-    and `sync.pacing`.
+    and `sync.pacing`. A checkpoint's learning rate suits its `width`, or else a small model.
     """
     if draft.rl:
-        return DEFENCES | _rl(draft)
+        return DEFENCES | _rl(draft, width)
     match draft.sync.strategy:
         case "quorum":
-            recipe = _quorum(draft)
+            recipe = _quorum(draft, width)
         case "gossip" | "factored":
-            recipe = _gossip(draft)
+            recipe = _gossip(draft, width)
         case "diloco":
-            recipe = _without_rounds(_of_model(draft)) | DILOCO_ROUNDS
+            recipe = _without_rounds(_of_model(draft, width)) | DILOCO_ROUNDS
     if _may_split_chats(draft):
         recipe |= {"data.long_rows": "split", "data.prefix_trees": True}
     return DEFENCES | recipe
@@ -135,9 +135,9 @@ def widest_window(inner_steps: int) -> Recipe:
     return {"sync.slack_steps": inner_steps - 1}
 
 
-def _quorum(draft: RunSpec) -> Recipe:
+def _quorum(draft: RunSpec, width: int | None) -> Recipe:
     rounds = SCRIPT_ROUNDS if draft.model.module else SCALED_ROUNDS
-    recipe = rounds | _of_model(draft)
+    recipe = rounds | _of_model(draft, width)
     if draft.adapter:
         recipe |= TEXT_ADAPTER if draft.traits.has_sequences else IMAGE_ADAPTER
     if draft.sync.pacing != "fixed":
@@ -145,7 +145,7 @@ def _quorum(draft: RunSpec) -> Recipe:
     return recipe
 
 
-def _gossip(draft: RunSpec) -> Recipe:
+def _gossip(draft: RunSpec, width: int | None) -> Recipe:
     if draft.model.module:
         # Adaptive gossip would have to set a script's batch and rates. It therefore gets the
         # fixed rounds of Factored Gossip DiLoCo.
@@ -167,7 +167,7 @@ def _gossip(draft: RunSpec) -> Recipe:
         "sync.merge": "rda",
         "sync.error_decay": 0.8,
     }
-    recipe |= _without_rounds(_of_model(draft))
+    recipe |= _without_rounds(_of_model(draft, width))
     if draft.sync.strategy == "factored":
         # Learners wait for Mix2, so it averages only the largest values. The rest goes with Mix1.
         recipe |= {"sync.wire": "sparse", "sync.merge": "mean"}
@@ -176,21 +176,20 @@ def _gossip(draft: RunSpec) -> Recipe:
     return recipe
 
 
-def _of_model(draft: RunSpec) -> Recipe:
+def _of_model(draft: RunSpec, width: int | None) -> Recipe:
     """Returns the settings that suit the draft's model, overridden by the task's own."""
     if draft.model.module:
         return {}
     recipe: Recipe = {}
     if draft.model.checkpoint:
-        recipe = _fine_tuning(draft)
+        recipe = _fine_tuning(draft, width)
     elif draft.traits.has_sequences:
         recipe = _pretraining(width_of(draft.model))
     return recipe | dict(draft.task_definition.recipe(draft))
 
 
-def _fine_tuning(draft: RunSpec) -> Recipe:
-    """The rate suits a small model. `p2pdiloco new` writes one for the model's actual width."""
-    rate = fine_tuning_rate(None, has_adapter=draft.adapter is not None)
+def _fine_tuning(draft: RunSpec, width: int | None) -> Recipe:
+    rate = fine_tuning_rate(width, has_adapter=draft.adapter is not None)
     return {
         "inner.learning_rate": rate / draft.traits.rate_divisor,
         "inner.weight_decay": 0.0,
@@ -210,7 +209,7 @@ def _pretraining(width: int) -> Recipe:
     }
 
 
-def _rl(draft: RunSpec) -> Recipe:
+def _rl(draft: RunSpec, width: int | None) -> Recipe:
     recipe: Recipe = {
         "sync.adaptive": True,
         "sync.num_fragments": 1,  # A step is rolled out with one version of the whole model.
@@ -220,8 +219,7 @@ def _rl(draft: RunSpec) -> Recipe:
         return recipe | DENSE_ROUNDS
     return recipe | {
         "rl.answer_tokens_max": 0,  # An answer that is cut short rarely earns a reward.
-        # As in fine-tuning, `p2pdiloco new` writes a rate for the model's actual width.
-        "inner.learning_rate": rl_rate(None, has_adapter=draft.adapter is not None),
+        "inner.learning_rate": rl_rate(width, has_adapter=draft.adapter is not None),
         "inner.weight_decay": 0.0,
         # Adam's first updates would often settle the policy on one answer.
         "inner.warmup_steps": 20,

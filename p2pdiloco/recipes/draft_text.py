@@ -148,8 +148,10 @@ def _long_table(prefix: str, own: BaseModel, run: BaseModel, unused: set[str]) -
 
 
 def _unusable_keys(run: RunSpec) -> set[str]:
-    """Returns the keys that this kind of run cannot use."""
+    """Returns the keys that this kind of run cannot use, or whose value cannot be shown."""
     keys = set(run.task_definition.foreign_keys)
+    if run.model.checkpoint:  # Its default follows from the checkpoint, which is not read here.
+        keys |= {"inner.learning_rate"}
     if not run.model.module:
         keys |= {"model.module", "limits.max_step_tokens"}
     if run.task_code:

@@ -29,13 +29,15 @@ For example, a run without Muon does not get Muon's learning rate.
 """
 
 
-def with_defaults(draft: RunSpec, started: RunSpec | None = None) -> RunSpec:
+def with_defaults(
+    draft: RunSpec, started: RunSpec | None = None, *, width: int | None = None
+) -> RunSpec:
     """Returns the draft with values for all keys that it leaves out.
 
-    If the draft's run has `started`, the recipe's keys get that run's values. Raises UserError if
-    the draft's own keys cannot be made to fit its recipe.
+    If the draft's run has `started`, the recipe's keys get that run's values. `width` is that of
+    the draft's checkpoint. Raises UserError if the draft's keys cannot be made to fit its recipe.
     """
-    settings = _resolved(draft)
+    settings = _resolved(draft, width)
     if started:
         run_settings = settings | settings_of(started)
         # A run that goes on from an earlier one has that one's fragments, whatever its recipe.
@@ -71,7 +73,7 @@ def _tables(spec: RunSpec) -> list[tuple[str, Section]]:
     return [(name, table) for name, table in tables if table]
 
 
-def _resolved(draft: RunSpec) -> dict[str, Any]:
+def _resolved(draft: RunSpec, width: int | None) -> dict[str, Any]:
     """Returns the draft's final settings, as `table.key`.
 
     The recipe overrides the spec's defaults, and the draft's own keys override both. Keys that
@@ -80,7 +82,7 @@ def _resolved(draft: RunSpec) -> dict[str, Any]:
     """
     without_recipe = settings_of(draft)
     given = given_in(draft)
-    recipe = recipe_for(draft)
+    recipe = recipe_for(draft, width)
     settings = without_recipe | recipe | given
     for key, (required_key, required_value) in _ONLY_WITH.items():
         if settings[required_key] != required_value:

@@ -48,8 +48,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     try:
-        draft = resolve_draft(read_run_file(arguments.file))
         base = arguments.file.absolute().parent
+        draft = resolve_draft(read_run_file(arguments.file), base)
         if arguments.examples:
             _print_examples(draft, base, arguments.examples)
             return 0

@@ -35,12 +35,10 @@ from p2pdiloco.spec import (
     SyncSpec,
 )
 from p2pdiloco_daemon.network.ports import port_number, require_free
-from p2pdiloco_daemon.owner.drafting.drafts import (
-    checkpoint_of,
-    data_of,
-    pretrained_draft,
-    vision_draft,
-)
+from p2pdiloco_daemon.owner.drafting.choices import vision_draft
+from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
+from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of, data_of
+from p2pdiloco_daemon.owner.drafting.model_facts import inspect_checkpoint
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory, make_private
@@ -281,7 +279,8 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     preset = arguments.preset
     if task == "vision" or (task is None and preset in VISION_PRESETS):
         data = data_of([arguments.data], None) if arguments.data else _DIGITS
-        draft = vision_draft("demo", arguments.model, preset, data, None, None)
+        model = arguments.model and inspect_checkpoint(arguments.model, None, must_settle=False)
+        draft = vision_draft("demo", model, preset, data, None)
         return _with_strategy(draft, strategy)
     if preset and (task in ("chat", "agent") or preset in VISION_PRESETS):
         raise UserError(f"--preset {preset} is not for --task {task}; leave out one of the two")

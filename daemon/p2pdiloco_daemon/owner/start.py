@@ -148,7 +148,7 @@ def opened_run(
         signed_before = read_signed_spec(directory)
         resumed_spec = signed_before.spec if signed_before else None
         draft_with_wait = _waiting_for(options.wait_for, file.draft, resumed_spec)
-        resolved_draft = resolve_draft(draft_with_wait, resumed_spec)
+        resolved_draft = resolve_draft(draft_with_wait, file.path.absolute().parent, resumed_spec)
         if signed_before:
             doing = f"resuming the run in {directory}"
         else:

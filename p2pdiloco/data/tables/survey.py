@@ -6,6 +6,7 @@
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import filterfalse, islice
@@ -20,7 +21,7 @@ from p2pdiloco.data.formats.arrow_values import BINARY
 from p2pdiloco.data.formats.decoding import check_encoding
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.limits import TooManyError
-from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.data.sources import Source, as_sample, list_sources
@@ -36,8 +37,23 @@ MAIN_SHARE_MIN = 0.01
 """Beyond the few largest files, one below this share of the largest has no say in the task.
 It is more likely a file of settings than data."""
 
-SampleCache = dict[tuple[object, ...], FileSample]
-"""Samples by file and by the way it is parsed. Surveys that share a cache read each file once."""
+
+class SampleCache:
+    """Surveys that share a cache list each folder once, and read each file once."""
+
+    def __init__(self) -> None:
+        self.samples: dict[tuple[object, ...], FileSample] = {}
+        """Samples by file and by the way it is parsed."""
+        self._listings: dict[tuple[object, ...], tuple[list[Source], DataReport]] = {}
+
+    def listing(self, data: DataSpec, base: Path) -> tuple[list[Source], DataReport]:
+        """Returns the result of `list_sources`, and a report on it that the caller may add to."""
+        key = (base, data.paths, data.eval_paths, data.split)
+        if not data.paths or key not in self._listings:
+            report = DataReport()
+            self._listings[key] = (list_sources(data, base, report), report)
+        sources, report = self._listings[key]
+        return sources, deepcopy(report)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +78,7 @@ class DataSurvey:
     def __init__(self, data: DataSpec, base: Path, cache: SampleCache | None = None) -> None:
         self.data = data
         self.base = base
-        self._cache = {} if cache is None else cache
+        self._cache = cache or SampleCache()
         # More than the start would have to be downloaded, or is not trained on.
         self._only_start = bool(data.dataset or data.max_tokens)
 
@@ -70,11 +86,12 @@ class DataSurvey:
     def all_sources(self) -> list[Source]:
         """The files, including pictures."""
         try:
-            return list_sources(self.data, self.base, DataReport())
+            sources, _ = self._cache.listing(self.data, self.base)
         except TooManyError:
             raise
         except UserError:  # Reading the data for the run reports it.
             return []
+        return sources
 
     def without_header(self) -> "DataSurvey":
         """Returns the survey in which the first line of a table is a row."""
@@ -134,12 +151,12 @@ class DataSurvey:
 
     def _sample(self, source: Source) -> FileSample:
         key = (os.path.realpath(source.name), self._parsing, self._only_start)
-        if key not in self._cache:
+        if key not in self._cache.samples:
             shapes = _AnyShapes(self._parsing)
             share = source.quota.share if source.quota else 1
             sampler = FileSampler(self.data, shapes, share, only_start=self._only_start)
-            self._cache[key] = sampler.sample(source)
-        return self._cache[key]
+            self._cache.samples[key] = sampler.sample(source)
+        return self._cache.samples[key]
 
     @cached_property
     def _parsing(self) -> DataSpec:
@@ -186,11 +203,16 @@ def as_table(files: Sequence[FileSample], *kinds: RowKind | None) -> TableSample
     )
 
 
-def read_error(data: DataSpec, base: Path) -> UserError | None:
+def read_error(data: DataSpec, base: Path, cache: SampleCache) -> UserError | None:
     """Returns the error from reading the start of the data as a run would, if there is one."""
-    records = islice(read_records(data, base, DataReport()), BAD_ROWS_MAX)
     try:
-        list(until_full(records, lambda record: len(str(record)), CHARACTERS_MAX))
+        sources, report = cache.listing(data, base)
+        records = (record for _, record in read_sources(sources, data, report))
+        list(
+            until_full(
+                islice(records, BAD_ROWS_MAX), lambda record: len(str(record)), CHARACTERS_MAX
+            )
+        )
     except UserError as error:
         return error
     return None

@@ -12,7 +12,8 @@ import pytest
 from pydantic import JsonValue
 
 from p2pdiloco import registry
-from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning, with_defaults
+from p2pdiloco.data.tables.columns import ColumnChoice
+from p2pdiloco.recipes import merge_rule_warning, with_defaults
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import (
     DataSpec,
@@ -28,7 +29,10 @@ from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.owner.drafting import run_draft
+from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.system.number_arguments import token_count
+from p2pdiloco_daemon.training.column_choice import columns
 
 MODEL = "some/model-0.5B"
 
@@ -45,6 +49,16 @@ def hub_config(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mon
         return str(config)
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    monkeypatch.setattr(huggingface_hub, "model_info", lambda name, timeout: download(name, ""))
+    monkeypatch.setattr(run_draft, "survey_tokens", lambda *_: None)
+    inspect = columns._inspect
+    monkeypatch.setattr(
+        columns,
+        "_inspect",
+        lambda asked, cache: (
+            ColumnChoice(asked.named) if asked.data.dataset else inspect(asked, cache)
+        ),
+    )
     return config
 
 
@@ -223,7 +237,7 @@ def test_every_key_of_the_spec_is_in_the_draft() -> None:
 def test_a_task_has_its_rate_however_it_is_named(tmp_path: Path) -> None:
     rates = []
     for number, option in enumerate(["--task=chat", "--task=dpo", "--set=task=dpo"]):
-        path, run = tmp_path / f"{number}.toml", ["--model=some/model", "--data=some/dataset"]
+        path, run = tmp_path / f"{number}.toml", [f"--model={MODEL}", "--data=some/dataset"]
         assert main(["new", str(path), *run, "--adapter=lora", option]) == 0
         rates.append(parse_spec(path.read_text(), path.name).inner.learning_rate)
     assert rates[0] > rates[1] == rates[2]
@@ -268,7 +282,7 @@ def test_the_rates_fall_with_the_width_of_a_model_on_the_hub_or_in_a_folder(
         (MODEL, '{"hidden_size": "wide"}', "names no width"),
     ],
 )
-def test_an_unknown_width_is_told_and_so_is_a_rate_that_then_proves_too_high(
+def test_the_rate_for_an_unknown_width_is_chosen_before_the_check(
     tmp_path: Path,
     hub_config: Path,
     model: str,
@@ -278,9 +292,21 @@ def test_an_unknown_width_is_told_and_so_is_a_rate_that_then_proves_too_high(
 ) -> None:
     hub_config.write_text(config)
     draft, told = written(tmp_path, "--model", model), capsys.readouterr().err
-    assert cause in told and "that of a small model" in told
-    assert learning_rate_warning(draft, 576) is None
-    assert "2.8e-05 is usual" in str(learning_rate_warning(draft, 2048))
+    assert cause in told and "leaves inner.learning_rate open" in told
+    assert "learning_rate" not in (tmp_path / "run.toml").read_text()
+    hub_config.write_text('{"hidden_size": 2048}')
+    reachable = draft.model_copy(update={"model": ModelSpec(checkpoint=MODEL)})
+    run = resolve_draft(reachable, tmp_path)
+    assert run.inner.learning_rate == 2.8e-5
+    hub_config.unlink()
+    assert resolve_draft(reachable, tmp_path, started=run) == run
+
+
+@pytest.mark.parametrize("kind", ["chat", "rl"])
+def test_a_file_without_a_rate_gets_the_one_that_new_writes(tmp_path: Path, kind: str) -> None:
+    draft = written(tmp_path, *KINDS[kind])
+    without = draft.model_copy(update={"inner": InnerSpec()})
+    assert resolve_draft(without, tmp_path) == with_defaults(draft)
 
 
 @pytest.mark.parametrize(

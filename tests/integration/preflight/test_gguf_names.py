@@ -13,7 +13,7 @@ from tiny_checkpoint import tiny_model, write_checkpoint
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.checkpoint import load_config
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.drafting.drafts import checkpoint_of
+from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of
 
 
 @pytest.fixture(autouse=True)

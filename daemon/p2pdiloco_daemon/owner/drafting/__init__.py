@@ -1,6 +1,6 @@
 """Turns a model and data into the draft of a run spec, which is not signed yet.
 
-Start with `run_draft.py`, which calls the other parts. `earlier.py` resolves a model from an
-earlier training, and `drafts.py` builds the first draft. `pictures.py` chooses the columns of
-data with pictures, and `fitting.py` fits settings to the data. `spec_file.py` writes the result.
+Start with `run_draft.py`. It has `model_facts.py` inspect the model and `data_facts.py` the data,
+and gives what they have found to the pure function in `choices.py`. `spec_file.py` writes the
+result, and `defaults.py` completes a draft before it is checked.
 """

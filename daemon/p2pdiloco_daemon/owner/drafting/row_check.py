@@ -6,36 +6,35 @@ from pathlib import Path
 
 from p2pdiloco.data.checks.refusals import settled
 from p2pdiloco.data.formats.reservoir import until_full
-from p2pdiloco.data.reader import read_records
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.tables.file_sample import CHARACTERS_MAX, ROWS_MAX
+from p2pdiloco.data.tables.survey import SampleCache
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import TaskTraits
-from p2pdiloco_daemon.owner.drafting.settings import with_settings
 
 
-def with_rows_checked(draft: RunSpec, base: Path) -> RunSpec:
-    """Returns the draft with what its rows have shown. Raises UserError if they leave a doubt.
+def checked_rows(draft: RunSpec, base: Path, cache: SampleCache) -> dict[str, object]:
+    """Returns the keys of [data] that the rows settle. Raises UserError if they leave a doubt.
 
     Larger data, and any other fault, is left to the check that precedes the signing.
     """
     traits = draft.traits
     has_rows = traits.has_sequences and traits.reader == TaskTraits().reader
     if not (has_rows and draft.data.paths) or draft.data.max_tokens:
-        return draft
+        return {}
     data = with_defaults(draft).data
-    report = DataReport()
-    records = read_records(data, base, report)
     try:
+        sources, report = cache.listing(data, base)
+        records = (record for _, record in read_sources(sources, data, report))
         head = until_full(islice(records, ROWS_MAX), lambda each: len(str(each)), CHARACTERS_MAX)
         deque(head, maxlen=0)
         if next(records, None):
-            return draft
+            return {}
     except UserError:
-        return draft
+        return {}
     numbers = settled(data, report).answer_numbers
     if numbers in (data.answer_numbers, "text"):  # A stale "text" would hide a change of the data.
-        return draft
-    return with_settings(draft, {"data.answer_numbers": numbers})
+        return {}
+    return {"answer_numbers": numbers}

@@ -137,7 +137,7 @@ class ShortStream:
         prefix = task.prefix_tokens() if has_overhead else 0
         self._prefix = 0 if prefix and objection_to_trees(model) else prefix
         sizes = config_sizes(task.spec)
-        self._attention_share = sizes.num_layers * sizes.width / model.num_parameters()
+        self._attention_share: float = sizes.num_layers * sizes.width / model.num_parameters()
         sample = task.batches(CHECK_NODE)
         self._usual_cost = fmean(self._cost(*_drawn(sample, 1)) for _ in range(SAMPLED_EXAMPLES))
         self._stream = task.batches(CHECK_NODE)

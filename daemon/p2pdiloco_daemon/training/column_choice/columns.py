@@ -76,6 +76,7 @@ def settled_columns(
     a warning and no keys, without which the run cannot be signed.
     """
     names = _distinct_names(named)
+    cache = cache or SampleCache()
     request = _Request(
         data=data,
         base=base,
@@ -91,14 +92,14 @@ def settled_columns(
         raise UserError(_not_found(names, choice))
     # Unreadable files may still be a table. A spec that was written for them now would name no
     # columns, and would be used like that once the files are repaired.
-    error = None if named or choice.examples or not data.paths else read_error(data, base)
+    error = None if named or choice.examples or not data.paths else read_error(data, base, cache)
     if error:
         if must_settle:
             raise error
         return {}, [f"warning: no columns are chosen, because {one_line(error)}"]
     if not (choice.is_clear or must_settle or named):
         return {}, [f"warning: {column_questions.doubt_about_file(choice)}"]
-    keys = choice.keys if choice.is_clear else _confirmed(choice, request)
+    keys = choice.keys if choice.is_clear else _confirmed(choice, request, cache)
     _require_whole(keys)
     for key in named.keys() & keys.keys():  # Keep typed names, by which `train` finds its file.
         if names_under(key, named) == names_under(key, keys):
@@ -131,7 +132,7 @@ def _distinct_names(named: Keys) -> list[str]:
     return names
 
 
-def _inspect(request: _Request, cache: SampleCache | None = None) -> ColumnChoice:
+def _inspect(request: _Request, cache: SampleCache) -> ColumnChoice:
     """Inspects the data, and returns the columns that it suggests.
 
     A dataset on the hub is read in a child process, unless `datasets` is imported already. The
@@ -144,7 +145,7 @@ def _inspect(request: _Request, cache: SampleCache | None = None) -> ColumnChoic
     return ColumnChoice(request.named)
 
 
-def _choose(request: _Request, cache: SampleCache | None = None) -> ColumnChoice:
+def _choose(request: _Request, cache: SampleCache) -> ColumnChoice:
     data = request.data
     base = request.base
     choice = choose_columns(
@@ -155,17 +156,18 @@ def _choose(request: _Request, cache: SampleCache | None = None) -> ColumnChoice
     )
     is_guessed = choice.is_clear and choice.keys and not request.named
     # Data that can be read only without the guessed columns has labels in few of its rows.
-    if is_guessed and read_error(with_keys(data, choice.keys), base) and not read_error(data, base):
+    guess_fails = is_guessed and read_error(with_keys(data, choice.keys), base, cache)
+    if guess_fails and not read_error(data, base, cache):
         return replace(choice, is_clear=False)
     return choice
 
 
-def _confirmed(choice: ColumnChoice, request: _Request) -> Keys:
+def _confirmed(choice: ColumnChoice, request: _Request, cache: SampleCache) -> Keys:
     """Asks the owner to confirm or correct a guess. Raises UserError if there is no terminal."""
     if not column_questions.has_keyboard():
         raise UserError(column_questions.doubt(choice))
     if "header" in choice.keys and column_questions.has_header(choice):
-        choice = _inspect(request.model_copy(update={"may_lack_header": False}))
+        choice = _inspect(request.model_copy(update={"may_lack_header": False}), cache)
         if not choice.keys:
             return {"header": True}  # The spec records the answer, which the check would ask for.
     return column_questions.asked_columns(choice)
@@ -208,4 +210,4 @@ def _meaning(keys: Keys) -> str:
 
 
 if __name__ == "__main__":
-    serve(_CHOICE, lambda request, _: _choose(request))
+    serve(_CHOICE, lambda request, _: _choose(request, SampleCache()))

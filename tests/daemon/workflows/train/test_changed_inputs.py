@@ -62,7 +62,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     # The survey would start a process for each draft, and only chooses lengths.
-    monkeypatch.setattr("p2pdiloco_daemon.owner.drafting.run_draft.fitted", lambda d, *_: (d, []))
+    monkeypatch.setattr("p2pdiloco_daemon.owner.drafting.run_draft.survey_tokens", lambda *_: None)
     lora = {"peft_type": "LORA", "base_model_name_or_path": "base", "r": 8, "lora_alpha": 8}
     files = {
         "base/config.json": json.dumps({"hidden_size": 64}),

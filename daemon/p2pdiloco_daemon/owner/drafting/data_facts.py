@@ -1,0 +1,209 @@
+"""Inspects the data that the options name, from one listing and one sample of each file.
+
+What is looked for depends on the kind of run, so the data's place and kind are found first. The
+rows are then read as the run that they and the options describe would read them.
+"""
+
+import asyncio
+import os
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from types import NoneType
+
+from pydantic import BaseModel
+
+from p2pdiloco.data.classification.folders import look_like_images
+from p2pdiloco.data.image_chat.detection import PictureChoice, find_picture_folder, find_pictures
+from p2pdiloco.data.tables.columns import Keys
+from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
+from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import DataSpec, RunSpec
+from p2pdiloco.spec.toml import read_tables
+from p2pdiloco.spec.traits import task_traits
+from p2pdiloco_daemon.owner.drafting.choices import described_run
+from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
+from p2pdiloco_daemon.owner.drafting.locations import data_of, eval_paths_of, rl_files_of
+from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+from p2pdiloco_daemon.owner.drafting.pictures import require_learnable_pictures
+from p2pdiloco_daemon.owner.drafting.row_check import checked_rows
+from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.storage.run_names import name_from
+from p2pdiloco_daemon.system.import_failures import import_failure
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+    serve,
+)
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver
+from p2pdiloco_daemon.system.progress import timer
+from p2pdiloco_daemon.system.signals import interruptible
+from p2pdiloco_daemon.training.column_choice.columns import (
+    SURVEY_S,
+    settled_columns,
+    with_other_tables,
+)
+
+
+class _Request(BaseModel):
+    data: DataSpec
+    base: Path
+    named: Keys
+
+
+class _Found(BaseModel):
+    choice: PictureChoice | None = None
+
+
+_FIND = ChildFunction("p2pdiloco_daemon.owner.drafting.data_facts", _Request, NoneType, _Found)
+
+
+def inspect_data(
+    options: DraftOptions, model: ModelFacts | None, file: Path, *, must_settle: bool
+) -> DataFacts:
+    """Returns the facts about the data for the spec `file`, without its tokens. Raises UserError.
+
+    If the file exists, only the data's place and kind are found. Otherwise this may ask the owner
+    about columns, and creates the file's folder.
+    """
+    base = file.parent
+    is_new = not os.path.lexists(file)
+    cache = SampleCache()
+    facts = DataFacts(
+        source=data_of(options.data, base, is_own=options.own_data),
+        eval_paths=eval_paths_of(options.eval_data, base),
+        rl_files=rl_files_of(options.code, options.prompts, base),
+        is_mostly_images=not options.task and look_like_images(options.data, Path()),
+    )
+    if options.data:
+        with suppress(OSError):  # `write_draft` reports a folder that cannot be made.
+            base.mkdir(parents=True, exist_ok=True)  # The data's paths are relative to it.
+    if _may_have_pictures(options, model, facts.source, None if is_new else file):
+        facts = replace(facts, pictures=_pictures(facts.source, base, options, cache))
+    if not is_new:
+        return facts
+    require_learnable_pictures(options, model, facts)
+    name = name_from(file)
+    draft = described_run(options, name, model, facts)
+    facts = replace(facts, is_sampled=True)
+    if draft.traits.takes_pictures:
+        return facts
+    # `new` does not wait for a hub that it could not reach for the model.
+    may_ask_hub = must_settle or bool(model and model.config)
+    has_rows = draft.traits.has_sequences and (may_ask_hub if draft.data.dataset else options.data)
+    reading: Keys = {key.removeprefix("data."): value for key, value in options.columns.items()}
+    facts = replace(facts, reading=reading)
+    # Columns matter if the owner names some, if the task is still open, or if it learns answers.
+    if has_rows and (reading or not draft.task or draft.traits.marks_answers):
+        facts = _with_columns(facts, draft, base, reading, cache, must_settle)
+    with timer("checking the rows"):
+        shown = checked_rows(described_run(options, name, model, facts), base, cache)
+    return replace(facts, reading={**facts.reading, **shown})
+
+
+def survey_tokens(
+    draft: RunSpec, base: Path, fixed: Collection[str], get_forkserver: GetForkserver
+) -> Survey | None:
+    """Tokenizes a sample for a pretrained model. Returns None unless the run has text to fit to.
+
+    The keys in `fixed` keep their values. A child process does the work unless transformers is
+    imported already, because `train` goes on to run a peer in this one. Raises UserError.
+    """
+    has_data = draft.data.paths or draft.data.dataset or draft.traits.rolls_out
+    if not (draft.traits.has_sequences and has_data):
+        return None
+    request = SurveyRequest(draft=draft, base=base, fixed=list(fixed))
+    try:
+        base.mkdir(parents=True, exist_ok=True)  # The draft's paths are relative to this folder.
+        if "transformers" in sys.modules:
+            from p2pdiloco_daemon.owner.preflight.survey import survey
+
+            return survey(request)
+        forkserver = get_forkserver()
+        timeouts = Timeouts(total_s=SURVEY_S)
+        with interruptible():
+            return asyncio.run(call_in_child(SURVEY, request, timeouts, forkserver=forkserver))
+    except (ChildFailed, OSError) as error:
+        if import_failure(error):
+            raise
+        raise UserError(f"no sample of the data could be read: {one_line(error)}") from error
+
+
+def _with_columns(
+    facts: DataFacts, draft: RunSpec, base: Path, named: Keys, cache: SampleCache, must_settle: bool
+) -> DataFacts:
+    """Returns the facts with the columns to learn from, of which the owner has `named` some."""
+    wants_pairs = draft.task_definition.rows == "pairs"
+    data = with_defaults(draft).data
+    table_notes: list[str] = []
+    if not wants_pairs:
+        with timer("looking for tables"):
+            data, table_notes = with_other_tables(data, base, named, cache)
+    keys, notes = settled_columns(
+        data, base, named, wants_pairs=wants_pairs, must_settle=must_settle, cache=cache
+    )
+    reading: dict[str, object] = dict(keys)
+    if data.other_tables:
+        reading["other_tables"] = [list(columns) for columns in data.other_tables]
+    return replace(facts, reading=reading, notes=(*notes, *table_notes))
+
+
+def _may_have_pictures(
+    options: DraftOptions, model: ModelFacts | None, source: DataSpec, existing: Path | None
+) -> bool:
+    """Returns whether pictures in the data could matter for the draft.
+
+    An `existing` spec file keeps its task. A dataset on the hub is slow to inspect, so that is
+    left to the survey unless the model takes pictures.
+    """
+    if options.is_rl or not options.data:
+        return False
+    if options.task:
+        return not existing and task_traits(options.task).takes_pictures
+    if existing:
+        return bool(source.paths) and _is_picture_run(existing)
+    return not source.dataset or bool(model and model.takes_pictures)
+
+
+def _is_picture_run(file: Path) -> bool:
+    """Returns whether the file describes such a run, which resumes without its picture files."""
+    with suppress(UserError):
+        task = read_tables(file).get("task") if os.path.isfile(file) else None
+        return task_traits(str(task)).takes_pictures
+    return False
+
+
+def _pictures(
+    data: DataSpec, base: Path, options: DraftOptions, cache: SampleCache
+) -> PictureChoice | None:
+    """Finds the columns to use with the data's pictures. There is no choice without pictures.
+
+    A dataset on the hub is read in a child process, unless `datasets` is imported already. The
+    child has a deadline, and keeps the heavy imports out of this process.
+    """
+    given = [*options.columns, "data.image_column", "data.header"]
+    named = {k.removeprefix("data."): options.settings[k] for k in given if k in options.settings}
+    request = _Request(data=data, base=base, named=named)
+    if not request.data.dataset or "datasets" in sys.modules:
+        with timer("looking for pictures"):
+            return _find(request, cache).choice
+    with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
+        return asyncio.run(call_in_child(_FIND, request, Timeouts(total_s=SURVEY_S))).choice
+    return None
+
+
+def _find(request: _Request, cache: SampleCache) -> _Found:
+    survey = DataSurvey(request.data, request.base, cache)
+    choice = find_pictures(survey, request.named)
+    if not (choice or request.named):
+        choice = find_picture_folder(survey)
+    return _Found(choice=choice)
+
+
+if __name__ == "__main__":
+    serve(_FIND, lambda request, _: _find(request, SampleCache()))
