@@ -175,7 +175,8 @@ def check_value(value: object, depth: int = 1) -> None:
             raise RowError(TOO_DEEP)
         items = [*value, *value.values()] if isinstance(value, dict) else value
         for item in items:
-            check_value(item, depth + 1)
+            if not (isinstance(item, str) and item.isascii()):  # This spares most calls.
+                check_value(item, depth + 1)
     elif not (value is None or isinstance(value, int | float)):
         raise RowError(f"a value is of type {type(value).__name__}, not text")
 

@@ -17,7 +17,7 @@ from p2pdiloco.data.chat.turns import (
 )
 from p2pdiloco.data.column_names import CONTEXTS, SYSTEMS, TOOLS
 from p2pdiloco.data.limits import NothingToLearnError, RowError
-from p2pdiloco.data.records import Conversation
+from p2pdiloco.data.records import Conversation, Message
 
 _MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content|parts)["']\s*:""")
 _ANSWER_AS_TEXT = re.compile(
@@ -44,6 +44,11 @@ def read_conversation(
     In a preference pair only the last answer is learnt. The turns before it are the prompt that
     both sides share.
     """
+    is_one_exchange = len(cells) == len(shape) == 2 and not (system or is_pair)
+    if is_one_exchange and all(map(_is_plain_text, cells.values())):  # Most tables have only these.
+        question: Message = {"role": "user", "content": str(cells[shape[0]])}
+        answer: Message = {"role": "assistant", "content": str(cells[shape[1]])}
+        return Conversation([question, answer], origin), []
     turns, tools = _read(cells, shape, system, is_pair=is_pair)
     answers = _answers(turns, is_pair=is_pair)
     if not any(answers.values()):
@@ -104,6 +109,10 @@ def holds_messages(value: JsonValue) -> bool:
         return bool(_MESSAGES_AS_TEXT.match(value) and _ROLE_KEY.search(value))
     items = value if isinstance(value, list) else [value]
     return any(map(is_message, items))
+
+
+def _is_plain_text(value: JsonValue) -> bool:
+    return isinstance(value, str) and bool(value.strip()) and not holds_messages(value)
 
 
 def _read(

@@ -89,6 +89,9 @@ def flat_rows(rows: Iterable[Row], shapes: Shapes, report: DataReport) -> Iterat
             if index == 0 and not shapes.matching(row):  # A vocabulary is one wide object too.
                 raise NotDataError(origin, cause, 1)
             raise TooManyError(f"{origin}: {cause}")
+        if isinstance(row, dict) and all(isinstance(cell, str) for cell in row.values()):
+            yield origin, row
+            continue
         flattener = _Flattener(shapes)
         flat = flattener.changed_rows(row)
         if flat is None or not isinstance(row, dict):
