@@ -21,7 +21,7 @@ from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.export.asking import tokenizer_as_trained
 from p2pdiloco.export.conventions import ChatConventions, conventions_of
-from p2pdiloco.export.prompt_check import prompt_warnings
+from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec
 
@@ -48,7 +48,6 @@ class Trained:
     examples: list[Example]
     asking: PreTrainedTokenizerBase
     report: DataReport
-    warnings: list[str]
     """Those of the run's own check."""
 
     def sequences(self) -> list[Example]:
@@ -123,7 +122,7 @@ def train(
     length: int = 8192,
     prefix_trees: bool = True,
 ) -> Trained:
-    """Makes the examples of a new run. Raises UserError if the product refuses all rows."""
+    """Makes the examples of a new run. Raises UserError if the product refuses the rows."""
     (folder / "chats.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     files = DataSpec(
         source="files", paths=("chats.jsonl",), sequence_length=length, prefix_trees=prefix_trees
@@ -135,7 +134,8 @@ def train(
     record = conventions_of(examples, tokenizer, preparation.defaults, report).model_dump_json()
     conventions = ChatConventions.model_validate_json(record)
     asking = tokenizer_as_trained(RunSpec(name="a"), tokenizer, conventions)
-    return Trained(examples, asking, report, list(prompt_warnings(preparation, asking)))
+    require_same_prompts(preparation, asking)
+    return Trained(examples, asking, report)
 
 
 def faults(trained: Trained, row: Row) -> Iterator[str]:

@@ -493,6 +493,13 @@ class DataReport:
             else:
                 self.warn(remark, place)
 
+    def take_remarks(self) -> list[str]:
+        """Removes and returns the remarks that `note` has counted."""
+        remarks = [*map(Omission, self.left_out), *map(Change, self.changed), *self.warnings]
+        for notes in (self.left_out, self.changed, self.warnings):
+            notes.clear()
+        return remarks
+
     def note_unused(self, paths: Iterable[str], place: str) -> None:
         for path in paths:
             _add_note(self.unused_fields, path, place)

@@ -9,6 +9,7 @@ from p2pdiloco.data.chat.rendering import RENDER_ERRORS, ChatTemplate, is_empty
 from p2pdiloco.data.formats.reservoir import evenly_spaced, until_full
 from p2pdiloco.data.records import Conversation, DataReport, Example
 from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.errors import UserError
 
 ANSWERS_TRIED = 8
 """The most answers of one chat that are tried. Each needs all that precedes it to be tokenized."""
@@ -17,13 +18,13 @@ TOKENS_TRIED = 200_000
 
 CHARACTERS_BEFORE = 60
 CHARACTERS_AFTER = 100
-"""How much of each text a warning shows before and after their first difference."""
+"""How much of each text the error shows before and after their first difference."""
 
 
-def prompt_warnings(preparation: Preparation, asking: PreTrainedTokenizerBase) -> Iterator[str]:
-    """Yields a warning if an answer is learnt behind another prompt than `asking` gives for it.
+def require_same_prompts(preparation: Preparation, asking: PreTrainedTokenizerBase) -> None:
+    """Raises UserError if an answer is learnt behind another prompt than `asking` gives for it.
 
-    Both texts are compared as the tokenizer decodes them. The warning shows the first such pair.
+    Both texts are compared as the tokenizer decodes them. The error shows the first such pair.
     """
     if not preparation.tokenizer.chat_template:
         return
@@ -38,11 +39,11 @@ def prompt_warnings(preparation: Preparation, asking: PreTrainedTokenizerBase) -
                 mismatches.append((chat.origin, prompt, learnt))
     if mismatches:
         origin, prompt, learnt = mismatches[0]
-        yield (
-            f"{len(mismatches):,} of {num_answers:,} answers that were tried are learnt behind "
-            f"another prompt than the export gives, so the model may answer worse than its loss "
-            f"suggests. In {origin}, {_difference(prompt, learnt)}; data.chat_template names "
-            "another template"
+        raise UserError(
+            f"{len(mismatches):,} of {num_answers:,} answers that were tried would be learnt "
+            "behind another prompt than the export gives, so the model would answer worse than "
+            f"its loss suggests. In {origin}, {_difference(prompt, learnt)}; remove such rows, or "
+            "name another template in data.chat_template"
         )
 
 

@@ -42,7 +42,7 @@ from p2pdiloco.data.chat.reasoning import (
     without_reasoning,
 )
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
-from p2pdiloco.data.records import Conversation, DataReport, Message, Omission, Span
+from p2pdiloco.data.records import Change, Conversation, DataReport, Message, Omission, Span
 from p2pdiloco.errors import UserError
 
 IRREGULAR_TURNS_MAX = 1000
@@ -55,7 +55,7 @@ FRAMES_KEPT = 256
 FRAMED_MESSAGES_MAX = 256
 """A chat with more messages gets no frame, which bounds the memory of the frames."""
 
-NO_REASONING = "the chat template leaves out the reasoning of an answer"
+NO_REASONING = Omission("reasoning for which the chat template has no place")
 
 THINKING_IS_OFF = Omission("reasoning, because no row that is trained on has any")
 
@@ -286,7 +286,7 @@ class ChatTemplate:
             if message["role"] != "assistant" or index in conversation.context_turns:
                 continue
             if is_empty(message):
-                self._report.warn("an empty answer is not learnt", conversation.origin)
+                self._report.note([Omission("empty answers")], conversation.origin)
                 continue
             if _calls(message) or _usual_start(chat, index, delimiters) is None:
                 num_irregular += 1
@@ -359,7 +359,7 @@ class ChatTemplate:
         messages = [with_reasoning_under(key, message) for message in conversation.messages]
         if any(m["role"] == "assistant" and "<think>" in _content(m) for m in messages):
             what = "a think block that is unclosed, or not first in its answer, stays in the text"
-            self._report.warn(what, conversation.origin)
+            self._report.note([Change(what)], conversation.origin)
         return replace(conversation, messages=messages)
 
     def _with_calls_in_any_form(self, conversation: Conversation) -> RenderedChat:
@@ -469,8 +469,8 @@ class ChatTemplate:
         if not (chat.shows(index) or self._is_in_prompts_only(chat, index)):
             if not calls:
                 raise _left_out(f"{message['role']} messages")
-            what = "the chat template leaves out the text beside a tool call"
-            self._report.warn(what, chat.conversation.origin)
+            what = "text beside a tool call, for which the chat template has no place"
+            self._report.note([Omission(what)], chat.conversation.origin)
 
     def _is_in_prompts_only(self, chat: RenderedChat, index: int) -> bool:
         """Returns whether this is a system message that the template writes only in a prompt."""
@@ -499,7 +499,7 @@ class ChatTemplate:
             self._report.warn(what, conversation.origin)
         elif any(delimiters.ending in _content(message) for message in conversation.messages):
             what = f"a message contains {delimiters.ending}, which is read as the end-of-turn token"
-            self._report.warn(what, conversation.origin)
+            self._report.note([Change(what)], conversation.origin)
 
     def _turn(
         self, chat: RenderedChat, index: int, start: int, delimiters: _AnswerDelimiters

@@ -89,7 +89,7 @@ class ChatSequencer:
             reasoning = reasoning_of(chat.conversation.messages[index])
             shows_reasoning = reasoning in chat.text[spans[0][0] : spans[-1][1]]
             if prompt is None and not shows_reasoning:
-                self._report.warn(NO_REASONING, chat.conversation.origin)
+                self._report.note([NO_REASONING], chat.conversation.origin)
             if prompt is None or (chat.text.startswith(prompt) and shows_reasoning):
                 shared += chat.learnt_parts(index, spans)
             else:

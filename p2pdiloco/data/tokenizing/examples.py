@@ -34,6 +34,7 @@ from p2pdiloco.data.chat.rendering import (
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.records import (
+    Change,
     ChatPiece,
     ChatText,
     Conversation,
@@ -86,9 +87,8 @@ UNKNOWN_SAMPLE_TOKENS = 100_000
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
 """Patterns that match up to the last end of a word, best first: one before a blank and another
 word, or one before a line break or punctuation (also Chinese), for text without blanks."""
-_CHOSEN_ONLY = (
-    "of preference pairs, only the chosen answer is learnt "
-    '(--task dpo, or task = "dpo", learns from both)'
+_CHOSEN_ONLY = Omission(
+    'the rejected answers of preference pairs (--task dpo, or task = "dpo", learns from both)'
 )
 _MARKED_EXCHANGES = Omission(
     'answers that are marked not to be learnt, with their questions (task = "chat" keeps both as '
@@ -274,7 +274,7 @@ class ChatEncoder:
         for record in records:
             self._report.num_characters += num_characters(record)
             if record.rejected:
-                self._report.warn(_CHOSEN_ONLY, record.origin)
+                self._report.note([_CHOSEN_ONLY], record.origin)
             if isinstance(record, Conversation):
                 try:
                     yield self._with_rendering(record)
@@ -368,8 +368,8 @@ class ChatEncoder:
         return examples
 
     def _note_truncation(self, text: str, encoding: TokenizedText, size: int, origin: str) -> None:
-        """Warns that a text is cut, and counts that share of `size` characters as lost."""
-        self._report.warn(f"truncated to {self._limit}", origin)
+        """Notes that a text is cut, and counts that share of `size` characters as lost."""
+        self._report.note([Omission(f"the ends of rows beyond {self._limit}")], origin)
         num_kept = encoding.end_of(min(len(encoding), self._data.sequence_length) - 1)
         share_lost = 1 - num_kept / len(text)
         self._report.num_characters_lost += round(share_lost * size)
@@ -580,13 +580,13 @@ def _as_documents(
     """
     for record in records:
         if record.rejected:
-            report.warn(_CHOSEN_ONLY, record.origin)
+            report.note([_CHOSEN_ONLY], record.origin)
         if isinstance(record, Document):
             yield record
             continue
         if warn:
             what = 'a conversation among plain text is learnt whole (task = "chat" learns answers)'
-            report.warn(what, record.origin)
+            report.note([Change(what)], record.origin)
         if record.marked_turns:
             record = _without_marked_exchanges(record)
             report.note([_MARKED_EXCHANGES], record.origin)
@@ -602,7 +602,7 @@ def _as_documents(
             report_unusable(error, record, report)
             continue
         if not all(reasoning_of(message) in chat.text for message in chat.conversation.messages):
-            report.warn(NO_REASONING, record.origin)
+            report.note([NO_REASONING], record.origin)
         yield ChatText(chat.text, record.origin)
 
 

@@ -20,7 +20,16 @@ from p2pdiloco.data.chat.rendering import (
     UnusableChatError,
 )
 from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
-from p2pdiloco.data.records import ChatText, Conversation, DataReport, Document, Example, Record
+from p2pdiloco.data.records import (
+    Change,
+    ChatText,
+    Conversation,
+    DataReport,
+    Document,
+    Example,
+    Omission,
+    Record,
+)
 from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT, num_shared
 from p2pdiloco.data.tokenizing.caching_tokenizer import CachingTokenizer
 from p2pdiloco.data.tokenizing.examples import (
@@ -41,9 +50,9 @@ _NO_PAIR = (
 _OTHER_PROMPT = "chosen and rejected do not answer the same prompt"
 _EQUAL = "chosen and rejected are the same"
 _EMPTY = "the chosen answer is empty"
-_NO_SYSTEM = "a pair that is learnt without the chat template gets no system message"
-_COMPARED_WHOLE = "answers are compared whole, including the parts that are marked not to be learnt"
-_SEVERAL_TURNS = (
+_NO_SYSTEM = Omission("the system message, in pairs that are learnt without the chat template")
+_MARKED_PARTS = "a part of an answer is marked not to be learnt, but answers are compared whole"
+_SEVERAL_TURNS = Change(
     "chosen and rejected differ before their last answer, so the later messages of users and tools "
     "are compared too"
 )
@@ -70,7 +79,7 @@ class PairEncoder:
         self._tokenizer = tokenizer
         self._report = report
         self._pair_report = DataReport()
-        """The warnings about the current pair. Each is reported once, and only if the pair is
+        """The remarks on the current pair. Each is reported once, and only if the pair is
         kept."""
         self._template = (
             ChatTemplate(tokenizer, self._pair_report) if tokenizer.chat_template else None
@@ -93,22 +102,22 @@ class PairEncoder:
         for batch in in_batches(pieces, self.num_characters):
             pairs = list(self._written(batch))
             tokens = self._tokens([texts for _, texts, _ in pairs])
-            for (record, _, warnings), ids in zip(pairs, tokens, strict=True):
+            for (record, _, remarks), ids in zip(pairs, tokens, strict=True):
                 try:
                     example = self._example(record, *ids)
                 except UnusableChatError as error:
                     self._skip(record, error)
                     continue
-                self._report.note(warnings, record.origin)
+                self._report.note(remarks, record.origin)
                 yield with_group_keys(example, record)
 
     def _written(self, records: list[Record]) -> Iterator[tuple[Record, _PairTexts, list[str]]]:
-        """Yields each usable pair with its texts and its warnings, and reports the others."""
+        """Yields each usable pair with its texts and its remarks, and reports the others."""
         for record in records:
             self._report.num_characters += self.num_characters(record)
-            self._pair_report.warnings.clear()
+            self._pair_report.take_remarks()
             try:
-                yield record, self._texts(record), list(self._pair_report.warnings)
+                yield record, self._texts(record), self._pair_report.take_remarks()
             except UnusableChatError as error:
                 self._skip(record, error)
 
@@ -143,7 +152,7 @@ class PairEncoder:
         if self._special_ids.issuperset(chosen[:start]):
             raise UnusableChatError(NO_PROMPT)
         if is_long:
-            self._report.warn(f"truncated to {limit}", record.origin)
+            self._report.note([Omission(f"the ends of rows beyond {limit}")], record.origin)
             share_kept = sum(map(len, sides)) / (len(chosen) + len(rejected))
             num_lost = round(self.num_characters(record) * (1 - share_kept))
             self._report.num_characters_lost += num_lost
@@ -181,7 +190,7 @@ class PairEncoder:
         if is_unanswered and rejected.text.startswith(text):
             raise UnusableChatError(_EMPTY)
         if self._data.system:
-            self._pair_report.warn(_NO_SYSTEM, chosen.origin)
+            self._pair_report.note([_NO_SYSTEM], chosen.origin)
         if self._template and isinstance(chosen, ChatText):
             sides = [self._template.closed(side.text) for side in (chosen, rejected)]
             return _PairTexts(sides[0], sides[0], sides[1])
@@ -191,11 +200,11 @@ class PairEncoder:
         """Renders the prompt and both sides. The answers begin at message `first`."""
         if self._template is None:
             raise UnusableChatError("a conversation needs a template (see data.chat_template)")
-        if chosen.context_parts or rejected.context_parts:
-            self._pair_report.warn(_COMPARED_WHOLE, chosen.origin)
+        if any(index >= first for index in (*chosen.context_parts, *rejected.context_parts)):
+            raise UnusableChatError(_MARKED_PARTS)
         compared = [*chosen.messages[first:], *rejected.messages[first:]]
         if any(message["role"] != "assistant" for message in compared):
-            self._pair_report.warn(_SEVERAL_TURNS, chosen.origin)
+            self._pair_report.note([_SEVERAL_TURNS], chosen.origin)
         text, start = self._side(chosen, first)
         other, _ = self._side(rejected, first)
         return _PairTexts(text[:start], text, other)
@@ -214,7 +223,7 @@ class PairEncoder:
             sequence = ChatSequence(chat.text, self._template.answer_spans(chat))
         answers = chat.conversation.messages[first:]
         if any(reasoning_of(each) not in sequence.text for each in answers):
-            self._pair_report.warn(NO_REASONING, side.origin)
+            self._pair_report.note([NO_REASONING], side.origin)
         start, _ = next(iter(sequence.spans), (0, 0))  # A rejected answer may be empty.
         return sequence.text, start
 

@@ -19,7 +19,7 @@ from p2pdiloco.data.chat.rendering import (
 from p2pdiloco.data.chat.sequences import ChatSequencer
 from p2pdiloco.data.chat.splitting import ChatSplitter, PlannedPiece
 from p2pdiloco.data.classes import count_answer
-from p2pdiloco.data.records import ChatPiece, Conversation, DataReport, Example
+from p2pdiloco.data.records import ChatPiece, Conversation, DataReport, Example, Omission
 from p2pdiloco.data.tokenizing.caching_tokenizer import TokenizedText
 from p2pdiloco.data.tokenizing.examples import ChatEncoder, num_characters
 
@@ -97,8 +97,8 @@ class SplittingEncoder(ChatEncoder):
                 num_characters_lost += size
         if not pieces:
             raise next(iter(causes.values()), LeftOutChatError("no answer to learn"))
-        for cause in causes:
-            self._report.warn(f"a piece of a long chat is left out: {cause}", whole.origin)
+        lost = (Omission(f"pieces of long chats ({cause})") for cause in causes)
+        self._report.note(lost, whole.origin)
         self._report.num_characters_lost += num_characters_lost
         counts.num_pieces += len(pieces)
         counts.num_tokens += sum(len(piece.tokens) for piece in pieces)

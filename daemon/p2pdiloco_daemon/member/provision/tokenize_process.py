@@ -19,7 +19,7 @@ from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, examples_in
-from p2pdiloco.export.prompt_check import prompt_warnings
+from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
@@ -117,12 +117,9 @@ def _write_tokens(
     conventions = conventions_of(
         examples_in(files.data), tokenizer, preparation.defaults, report, has_rows=has_rows
     )
+    require_same_prompts(preparation, preparation.tokenizer)
     conventions.write(files, is_private=True)
-    doubts = chain(
-        judge.warnings(report, data, positions=None),
-        made.warnings(),
-        prompt_warnings(preparation, preparation.tokenizer),
-    )
+    doubts = chain(judge.warnings(report, data, positions=None), made.warnings())
     warnings = [f"warning: {each}" for each in doubts]
     preview = Preview.of(first, tokenizer.decode, TRAITS[kind])
     return [*warnings, *_preview_lines(preview, report), counts + held_out]

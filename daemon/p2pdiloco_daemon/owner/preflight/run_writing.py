@@ -23,7 +23,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.asking import tokenizer_as_trained
 from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, examples_in, texts_of
 from p2pdiloco.export.origin import keep_origin
-from p2pdiloco.export.prompt_check import prompt_warnings
+from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.export.same_tokens import difference, differences
 from p2pdiloco.models import presets
 from p2pdiloco.models.checkpoint import checkpoint_folder, weight_files
@@ -133,7 +133,7 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
 def _write_conventions(
     inputs: Inputs, examples: Sequence[Example], files: RunFiles, task: TaskName
 ) -> None:
-    """Records how the model is to be asked, and warns if that differs from the training."""
+    """Records how the model is to be asked, and refuses if that differs from the training."""
     draft = inputs.draft
     has_questions = bool(inputs.report.columns_with("input", "chat"))
     # `has_rows` says that the examples are conversations which were written as plain text.
@@ -144,7 +144,7 @@ def _write_conventions(
     conventions.write(files, is_private=draft.data.source == "own")
     run = draft.model_copy(update={"task": task})
     asking = tokenizer_as_trained(run, inputs.tokenizer, conventions)
-    inputs.warnings += prompt_warnings(inputs.data, asking)
+    require_same_prompts(inputs.data, asking)
 
 
 def _tokenizer_warnings(

@@ -229,7 +229,7 @@ def test_a_long_row_is_cut_without_an_end_token_or_skipped() -> None:
     tokenizer, chat = small_tokenizer(chatml()), Conversation(turns("Q", "B" * 200), "row 7")
     (targets,), tokens, report = learnt(tokenizer, chat, DataSpec())
     assert (set(targets), len(tokens)) == ({"B"}, 128)
-    assert report == "warning: truncated to data.sequence_length = 128 tokens: row 7"
+    assert report == "left out: the ends of rows beyond data.sequence_length = 128 tokens: row 7"
     with pytest.raises(UserError, match="longer than"):
         learnt(tokenizer, chat, DataSpec(long_rows="skip"))
 

@@ -25,7 +25,7 @@ from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.prompt_check import prompt_warnings
+from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.spec import DataSpec
 
 SYSTEM: Row = {"role": "system", "content": "Be brief."}
@@ -42,7 +42,6 @@ def test_the_common_families_are_asked_as_they_are_trained(name: str, tmp_path: 
     for kind in (each for each in KINDS if family.has_tools or "tools" not in each):
         trained = train(family.tokenizer(), [row_of(kind)], tmp_path)
         assert list(faults(trained, row_of(kind))) == [], kind
-        assert trained.warnings == [], kind
 
 
 @pytest.mark.slow
@@ -59,11 +58,10 @@ def test_a_published_template_asks_as_it_trains_or_is_refused(name: str, tmp_pat
         try:
             trained = train(tokenizer, [row_of(kind)], tmp_path)
         except UserError as error:
-            assert "the chat template" in str(error), kind
+            assert "the chat template" in str(error) and "another prompt" not in str(error), kind
             assert name not in USUAL or "tools" in kind
             continue
         assert list(faults(trained, row_of(kind))) == [], kind
-        assert trained.warnings == [], kind
 
 
 @pytest.mark.parametrize("kind", ["plain", "system", "tools"])
@@ -107,7 +105,6 @@ def test_a_run_learns_each_answer_behind_its_prompt_without_trees(
     for kind in (each for each in KINDS if family.has_tools or "tools" not in each):
         trained = train(family.tokenizer(), [row_of(kind)], tmp_path, prefix_trees=False)
         assert list(faults(trained, row_of(kind))) == [], kind
-        assert trained.warnings == [], kind
         assert not any(each.forks for each in trained.examples), kind
 
 
@@ -146,7 +143,7 @@ def test_a_truncated_chat_keeps_the_sequences_that_begin_in_time() -> None:
     sequences = [each for example in examples for each in example.sequences()]
     assert 2 <= len(sequences) <= 4
     assert max(len(each.tokens) for each in sequences) <= 200
-    assert list(report.warnings) == ["truncated to data.sequence_length = 200 tokens"]
+    assert list(report.left_out) == ["the ends of rows beyond data.sequence_length = 200 tokens"]
 
 
 def test_reasoning_that_is_marked_not_to_be_learnt_stays_context() -> None:
@@ -201,19 +198,23 @@ def test_a_model_that_never_reasons_is_evaluated_without_reasoning(tmp_path: Pat
     assert list(report.left_out) == [THINKING_IS_OFF]
 
 
-def test_the_lost_reasoning_of_a_greeting_is_warned_of(tmp_path: Path) -> None:
+def test_the_lost_reasoning_of_a_greeting_is_named(tmp_path: Path) -> None:
     row = {"messages": reasoning_chat(2, 10)["messages"][1:]}
-    assert list(train(LLAMA3_1.tokenizer(), [row], tmp_path).report.warnings) == [NO_REASONING]
+    assert list(train(LLAMA3_1.tokenizer(), [row], tmp_path).report.left_out) == [NO_REASONING]
 
 
-def test_a_mismatch_is_a_warning_that_shows_both_texts(tmp_path: Path) -> None:
+def test_a_mismatch_is_refused_with_both_texts(tmp_path: Path) -> None:
     # Test chats cannot show that this template treats a last question with "!" differently.
     template = chatml("{{ 'Urgent: ' if loop.last and '!' in m.content }}{{ m.content }}")
-    [warning] = train(
-        small_tokenizer(template), [{"messages": turns("Q!", "A")}], tmp_path
-    ).warnings
-    assert "the export has '<s><go>user\\nUrgent: Q!<end>" in warning
-    assert "the training has '<s><go>user\\nQ!<end>" in warning
+    with pytest.raises(UserError) as refusal:
+        train(small_tokenizer(template), [{"messages": turns("Q!", "A")}], tmp_path)
+    assert "the export has '<s><go>user\\nUrgent: Q!<end>" in str(refusal.value)
+    assert "the training has '<s><go>user\\nQ!<end>" in str(refusal.value)
+
+
+def test_rendered_rows_are_no_mismatch(tmp_path: Path) -> None:
+    row = {"prompt": "<s><go>user\nQ<end>\n<go>assistant\n", "completion": "A"}
+    assert train(small_tokenizer(chatml()), [row], tmp_path).examples
 
 
 def test_the_check_covers_preference_pairs(tmp_path: Path) -> None:
@@ -221,5 +222,6 @@ def test_the_check_covers_preference_pairs(tmp_path: Path) -> None:
     data = DataSpec(source="files", paths=("a.jsonl",))
     preparation = Preparation(data, "dpo", QWEN3_5.tokenizer(), tmp_path, DataReport())
     list(preparation.examples()[1])
-    assert list(prompt_warnings(preparation, preparation.tokenizer)) == []
-    assert len(list(prompt_warnings(preparation, small_tokenizer(chatml())))) == 1
+    require_same_prompts(preparation, preparation.tokenizer)
+    with pytest.raises(UserError, match="another prompt"):
+        require_same_prompts(preparation, small_tokenizer(chatml()))

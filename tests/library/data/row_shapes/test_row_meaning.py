@@ -337,7 +337,7 @@ def test_of_a_preference_pair_the_chosen_answer_is_learnt(row: dict[str, object]
         assert learnt.targets == ["good"]
         assert learnt.texts[0].count("Q") == 1 and "bad" not in learnt.texts[0]
         [remark] = learnt.remarks.splitlines()
-        assert remark.startswith("warning: of preference pairs")
+        assert remark.startswith("left out: the rejected answers")
 
 
 REASONED = [
@@ -365,7 +365,7 @@ def test_reasoning_that_a_template_has_no_place_for_is_learnt_in_its_think_block
 def test_the_text_task_names_reasoning_that_a_template_has_no_place_for() -> None:
     learnt = Learnt(*REASONED, template=thinking("nothing"), task="text")
     assert all(text.count("</think>") == 1 for text in learnt.texts)
-    assert "leaves out the reasoning" in learnt.remarks and "(9 in all)" in learnt.remarks
+    assert "left out: reasoning" in learnt.remarks and "(9 in all)" in learnt.remarks
 
 
 def test_a_think_block_stays_where_the_template_knows_none() -> None:

@@ -167,7 +167,7 @@ def test_a_system_message_that_is_left_out_is_named(tmp_path: Path) -> None:
     texts = {"chosen": "The sky is blue", "rejected": "The sky is red"}
     rendered = PAIR | {"prompt": ASKED}
     for row, remark in (
-        (texts, "gets no system message"),
+        (texts, "left out: the system message"),
         (rendered, "left out: a system"),
     ):
         sides, remarks = read(tmp_path / "a.jsonl", row, system="Rhyme.")
@@ -181,7 +181,7 @@ def test_a_system_message_that_is_left_out_is_named(tmp_path: Path) -> None:
         ([GOOD], turns("", "x", "y", "z")[1:], "differ before their last answer"),
     ],
 )
-def test_a_warning_covers_both_sides_and_counts_a_pair_once(
+def test_a_remark_covers_both_sides_and_counts_a_pair_once(
     tmp_path: Path, chosen: list[Any], rejected: list[Any], words: str
 ) -> None:
     row = {"chosen": [USER, *chosen], "rejected": [USER, *rejected]}
@@ -254,7 +254,7 @@ def test_a_row_without_a_preference_is_skipped_with_its_cause(
 def test_a_long_answer_is_cut_or_its_pair_skipped(tmp_path: Path) -> None:
     path, long = tmp_path / "a.jsonl", PAIR | {"rejected": "bad " * 99}
     sides, remarks = read(path, long)
-    assert sides[0] == SIDES[0] and "<end>" not in sides[1][1] and "truncated" in remarks
+    assert sides[0] == SIDES[0] and "<end>" not in sides[1][1] and "ends of rows" in remarks
     assert read(path, PAIR, long, long_rows="skip")[0] == SIDES
 
 
