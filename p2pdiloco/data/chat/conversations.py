@@ -17,7 +17,7 @@ from p2pdiloco.data.chat.turns import (
 )
 from p2pdiloco.data.column_names import CONTEXTS, SYSTEMS, TOOLS
 from p2pdiloco.data.limits import NothingToLearnError, RowError
-from p2pdiloco.data.records import Conversation
+from p2pdiloco.data.records import Conversation, Message
 
 _MESSAGES_AS_TEXT = re.compile(r"""\s*\[\s*\{\s*["'](role|from|content|parts)["']\s*:""")
 _ANSWER_AS_TEXT = re.compile(
@@ -39,11 +39,16 @@ def read_conversation(
     *,
     is_pair: bool,
 ) -> tuple[Conversation, list[str]]:
-    """Returns the conversation in the columns of `shape`, and the warnings about its messages.
+    """Returns the conversation in the columns of `shape`, and the remarks on its messages.
 
     In a preference pair only the last answer is learnt. The turns before it are the prompt that
     both sides share.
     """
+    is_one_exchange = len(cells) == len(shape) == 2 and not (system or is_pair)
+    if is_one_exchange and all(map(_is_plain_text, cells.values())):  # Most tables have only these.
+        question: Message = {"role": "user", "content": str(cells[shape[0]])}
+        answer: Message = {"role": "assistant", "content": str(cells[shape[1]])}
+        return Conversation([question, answer], origin), []
     turns, tools = _read(cells, shape, system, is_pair=is_pair)
     answers = _answers(turns, is_pair=is_pair)
     if not any(answers.values()):
@@ -57,7 +62,7 @@ def read_conversation(
         {index: turns[index].pieces for index in answers if turns[index].pieces},
         marked_turns=frozenset(i for i in answers if turns[i].pieces or not turns[i].is_learnt),
     )
-    return conversation, [warning for each in turns for warning in each.warnings]
+    return conversation, [remark for each in turns for remark in each.remarks]
 
 
 def read_question(
@@ -74,13 +79,13 @@ def read_question(
     if not turns:
         raise RowError(f"column {column} has no message before its answer")
     conversation = Conversation([each.message for each in turns], origin, read_tools(tools))
-    return conversation, [warning for each in turns for warning in each.warnings]
+    return conversation, [remark for each in turns for remark in each.remarks]
 
 
 def with_other_answer(
     chat: Conversation, value: JsonValue, column: str
 ) -> tuple[Conversation, list[str]] | None:
-    """Returns the chat with `value` in place of its last answer, and the warnings about `value`.
+    """Returns the chat with `value` in place of its last answer, and the remarks on `value`.
 
     Returns None if `value` has a user message, and is therefore a chat of its own.
     """
@@ -94,8 +99,8 @@ def with_other_answer(
     while messages and messages[-1]["role"] in replaced:
         messages.pop()
     messages += [each.message for each in answer]
-    warnings = [warning for each in answer for warning in each.warnings]
-    return Conversation(messages, chat.origin, chat.tools), warnings
+    remarks = [remark for each in answer for remark in each.remarks]
+    return Conversation(messages, chat.origin, chat.tools), remarks
 
 
 def holds_messages(value: JsonValue) -> bool:
@@ -104,6 +109,10 @@ def holds_messages(value: JsonValue) -> bool:
         return bool(_MESSAGES_AS_TEXT.match(value) and _ROLE_KEY.search(value))
     items = value if isinstance(value, list) else [value]
     return any(map(is_message, items))
+
+
+def _is_plain_text(value: JsonValue) -> bool:
+    return isinstance(value, str) and bool(value.strip()) and not holds_messages(value)
 
 
 def _read(
@@ -222,7 +231,7 @@ def _with_system(turns: list[Turn], value: JsonValue) -> list[Turn]:
     if not system:
         return turns
     if not turns or turns[0].role != "system":
-        return [replace(turn("system", system), warnings=tuple(content.warnings)), *turns]
+        return [replace(turn("system", system), remarks=tuple(content.remarks)), *turns]
     if turns[0].message["content"] != system:
         raise RowError("the system column differs from the conversation's system message")
     return turns

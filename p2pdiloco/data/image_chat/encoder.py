@@ -32,7 +32,7 @@ from p2pdiloco.spec import DataSpec
 class PictureReader(TaskReader):
     """Reads chats whose pictures are scaled for the model."""
 
-    saves_segments = False
+    has_only_tokens = False
     rows_surveyed = ROWS_SURVEYED
 
     def __init__(self, data: DataSpec, tokenizer: PreTrainedTokenizerBase) -> None:
@@ -54,7 +54,14 @@ class PictureReader(TaskReader):
     ) -> Iterator[tuple[int, Record]]:
         data = self._data
         return read_picture_sources(
-            sources, data, report, progress, start, side_max=self._side_max, question=data.question
+            sources,
+            data,
+            report,
+            progress,
+            start,
+            side_max=self._side_max,
+            question=data.question,
+            marks=self._marks,
         )
 
     def identity(self, record: Record) -> JsonValue:

@@ -130,23 +130,17 @@ def test_answers_without_their_questions_are_refused(
 
 
 @pytest.mark.parametrize(
-    ("row", "words"),
+    "row",
     [
-        (
-            {
-                "ticket": "So late.",
-                "chosen": "Dear Sir or Madam, yes",
-                "rejected": "Dear Sir or Madam, no",
-            },
-            "--prompt-column ticket",
-        ),
-        ({"chosen": "I will.", "rejected": "I won't."}, "a word or two"),
-        ({"system": "Rhyme.", "chosen": [GOOD], "rejected": [BAD]}, "a system message"),
+        {"chosen": "I will.", "rejected": "I won't."},
+        {"system": "Rhyme.", "chosen": [GOOD], "rejected": [BAD]},
     ],
 )
-def test_a_doubtful_prompt_gets_a_warning(tmp_path: Path, row: object, words: str) -> None:
+def test_a_short_start_is_the_prompt_unless_a_column_could_be(tmp_path: Path, row: Any) -> None:
     sides, remarks = read(tmp_path / "a.jsonl", row)
-    assert len(sides) == 2 and remarks.startswith("warning") and words in remarks
+    assert len(sides) == 2 and remarks == ""
+    with pytest.raises(UserError, match="--prompt-column ticket"):
+        read(tmp_path / "a.jsonl", row | {"ticket": "So late."})
 
 
 @pytest.mark.parametrize("start", ["The sky is", "今日の天気はとても"])
@@ -173,7 +167,7 @@ def test_a_system_message_that_is_left_out_is_named(tmp_path: Path) -> None:
     texts = {"chosen": "The sky is blue", "rejected": "The sky is red"}
     rendered = PAIR | {"prompt": ASKED}
     for row, remark in (
-        (texts, "gets no system message"),
+        (texts, "left out: the system message"),
         (rendered, "left out: a system"),
     ):
         sides, remarks = read(tmp_path / "a.jsonl", row, system="Rhyme.")
@@ -183,11 +177,11 @@ def test_a_system_message_that_is_left_out_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("chosen", "rejected", "words"),
     [
-        ([GOOD], [BAD | {"image": "a.png"}], "key image of a message"),
+        ([GOOD], [BAD | {"content": [{"type": "redacted_thinking"}, "bad"]}], "redacted"),
         ([GOOD], turns("", "x", "y", "z")[1:], "differ before their last answer"),
     ],
 )
-def test_a_warning_covers_both_sides_and_counts_a_pair_once(
+def test_a_remark_covers_both_sides_and_counts_a_pair_once(
     tmp_path: Path, chosen: list[Any], rejected: list[Any], words: str
 ) -> None:
     row = {"chosen": [USER, *chosen], "rejected": [USER, *rejected]}
@@ -260,7 +254,7 @@ def test_a_row_without_a_preference_is_skipped_with_its_cause(
 def test_a_long_answer_is_cut_or_its_pair_skipped(tmp_path: Path) -> None:
     path, long = tmp_path / "a.jsonl", PAIR | {"rejected": "bad " * 99}
     sides, remarks = read(path, long)
-    assert sides[0] == SIDES[0] and "<end>" not in sides[1][1] and "truncated" in remarks
+    assert sides[0] == SIDES[0] and "<end>" not in sides[1][1] and "ends of rows" in remarks
     assert read(path, PAIR, long, long_rows="skip")[0] == SIDES
 
 
