@@ -32,7 +32,7 @@ from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import request_headers
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
-from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, SCORES_SOCKET, SIBLING_SOCKET
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.training.learner.handshake import SOCKET_OWNER
 
@@ -222,7 +222,7 @@ class Daemon:
         # `train` uses default directories, which a running daemon may have taken over.
         defaults = (Path(folder) for folder, _, files in os.walk(self._home) if "lock" in files)
         for directory in (self.directory, *filterfalse(is_in_use, defaults)):
-            for key in (SOCKET_OWNER, SCORES_SOCKET, SIBLING_SOCKET, IDENTITY_FILE, PEER_KEY):
+            for key in (SOCKET_OWNER, IDENTITY_FILE, PEER_KEY):
                 remove_leftovers(directory / key)
 
 

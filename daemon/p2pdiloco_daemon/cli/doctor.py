@@ -21,8 +21,8 @@ from p2pdiloco_daemon.cli.options.network import add_tunnel_option
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.runs.node_client import read_status
 from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.member.claim import place_for_member
 from p2pdiloco_daemon.member.options import JoinOptions
-from p2pdiloco_daemon.member.place import place_for_member
 from p2pdiloco_daemon.network.ports import host_and_port, require_free
 from p2pdiloco_daemon.storage.directories import data_directory
 from p2pdiloco_daemon.storage.join_options import remembered_options

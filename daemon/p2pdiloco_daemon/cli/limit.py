@@ -1,7 +1,7 @@
 """`p2pdiloco limit`: sets and shows how much of the machine and its link the node may use."""
 
 import argparse
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -10,7 +10,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.amounts import bytes_text
-from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES, NAMES
+from p2pdiloco.limits.settings import NAMES
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
 from p2pdiloco_daemon.cli.runs.node_client import (
     Target,
@@ -21,9 +21,7 @@ from p2pdiloco_daemon.cli.runs.node_client import (
     send_request,
 )
 from p2pdiloco_daemon.status.control import Control
-from p2pdiloco_daemon.storage.directories import is_owners, limits_directory
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, NoRunError, Purpose, choose_run
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.sensors import is_on_battery
 
@@ -33,7 +31,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "limit",
         description="Changes the limits that are named, and shows all. They are in force within "
         "seconds and outlast a restart. A change of threads, memory or writes restarts the node. "
-        "With `train`, upload, traffic and writes cover its node and its bootstrap peer together. "
         "--dir may also name a bootstrap peer.",
     )
     add_target_options(parser)
@@ -43,27 +40,15 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 def run(arguments: argparse.Namespace) -> int:
     target = _find_limited(arguments.port, arguments.dir, arguments.wanted_run)
-    if isinstance(target, LocalPeer):
-        # Imported late, because asking a running node needs neither pydantic nor the storage.
-        from p2pdiloco_daemon.limits.bootstrap_limits import store_limits
-
-        control = store_limits(
-            limits_directory(target.directory, target.membership_id), arguments.limits
-        )
-        print(f"Limits of the bootstrap peer in {target}:")
-        print("\n".join(_rows(control, BOOTSTRAP_PEER_NAMES)))
-    else:
-        node, control = send_request(target, "limits", arguments.limits)
-        print(f"Limits of {node}{'' if node.page else ', which is not running'}:")
-        print("\n".join(_rows(control, NAMES)))
-        if is_owners(node.directory):
-            print("Upload, traffic and writes include those of the bootstrap peer.")
+    node, control = send_request(target, "limits", arguments.limits)
+    print(f"Limits of {node}{'' if node.page else ', which is not running'}:")
+    print("\n".join(_rows(control)))
     if control.pause:
         print(control.pause.sentence)
     return exit_code(control)
 
 
-def _rows(control: Control, names: Iterable[str]) -> Iterator[str]:
+def _rows(control: Control) -> Iterator[str]:
     """Yields a line for each limit, with its default if it is not set."""
     limits = control.limits
     period = limits.traffic.rpartition("/")[2] if limits.traffic else "day"
@@ -77,27 +62,21 @@ def _rows(control: Control, names: Iterable[str]) -> Iterator[str]:
     if limits.on_battery and is_on_battery() is None:
         notes["on_battery"] = " (this machine reports no battery)"
     texts = asdict(limits)
-    for name in names:
+    for name in NAMES:
         text = texts[name] or defaults.get(name, "none")
         yield f"  {name.replace('_', ' '):<12}{text}{notes.get(name, '')}"
 
 
-def _find_limited(
-    port: int | None, directory: Path | None, wanted_run: str | None
-) -> Target | LocalPeer:
-    """Returns the node that has the limits, or a bootstrap peer that shares them with no node."""
+def _find_limited(port: int | None, directory: Path | None, wanted_run: str | None) -> Target:
+    """Returns the run's node, or else its bootstrap peer."""
     try:
         return find_target(port, directory, wanted_run)
     except UserError as error:
-        peer = None
-        if directory:
-            peer = LocalPeer.read(directory)
-        elif wanted_run or isinstance(error, NoRunError):
-            peer = _lone_bootstrap_peer(wanted_run)
-        if peer is None or peer.is_node or not peer.membership_id:
+        may_be_lone = directory is None and (wanted_run or isinstance(error, NoRunError))
+        peer = _lone_bootstrap_peer(wanted_run) if may_be_lone else None
+        if peer is None:
             raise
-    shared = limits_directory(peer.directory, peer.membership_id)
-    return in_directory(shared) if (shared / JOIN_FILE).exists() else peer
+    return in_directory(peer.directory)
 
 
 def _lone_bootstrap_peer(wanted_run: str | None) -> LocalPeer | None:

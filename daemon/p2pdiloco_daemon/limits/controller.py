@@ -5,8 +5,9 @@ may pause the node or leave the run. The controller keeps these settings, a manu
 user's overrides in a `Record` on disk. Once a second it decides whether the node may run. It stops
 nothing itself, but sets `must_stop`, for which the node waits.
 
-A node that has stopped for a pause or a restart goes on in standby, without torch, and only serves
-the page. It may also wait there while the disk is full, memory is short, or its port is in use.
+A member that has stopped for a pause or a restart goes on in standby, without torch, and only
+serves the page. The owner's node stops only its learner, and then calls `end`. Either may also have
+to wait while the disk is full, memory is short, or its port is in use.
 
 The wall clock is read again at every poll, so a suspend or a change of the time or time zone needs
 no special handling.
@@ -16,8 +17,8 @@ import asyncio
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
+from contextlib import asynccontextmanager
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -26,10 +27,8 @@ from p2pdiloco.limits.decision import Power, Situation, decide, lapsed, traffic_
 from p2pdiloco.limits.settings import Limits, Machine, spare_threads
 from p2pdiloco.limits.traffic import with_traffic
 from p2pdiloco_daemon.limits.files import (
-    BOOTSTRAP_TRAFFIC_FILE,
     ControlState,
     Record,
-    load_usage,
     save_record,
     save_usage,
 )
@@ -39,8 +38,6 @@ from p2pdiloco_daemon.status.control import Control, Pause
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.view import Status
-from p2pdiloco_daemon.storage.directories import is_owners
-from p2pdiloco_daemon.storage.write_budget import own_budget
 from p2pdiloco_daemon.system import sensors
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
@@ -100,8 +97,6 @@ class Controller:
         """The number of processes that compute, and so share the spare cores."""
         self.on_resume: Callable[[], None] = lambda: None
         """Called when the user asks to resume a node that is not paused."""
-        self.is_shared = is_owners(directory)
-        """Whether upload, traffic and writes are limited together with the bootstrap peer's."""
         self._directory = directory
         self._machine = machine
         self._spare_threads = 1 if has_attached_script else spare_threads(machine.num_cores)
@@ -146,9 +141,10 @@ class Controller:
         return self.limits.upload_bytes_per_s
 
     @property
-    def write_bytes_per_day(self) -> int:
-        """This node's part of the write budget."""
-        return own_budget(self.limits.write_bytes_per_day, self.is_shared)
+    def traffic_pause(self) -> Pause | None:
+        """The pause for a traffic limit that is used up, even if another pause is shown."""
+        pause = traffic_pause(self.limits, self._situation())
+        return Pause(**asdict(pause)) if pause else None
 
     def shown(self, status: Status, is_unconfirmed: bool = False) -> Status:
         """Returns the status with the limits added. A pause or a restart replaces its diagnosis.
@@ -168,6 +164,16 @@ class Controller:
     def begin(self) -> None:
         """Marks the start, before torch is imported. From now on, `must_stop` may become true."""
         self._begun_with = _start_settings(self.limits)
+
+    async def end(self) -> None:
+        """Marks that what `begin` has started is gone, while this process lives on."""
+        async with self._changed:
+            self._begun_with = None
+            self.must_stop = False
+            self._estimated_bytes = None
+            self._num_overruns = 0
+            self._waits_for_obstacles = True
+            await self._settle()
 
     def follow(self, link: Link) -> None:
         """Limits the link and counts its traffic from now on."""
@@ -272,14 +278,12 @@ class Controller:
     async def _settle(self) -> None:
         """Saves changes, updates the status, and stops the node if needed. Hold `_changed` to call
         it."""
-        if self.is_shared:
-            await self._read_bootstrap_usage()
         self._count_traffic()
         record = self.state.record
         situation = self._situation()
         # A timed pause or an override that has run out is dropped.
         self._keep(replace(record, standing=lapsed(record.standing, situation)))
-        await self._save(usage_save_period_s(self.limits, situation))
+        await self._save(LIMITED_SAVE_S if self.limits.traffic else UNLIMITED_SAVE_S)
         self._obstacle = await self._find_obstacle(situation)
         self.status = self._status(situation)  # a pause may have run out during the save
         if self._needs_restart(self.limits):
@@ -321,7 +325,7 @@ class Controller:
 
     def _situation(self) -> Situation:
         is_on_battery = bool(self.state.is_on_battery)
-        return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.state.total_usage)
+        return Situation(now=time.time(), is_on_battery=is_on_battery, usage=self.state.usage)
 
     def _status(self, situation: Situation | None = None) -> Control:
         control = control_of(self.state.record, situation or self._situation(), self.threads)
@@ -351,11 +355,6 @@ class Controller:
             self._counted_bytes += more
             self.state.usage = dict(with_traffic(self.state.usage, self._situation().today, more))
             self.state.is_usage_saved = False
-
-    async def _read_bootstrap_usage(self) -> None:
-        with suppress(UserError):  # The last count stands until the peer replaces a damaged file.
-            path = self._directory / BOOTSTRAP_TRAFFIC_FILE
-            self.state.bootstrap_usage = await asyncio.to_thread(load_usage, path)
 
     def _read_power(self) -> bool | None:
         """Returns whether the machine is on battery, or None if the node may run on battery."""
@@ -412,21 +411,9 @@ class Controller:
             return
         what = "The traffic count" if self.state.is_record_saved else "The last change"
         problem = f"{what} is in force, but would be lost if the node ended now. {error}"
-        if self.is_shared:
-            problem += " The bootstrap peer learns of it only once it is saved."
         if problem != self._problem:
             logger.warning("%s", problem)
         self._problem = problem
-
-
-def usage_save_period_s(limits: Limits, situation: Situation) -> float:
-    """Returns the interval between saves of a traffic count.
-
-    A count that uses up the limit is saved at once, so that a peer which shares it stops too.
-    """
-    if traffic_pause(limits, situation):
-        return 0.0
-    return LIMITED_SAVE_S if limits.traffic else UNLIMITED_SAVE_S
 
 
 def _start_settings(limits: Limits) -> tuple[int | None, ...]:

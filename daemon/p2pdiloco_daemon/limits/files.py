@@ -1,11 +1,9 @@
 """Reads and writes the files of pause and limits. All calls block.
 
-In a node's directory, only the holder of the lock writes them. The exception is the last, which a
-bootstrap peer keeps beside its limits; see `bootstrap_limits.py`.
+Only the holder of the directory's lock writes them.
 
-DIR/node-control.json        the limits, the pause, the node's name, and whether it has left
-DIR/node-traffic.json        the bytes sent and received on each of the last days
-DIR/bootstrap-traffic.json   the bytes of the bootstrap peer, also by day
+DIR/node-control.json   the limits, the pause, the node's name, and whether it has left
+DIR/node-traffic.json   the bytes sent and received on each of the last days
 """
 
 import json
@@ -28,7 +26,7 @@ from pydantic import (
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.decision import PauseState
 from p2pdiloco.limits.settings import NAMES, Limits
-from p2pdiloco.limits.traffic import Usage, combined
+from p2pdiloco.limits.traffic import Usage
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco_daemon.limits.obstacles import FailedStart
 from p2pdiloco_daemon.storage.files import write_whole
@@ -36,7 +34,6 @@ from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 
 CONTROL_FILE = "node-control.json"
 TRAFFIC_FILE = "node-traffic.json"
-BOOTSTRAP_TRAFFIC_FILE = "bootstrap-traffic.json"
 
 _INSTANT_MAX = 1e11
 """The year 5138; `datetime` ends in 9999."""
@@ -105,32 +102,19 @@ class ControlState:
     failed_start: FailedStart | None = None
     is_told_of_sleep: bool = False
     """Whether the node has said that it cannot keep this machine awake."""
-    bootstrap_usage: dict[date, int] = field(default_factory=dict)
-    """The traffic of the bootstrap peer that has these limits too, if there is one."""
-
-    @property
-    def total_usage(self) -> Usage:
-        """All traffic that counts towards the limit."""
-        return combined(self.usage, self.bootstrap_usage)
 
 
 def load_kept(directory: Path) -> ControlState:
     """Loads the saved record and traffic count. Raises UserError if damage affects a limit."""
     record = load_record(directory)
-
-    def usage_in(name: str) -> dict[date, int]:
-        try:
-            return load_usage(directory / name)
-        except UserError as error:
-            if record.limits.traffic:
-                raise
-            # The advice after the message's last semicolon is cut off, as the user need not act.
-            logger.warning("the traffic is counted from zero: %s", str(error).rpartition(";")[0])
-            return {}
-
-    return ControlState(
-        record, usage_in(TRAFFIC_FILE), bootstrap_usage=usage_in(BOOTSTRAP_TRAFFIC_FILE)
-    )
+    try:
+        return ControlState(record, load_usage(directory / TRAFFIC_FILE))
+    except UserError as error:
+        if record.limits.traffic:
+            raise
+        # The advice after the message's last semicolon is cut off, as the user need not act.
+        logger.warning("the traffic is counted from zero: %s", str(error).rpartition(";")[0])
+        return ControlState(record)
 
 
 def load_usage(path: Path) -> dict[date, int]:
@@ -158,10 +142,10 @@ def save_record(directory: Path, record: Record) -> None:
     write_whole(directory / CONTROL_FILE, _RECORD.dump_json(record, indent=1), ())
 
 
-def save_usage(directory: Path, usage: Usage, name: str = TRAFFIC_FILE) -> None:
+def save_usage(directory: Path, usage: Usage) -> None:
     """Writes the traffic count. Raises StoreError if that fails."""
     days = {day.isoformat(): num_bytes for day, num_bytes in usage.items()}
-    write_whole(directory / name, json.dumps(days, indent=1).encode(), ())
+    write_whole(directory / TRAFFIC_FILE, json.dumps(days, indent=1).encode(), ())
 
 
 def _load(path: Path, adapter: TypeAdapter[T], advice: str) -> T | None:

@@ -44,23 +44,27 @@ def after_request(
     return record.left()
 
 
+def record_at_start(record: Record, limits: Mapping[str, str], machine: Machine) -> Record:
+    """Returns the record with the limits of the command that starts the node. Raises UserError.
+
+    The record forgets that the node had left or finished, and how much memory it was found to need.
+    """
+    record = after_request(record, "limits", limits, Situation(now=time.time()), machine)
+    return replace(record, standing=replace(record.standing, needed_bytes=0), ended=None)
+
+
 def store_request(directory: Path, action: str, fields: Mapping[str, object]) -> Control:
     """Applies a request to a stopped node. Raises DirectoryInUseError if the node is running."""
     with lock_directory(directory):
-        return apply_to_files(directory, action, fields)
-
-
-def apply_to_files(directory: Path, action: str, fields: Mapping[str, object]) -> Control:
-    """Applies a request to a stored record that no running peer writes."""
-    state = load_kept(directory)
-    machine = this_machine()
-    now = Situation(now=time.time(), is_on_battery=bool(is_on_battery()), usage=state.total_usage)
-    record = replace(state.record, standing=lapsed(state.record.standing, now))
-    record = after_request(record, action, fields, now, machine)
-    if record != state.record:
-        save_record(directory, record)
-    threads = record.limits.threads or spare_threads(machine.num_cores)
-    return control_of(replace(record, ended=None), now, threads)  # as at its next start
+        state = load_kept(directory)
+        machine = this_machine()
+        now = Situation(now=time.time(), is_on_battery=bool(is_on_battery()), usage=state.usage)
+        record = replace(state.record, standing=lapsed(state.record.standing, now))
+        record = after_request(record, action, fields, now, machine)
+        if record != state.record:
+            save_record(directory, record)
+        threads = record.limits.threads or spare_threads(machine.num_cores)
+        return control_of(replace(record, ended=None), now, threads)  # as at its next start
 
 
 def control_of(record: Record, situation: Situation, threads: int) -> Control:

@@ -19,15 +19,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from p2pdiloco.errors import DirectoryInUseError, P2PDilocoError, UserError
-from p2pdiloco.limits.decision import Situation
+from p2pdiloco.errors import DirectoryInUseError, P2PDilocoError, PeerError, UserError
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.protocol.names import checked_name
+from p2pdiloco_bootstrap.membership.certificate import unpack_certificate
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, why_ended
-from p2pdiloco_daemon.limits.requests import after_request
+from p2pdiloco_daemon.limits.requests import record_at_start
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import discard_key, require_new_key_admitted
@@ -39,15 +39,18 @@ from p2pdiloco_daemon.member.option_checks import (
     require_valid_pacing_target,
 )
 from p2pdiloco_daemon.member.options import JoinOptions
-from p2pdiloco_daemon.member.place import place_for_member
 from p2pdiloco_daemon.network.ports import announced_addresses, collides_with_loopback, require_free
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.admission import open_gate
-from p2pdiloco_daemon.storage.directories import is_owners, remember_last_node
+from p2pdiloco_daemon.storage.directories import (
+    node_directories,
+    remember_last_node,
+    used_node_directories,
+)
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
-from p2pdiloco_daemon.storage.lock_probe import is_in_use, is_undelivered
+from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
     JOIN_FILE,
@@ -114,7 +117,7 @@ def claim_node(
     `on_takeover` is called if the claim stops a process that serves the final model.
     """
     require_valid_variable()  # This checks the environment variable P2PDILOCO_RELAYS.
-    is_default_dir = _is_default_directory(command_line)
+    is_default_dir = command_line.dir is None
     options = replace(command_line, dir=_directory(command_line))
     # A supervisor that names the directory (the service, a script or the demo) gives all options
     # each time, so none are recalled.
@@ -137,11 +140,6 @@ def claim_node(
         if command_line.invite is None or _directory(command_line) == options.directory:
             raise
     return claim_node(command_line, machine, on_takeover)
-
-
-def _is_default_directory(options: JoinOptions) -> bool:
-    """Returns whether the directory is our choice, as that of `train`'s node is too."""
-    return options.dir is None or (bool(options.invite) and is_owners(options.dir))
 
 
 def _checked(options: JoinOptions) -> JoinOptions:
@@ -183,6 +181,26 @@ def _directory(options: JoinOptions) -> Path:
     if not os.path.exists(directory / JOIN_FILE):
         parsed.require_unexpired(time.time())
     return directory
+
+
+def place_for_member(invite: Invite) -> Path:
+    """Returns the directory in which `join INVITE` runs its node.
+
+    The first choice is the node that already has this invite. A new invite usually replaces an
+    earlier one, so the next choice is a stopped or finished node, and the last is a new directory.
+    """
+    for path in used_node_directories(invite.membership_id):
+        if _invite_in(path) == invite.grant.invite:
+            return path
+    candidates = node_directories(invite.membership_id)
+    return next(path for path in candidates if is_undelivered(path) or not is_in_use(path))
+
+
+def _invite_in(directory: Path) -> str | None:
+    """Returns the key of the invite with which the directory's node has joined, or None."""
+    with suppress(OSError, PeerError):  # Opening the directory reports or repairs any damage.
+        return unpack_certificate((directory / CERTIFICATE_FILE).read_bytes()).invite
+    return None
 
 
 def _claim_directory(
@@ -312,14 +330,8 @@ def _page_socket(options: JoinOptions) -> socket.socket:
 
 
 def _record_at_join(record: Record, options: JoinOptions, machine: Machine) -> Record:
-    """Returns the node's saved settings with the limits and the name that the options give.
-
-    The record forgets that the node had left or finished, and how much memory it was found to need.
-    """
-    situation = Situation(now=time.time())
-    record = after_request(record, "limits", options.limits, situation, machine)
+    """Returns the node's saved settings with the limits and the name that the options give."""
     name = record.name if options.name is None else options.name
     if name is None and options.invite:
         name = read_invite(options.invite).invitee
-    pause_state = replace(record.standing, needed_bytes=0)
-    return replace(record, standing=pause_state, name=name, ended=None)
+    return replace(record_at_start(record, options.limits, machine), name=name)

@@ -5,7 +5,7 @@ These parts are the node's key, its status page and its network.
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -22,9 +22,9 @@ from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
 from p2pdiloco_daemon.member.next_run import take_spec
 from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.parts import LocalRequests, NodeParts, limited_network
 from p2pdiloco_daemon.network.client import Exchange
-from p2pdiloco_daemon.network.network import running_network
-from p2pdiloco_daemon.status.app import build_app, serving_page
+from p2pdiloco_daemon.status.app import serving_page
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.view import Status
@@ -32,17 +32,11 @@ from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.order_file import add_saved_orders, load_revocations
 from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.training.assembly import PeerContext
-from p2pdiloco_daemon.training.learner.supervision.lending import Lender, lending
 from p2pdiloco_daemon.training.learner.supervision.listener import (
     ScriptListener,
     listening_for_scripts,
 )
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
-from p2pdiloco_daemon.training.rl.openai.routes import Completions
-from p2pdiloco_daemon.training.shell.periodic import SettleRequest
-from p2pdiloco_daemon.training.shell.pressure import ServedLog
-from p2pdiloco_daemon.training.sibling import SiblingLink
 
 _DROPS_MERGES = (
     "The disk is full, so the node drops any merges that it could not save, and an export from "
@@ -52,20 +46,13 @@ _DROPS_MERGES = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeContext(PeerContext):
+class NodeContext(NodeParts):
     """The parts of a node that exist before it knows its run."""
 
     options: NodeOptions
-    control: Controller
     specs: SpecSource
-    settle: SettleRequest
-    served: ServedLog
-    completions: Completions
     scripts: ScriptListener | None
     """Accepts a user's script. It is None if this node starts a learner of its own."""
-    lender: Lender | None
-    """Lets the bootstrap peer on this machine evaluate in this node's learner. It is None if a
-    script attaches."""
     stop: asyncio.Event
     """Set when the node is to save and say goodbye, for whatever reason."""
 
@@ -82,10 +69,6 @@ async def node_context(
     async with AsyncExitStack() as stack:
         stop = await stack.enter_async_context(_stopping(control, signalled))
         node_dir = open_directory(options.directory, None)
-        # This comes early, so that an evaluation by the bootstrap peer frees its memory before this
-        # node measures how much is free.
-        opening = nullcontext() if options.compute.attach else lending(node_dir.directory)
-        lender = await stack.enter_async_context(opening)
         node_dir = replace(node_dir, bootstraps=(*node_dir.bootstraps, *options.flags.via))
         identity = Identity.load_or_create(node_dir.identity_path)
         orders = load_revocations(node_dir.directory, node_dir.membership_id, node_dir.owner)
@@ -97,20 +80,11 @@ async def node_context(
         name = control.state.record.name
         status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
         traffic = status.traffic
-        sibling = SiblingLink(
-            node_dir.directory, identity.peer_id, traffic.throttle, control.is_shared
-        )
-        await stack.enter_async_context(sibling.listening())
-        settle = SettleRequest()
-        served = ServedLog()
-        completions = Completions(expects_worker=options.compute.rollouts)
-        page = build_app(
+        requests = LocalRequests(expects_worker=options.compute.rollouts)
+        page = requests.page(
             lambda: control.shown(status.build()),
             inherited.page.token,
-            settle=settle,
-            take_served=served.take,
-            complete=completions.handle,
-            act=partial(act_and_warn, control, status.build),
+            partial(act_and_warn, control, status.build),
             goes_on=lambda: control.comes_back and not signalled.is_set(),
         )
         status.page_url = await stack.enter_async_context(serving_page(page, inherited.listener))
@@ -118,18 +92,10 @@ async def node_context(
         scripts = ScriptListener(status.summary, url) if options.compute.attach else None
         if scripts:
             await stack.enter_async_context(listening_for_scripts(node_dir.directory, scripts))
-        network = await stack.enter_async_context(
-            running_network(
-                partial(_host_options, options, node_dir, gate, traffic),
-                on_end=stop.set,
-                traffic=traffic,
-                upload_cap=control.upload_bytes_per_s,
-                is_traffic_limited=control.limits.traffic is not None,
-            )
-        )
-        status.network = network
-        control.follow(network)
-        network.new_key_advice = await asyncio.to_thread(new_key_advice, node_dir.directory)
+        host_options = partial(_host_options, options, node_dir, gate, traffic)
+        opening = limited_network(host_options, control, status, on_end=stop.set)
+        network = await stack.enter_async_context(opening)
+        network.new_key_advice = new_key_advice(node_dir.directory)
         exchange = Exchange(network.session, traffic)
         specs = SpecSource(node_dir, gate, network, exchange)
         await stack.enter_async_context(specs.watching(stop.set))
@@ -145,11 +111,8 @@ async def node_context(
             specs=specs,
             traffic=traffic,
             status=status,
-            settle=settle,
-            served=served,
-            completions=completions,
+            requests=requests,
             scripts=scripts,
-            lender=lender,
             stop=stop,
         )
 

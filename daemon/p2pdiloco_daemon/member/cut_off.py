@@ -13,7 +13,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.presence.common_start import name_list
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_bootstrap.libp2p.interfaces import local_interfaces
-from p2pdiloco_daemon.member.context import NodeContext
+from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training.isolation import Isolation, Phase
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
@@ -31,13 +31,27 @@ logger = logging.getLogger(__name__)
 
 
 async def pause_while_cut_off(
-    context: NodeContext, shell: NodeShell, learner: Learner, report: LearnerReport
+    context: NodeParts, shell: NodeShell, learner: Learner, report: LearnerReport
 ) -> None:
     """Checks once a second whether the node is cut off, and pauses or resumes its learner."""
     saved = await shell.storage.disk.run(_load_partners, shell.storage)
     isolation = Isolation(saved)
     context.status.isolation = isolation
     context.control.on_resume = isolation.train_alone
+    try:
+        await _follow(isolation, saved, context, shell, learner, report)
+    finally:  # The owner's node outlives its learner.
+        context.status.isolation = Isolation()
+
+
+async def _follow(
+    isolation: Isolation,
+    saved: list[PeerId],
+    context: NodeParts,
+    shell: NodeShell,
+    learner: Learner,
+    report: LearnerReport,
+) -> None:
     phase = isolation.phase
     while True:
         await asyncio.sleep(POLL_S)
@@ -56,7 +70,7 @@ async def pause_while_cut_off(
         if phase is Phase.WAITING:
             learner.pause()
             report.paused = True
-        elif before is Phase.WAITING and not context.settle.asked.is_set():
+        elif before is Phase.WAITING and not context.requests.settle.asked.is_set():
             report.paused = False
             report.stepped_at = None  # Otherwise the learner would seem stuck.
             # If the core pauses it, the core resumes it.
@@ -79,10 +93,7 @@ def has_lost_the_swarm(node: Node, isolation: Isolation, has_bootstrap_peer: boo
 
 
 def _warn_owner(node: Node, isolation: Isolation) -> None:
-    """Warns that the owner's machine is cut off.
-
-    It is a warning because `train` shows only the warnings of its node.
-    """
+    """Warns that the owner's machine is cut off."""
     stops_in_s = isolation.stops_in_s
     logger.warning(
         "%s cannot be reached, and may have continued without this machine. %s until one answers; "
@@ -92,7 +103,7 @@ def _warn_owner(node: Node, isolation: Isolation) -> None:
     )
 
 
-def _update_isolation(isolation: Isolation, context: NodeContext, shell: NodeShell) -> None:
+def _update_isolation(isolation: Isolation, context: NodeParts, shell: NodeShell) -> None:
     """Tells `isolation` whether the swarm is in reach, and which members are present or have
     left."""
     read = shell.node.read

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import partial
 
@@ -20,10 +19,9 @@ from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
+from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
 from p2pdiloco_daemon.training.shell.finish import deliver
-from p2pdiloco_daemon.training.shell.periodic import discover
 
 SERVING = (
     "this node has finished, but the run's owner was not seen with its model; it stays, without "
@@ -58,10 +56,9 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
     signed = await find_spec(context)
     cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, False)
     async with AsyncExitStack() as stack:
-        worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
         directory = context.node_dir.directory
-        writes = context.control.write_bytes_per_day
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
+        writes = context.control.limits.write_bytes_per_day
+        storage = stack.enter_context(open_storage(signed.spec, directory, cache, writes))
         opening = open_node(context, signed, storage, context.options.flags.credit)
         node = await stack.enter_async_context(opening)
         work = partial(_on_the_network, context, signed, node)
@@ -69,32 +66,31 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
         result = await stored_result(directory)
         if result and not context.options.flags.hide_result:
             await stack.enter_async_context(reporting_result(context, result))
-        node.start()
-        for name, background in node.background_tasks().items():
-            node.shell.start(background, name)
         rows = await asyncio.to_thread(OwnersRows.held_in, directory, signed.spec)
         if rows:
+            stack.push_async_callback(_delete_if_over, rows, node)
+        await stack.enter_async_context(node.running())
+        if rows:
             node.shell.start(_hold_rows(rows, node), "holding rows")
-        try:
-            node.shell.tell(
-                SERVING.format(f"until {deadline_words(until)}" if until else "you press Ctrl-C"),
-                is_essential=True,
-            )
-            await first_of(deliver(node.shell), lease_ended(directory, until))
-            if not node.shell.node.read.progress().is_ending:
-                logger.info("the run resumes, so this node starts anew to train", extra=ESSENTIAL)
-                run_resumed.set()
-        finally:
-            await node.shell.leave(GOODBYE_S)
-            node.shell.save()
-            if rows and is_over(node.shell):
-                await asyncio.to_thread(rows.delete)
+        node.shell.tell(
+            SERVING.format(f"until {deadline_words(until)}" if until else "you press Ctrl-C"),
+            is_essential=True,
+        )
+        await first_of(deliver(node.shell), lease_ended(directory, until))
+        if not node.shell.node.read.progress().is_ending:
+            logger.info("the run resumes, so this node starts anew to train", extra=ESSENTIAL)
+            run_resumed.set()
     context.stop.set()
 
 
 async def _hold_rows(rows: OwnersRows, node: OpenNode) -> None:
     await rows.until_unneeded(node.shell)
     await rows.delete_until_resumed(node.shell)
+
+
+async def _delete_if_over(rows: OwnersRows, node: OpenNode) -> None:
+    if is_over(node.shell):
+        await asyncio.to_thread(rows.delete)
 
 
 async def _on_the_network(
@@ -105,4 +101,4 @@ async def _on_the_network(
     async with host.serving(
         node.application(NodeContent(signed.pack(), shell.node, shell.storage))
     ):
-        await discover(host, signed.membership_id, shell, shell.storage, node.rediscover)
+        await node.discover(host)

@@ -11,7 +11,6 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.storage.directories import is_owners
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
@@ -22,9 +21,7 @@ the machine that keeps the old key."""
 
 
 def new_key_advice(directory: Path) -> str:
-    """Returns the advice for a node that has stopped because a copy uses its key. This blocks."""
-    if is_owners(directory):
-        return "Run `train` on one machine only, and `p2pdiloco join INVITE` on the other"
+    """Returns the advice for a node that has stopped because a copy uses its key."""
     options = f"--new-key --dir {shlex.quote(str(directory.absolute()))}"
     return f"To train on both, run this with your invite: p2pdiloco join INVITE {options}"
 

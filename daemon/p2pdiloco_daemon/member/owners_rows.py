@@ -18,9 +18,7 @@ from typing import TYPE_CHECKING
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, row_files
-from p2pdiloco_daemon.storage.directories import is_owners, node_directory, owners_node
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
-from p2pdiloco_daemon.storage.local_runs import Need, run_of
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
@@ -39,11 +37,9 @@ class OwnersRows:
 
     @classmethod
     def held_in(cls, directory: Path, spec: RunSpec) -> "OwnersRows | None":
-        """Returns None if the run carries no rows, or if the node is the owner's own."""
+        """Returns None if the run carries no rows."""
         rows = tuple(row_files(spec))
-        if not rows or _is_owners_node(directory):
-            return None
-        return cls(RunFiles.in_directory(directory), rows)
+        return cls(RunFiles.in_directory(directory), rows) if rows else None
 
     async def until_unneeded(self, shell: "NodeShell") -> None:
         """Returns once the node has finished a run that is over, or at once without the rows."""
@@ -95,14 +91,3 @@ def complete_deletion(directory: Path) -> None:
         rows = OwnersRows.held_in(directory, signed.spec) if signed else None
         if rows:
             rows.delete()
-
-
-def _is_owners_node(directory: Path) -> bool:
-    """Returns whether this is the node of `train`, or the one in which `bootstrap` evaluates."""
-    if is_owners(directory):
-        return True
-    run = run_of(directory)
-    if not run.peer(Need.BOOTSTRAP_PEER):
-        return False
-    own_node = owners_node(run.membership_id) or node_directory(run.membership_id)
-    return own_node.resolve() == directory.resolve()

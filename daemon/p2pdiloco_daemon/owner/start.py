@@ -18,11 +18,12 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
+from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.limits.requests import record_at_start
 from p2pdiloco_daemon.network.ports import PORT_MAX, announced_addresses, require_free
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
-    OWNER_INVITE,
+    OWNER_NAME,
     OwnerFiles,
     lock_after_commands,
 )
@@ -52,8 +53,6 @@ from p2pdiloco_daemon.owner.run_file import (
 )
 from p2pdiloco_daemon.owner.tries import directory_for, note_given_keys
 from p2pdiloco_daemon.storage.directories import (
-    node_directory,
-    owners_node,
     remember_bootstrap_peer,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
@@ -64,6 +63,7 @@ from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import open_log_file
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, forkserver_on_demand
+from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say, styled, warn, warning_line
 from p2pdiloco_daemon.upgrade.successor import continue_run
 
@@ -94,7 +94,6 @@ def run_bootstrap(path: Path, draft: RunSpec, options: BootstrapOptions) -> None
     continue_run(path, draft, file.owner, options.directory, options.continue_from)
     options = settled(options)
     with opened_run(file, options) as peer:
-        prepare_limits(peer.directory, peer.signed.membership_id, options.limits)
         serve(peer)
 
 
@@ -189,7 +188,7 @@ def opened_run(
 def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None) -> None:
     """Runs the bootstrap peer until it is stopped, or until `companion` returns.
 
-    `train` passes a companion that trains on this machine and exports the model.
+    `train` passes a companion that exports the model.
     """
     from p2pdiloco_daemon.owner.bootstrap_peer.app import run_bootstrap_peer
 
@@ -312,9 +311,10 @@ def _prepare_peer(
     """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
     directory = options.directory
     files = served_files(signed.spec, directory)
-    own_node = None
-    with suppress(UserError):  # The error means that the user has no home directory.
-        own_node = owners_node(signed.membership_id) or node_directory(signed.membership_id)
+    limits = load_kept(directory)
+    record = record_at_start(limits.record, options.limits, this_machine())
+    limits.is_record_saved = record == limits.record
+    limits.record = record
     # Imported late, because hivemind takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 
@@ -328,7 +328,7 @@ def _prepare_peer(
         relays=_tickets(options.relay),
         meeting=_settle_relays(options, OwnerFiles(directory, signed)),
         status_ports=(PAGE_PORT, 0) if options.status_port is None else (options.status_port,),
-        node_directory=own_node,
+        limits=limits,
         outlasts=options.outlast and options.supervisor_fd is not None,
     )
 
@@ -341,7 +341,7 @@ def _free_port(host: str, port: int, directory: Path) -> int:
     """
     known = read_members(directory)
     members = known.members if known else ()
-    have_others_joined = any(m.is_member and m.invite_name != OWNER_INVITE for m in members)
+    have_others_joined = any(m.is_member and m.invite_name != OWNER_NAME for m in members)
     if not have_others_joined:
         for other in range(port, min(port + PORTS_TRIED, PORT_MAX + 1)):
             with suppress(OSError):

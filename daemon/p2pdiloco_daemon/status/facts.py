@@ -56,8 +56,6 @@ class Facts:
     """The sentence on what the node does among others, from its strategy or the bootstrap peer."""
     activity_alone: str = ""
     """The strategy's phrase on how the node trains while it is alone."""
-    trains_beside: bool = False
-    """Whether this is the bootstrap peer of `train`, and that command's node is training."""
     is_faulty: bool = False
     why_work_is_refused: str = ""
     going_back_to: int | None = None

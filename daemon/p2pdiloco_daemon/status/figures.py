@@ -56,8 +56,8 @@ class Figure:
     warn_above: float | str = inf
     """The value above which the figure is shown as a warning, or the name of a field with it."""
     bad_above: float = inf
-    unless: str = ""
-    """A section of the status whose presence hides this figure."""
+    unless: tuple[str, ...] = ()
+    """The sections of the status of which any one hides this figure."""
     optional: bool | Literal["for scripts"] = False
     """Whether the figure is left out while it has no value, because it may never get one."""
     sample: str = ""
@@ -157,7 +157,7 @@ def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
     cards: dict[str, list[JsonObject]] = {}
     for (*parents, name), figure in declared(schema, Figure):
         section = reduce(lambda outer, key: outer.get(key) or {}, parents, document)
-        if name not in section or document.get(figure.unless):
+        if name not in section or any(map(document.get, figure.unless)):
             continue
         if section.get(figure.replaced_by) is not None:
             continue

@@ -88,7 +88,7 @@ def _fields(status: Status) -> Iterator[tuple[Metric, Any]]:
     """Yields the metrics that are declared on fields of the status, with their values."""
     schema: type = type(status)
     for path, metric in _metrics_of(schema):
-        if status.overview and path[0] in LEARNER_SECTIONS:
+        if status.only_follows and path[0] in LEARNER_SECTIONS:
             continue
         yield metric, reduce(lambda outer, name: outer and getattr(outer, name), path, status)
     for (name,), metric in _metrics_of(Fragment):
@@ -137,7 +137,7 @@ def _sums(status: Status) -> Iterator[tuple[Metric, float]]:
     left = sum(max(0, p.total_bytes - p.done_bytes) for p in status.progress if p.total_bytes)
     yield Metric("progress_left_bytes", "What is left of the files being fetched or read."), left
     yield Metric("file_unavailable", "1 while a file is unavailable."), bool(status.files.problem)
-    if not status.overview:
+    if not status.only_follows:
         yield Metric("tokens_add_up", "1 if the ledger adds up exactly."), status.tokens.adds_up
     yield Metric("checkpoint_failed", "1 if saving fails."), status.checkpoint.error is not None
     is_self = status.synchronizer is not None and status.synchronizer.is_self

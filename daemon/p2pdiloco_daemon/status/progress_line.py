@@ -4,30 +4,27 @@ Everything here is derived from the `Status`, which is polled once a second. Its
 conditions that apply to the peer now, such as training or a full disk. The `Cause` of each says
 whether it is a problem.
 
-A peer with its own output runs `show_progress`. A node that another command has started, as `train`
-does, runs `send_losses` instead, and that command shows the news.
+A node with its own output runs `show_progress`. One that another program has started runs
+`log_problems` instead.
 """
 
 import asyncio
-import json
 import logging
 import math
 import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict
 
 from p2pdiloco.display import printable, rough_duration, short_id
 from p2pdiloco.protocol.names import DEFAULT_INVITE
 from p2pdiloco_daemon.status.figures import plural, speed_words
 from p2pdiloco_daemon.status.findings import Cause, Finding
-from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.stages import MemberStage
-from p2pdiloco_daemon.status.view import Member, NodeState, Remaining, Status
+from p2pdiloco_daemon.status.view import Member, NodeState, Remaining, Run, Status
+from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.private_text import printable_message, unmarked
-from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.progress import BYTE, LiveBar, live_line, stopwatch_time
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
@@ -119,13 +116,8 @@ class ProblemLog(logging.Handler):
                 self._known_until[each.cause] = self._num_polls + quiet_polls
 
 
-async def show_progress(
-    read_status: Callable[[], Status], own_loss: Callable[[], str] = lambda: ""
-) -> None:
-    """Keeps a progress line current on a terminal, and otherwise logs it now and then.
-
-    On the bootstrap peer of `train`, `own_loss` returns the loss of the node beside it.
-    """
+async def show_progress(read_status: Callable[[], Status]) -> None:
+    """Keeps a progress line current on a terminal, and otherwise logs it now and then."""
     now = asyncio.get_running_loop().time
     problems = ProblemLog()
     logged = ""
@@ -138,11 +130,11 @@ async def show_progress(
             await asyncio.sleep(POLL_S)
             status = read_status()
             problems.update(status)
-            line = line_of(status, own_loss())
+            line = line_of(status)
             if line != last_line:
                 last_line = line
                 changed_at = now()
-            is_drawn = show(drawing_of(status, own_loss(), still_s=now() - changed_at))
+            is_drawn = show(drawing_of(status, still_s=now() - changed_at))
             activity = [each.cause for each in status.findings], _is_at_work(status)
             pause_s = LOG_EVERY_S if activity == logged_activity else LOG_NEWS_S
             if line not in ("", logged) and now() >= logged_at + pause_s:
@@ -155,42 +147,23 @@ async def show_progress(
                 logged_activity = activity
 
 
-async def send_losses(read_status: Callable[[], Status]) -> None:
-    """Sends a supervisor this node's problems, and the `NodeNews` for its progress line and
-    page."""
-    sent = ""
+async def log_problems(read_status: Callable[[], Status]) -> None:
+    """Logs the node's problems, as `show_progress` does, but not its progress."""
     problems = ProblemLog()
-    try:
-        with problems.listening():
-            while True:
-                await asyncio.sleep(POLL_S)
-                status = read_status()
-                problems.update(status)
-                news = json.dumps(_news_of(status))
-                if news != sent:
-                    sent = news
-                    send_event("loss", news)
-    finally:  # A paused node sends nothing, so the last news must not stay.
-        send_event("loss", json.dumps(NodeNews()))
+    with problems.listening():
+        while True:
+            await asyncio.sleep(POLL_S)
+            problems.update(read_status())
 
 
-def _news_of(status: Status) -> NodeNews:
-    """Returns what the supervisor shows of this node. `NodeNews` explains the fields."""
-    labels = [each.label.lower() + " here" for each in status.findings if each.tone == "bad"]
-    loss = status.loss_curve[-1][1] if status.loss_curve and not status.learning else None
-    rollouts = asdict(status.rollouts) | {"last_error": None} if status.rollouts else None
-    words = ", ".join([*labels, *losses_of(status)])
-    return NodeNews(words, _is_at_work(status), loss, status.page_url, rollouts)
-
-
-def line_of(status: Status, own_loss: str = "") -> str:
+def line_of(status: Status) -> str:
     """Returns the progress as one line of text.
 
     It has the figures while there is training, and otherwise the status's sentence and the work
     that is under way. It is empty once nothing is left but the export, which draws its own bars.
     """
     if _has_figures(status):
-        bar = bar_of(status, own_loss)
+        bar = bar_of(status)
         return f"{bar.label}: {bar.figures}, {bar.details}"
     if status.state is NodeState.FINISHED and status.remaining in (None, Remaining.EXPORT):
         return ""
@@ -203,18 +176,18 @@ def line_of(status: Status, own_loss: str = "") -> str:
     return " ".join([printable_message(status.sentence), *sentences])
 
 
-def drawing_of(status: Status, own_loss: str = "", still_s: float = 0.0) -> str | LiveBar:
+def drawing_of(status: Status, still_s: float = 0.0) -> str | LiveBar:
     """Returns what a terminal shows, where `line_of` has not changed for `still_s`."""
     clock = f" (no change for {stopwatch_time(still_s)})" if still_s >= STILL_S else ""
     if _has_figures(status):
-        bar = bar_of(status, own_loss)
+        bar = bar_of(status)
         return bar._replace(details=bar.details + clock)
-    line = unmarked(line_of(status, own_loss))
+    line = unmarked(line_of(status))
     has_bar = any(each.unit == BYTE for each in status.progress)
     return line + clock if line and not has_bar else line
 
 
-def bar_of(status: Status, own_loss: str = "") -> LiveBar:
+def bar_of(status: Status) -> LiveBar:
     """Returns the progress bar of a peer that trains, or follows a run in which others do."""
     members = "; ".join(
         [_members(status), *_work(status), *_loading_members(status), *_busy_members(status)]
@@ -223,38 +196,44 @@ def bar_of(status: Status, own_loss: str = "") -> LiveBar:
         label=", ".join(each.label for each in status.findings if each.cause not in _TOLD_ONCE),
         percent=status.completion.percent if status.completion else None,
         figures=", ".join(_progress(status)),
-        details=", ".join(filter(None, (own_loss, *losses_of(status), members))),
+        details=", ".join(filter(None, (*losses_of(status), members))),
     )
 
 
 def losses_of(status: Status) -> Iterator[str]:
     """Yields the newest figures that say how good the model is.
 
-    The bootstrap peer, which alone has an `overview`, shows its evaluations. A member shows its
-    reward in an RL run, which alone has `learning`, and otherwise its training loss.
+    The owner's node, which alone has an `overview`, shows its evaluations too. In an RL run, which
+    alone has `learning`, the reward takes the place of the training loss.
     """
-    if status.overview:
-        evaluation = status.overview.evaluation
-        count = evaluation.num_examples
-        sample = f" on {plural(count, 'example')}" if count else ""
-        if evaluation.loss_change is not None:
-            yield f"{status.run.scored_on} loss {evaluation.loss_change:+.3f} from the base{sample}"
-        elif evaluation.curve:
-            tokens, loss = evaluation.curve[-1]
-            if evaluation.loss is not None:  # The final result may be of more examples.
-                loss = evaluation.loss
-            when = "" if tokens else " at the start"
-            yield f"{status.run.scored_on} loss {loss:.3f}{sample}{when}"
-        if evaluation.accuracy is not None:
-            yield f"{status.run.accuracy_name} {evaluation.accuracy:.0%}"
-        if evaluation.reward_curve:
-            tokens, reward = evaluation.reward_curve[-1]
-            yield f"held-out reward {reward:.3f}{sample}{'' if tokens else ' at the start'}"
-    elif status.learning:
+    if status.learning:
         if status.learning.reward is not None:
             yield f"reward {status.learning.reward:.3f}"
+    elif status.overview:
+        if status.overview.has_learner and status.overview.training_loss is not None:
+            yield f"training loss {status.overview.training_loss:.3f}"
     elif status.learner.loss is not None:
         yield f"training loss {status.learner.loss:.3f} at step {status.learner.step:,}"
+    if status.overview:
+        yield from _evaluations(status.overview.evaluation, status.run)
+
+
+def _evaluations(evaluation: Evaluation, run: Run) -> Iterator[str]:
+    count = evaluation.num_examples
+    sample = f" on {plural(count, 'example')}" if count else ""
+    if evaluation.loss_change is not None:
+        yield f"{run.scored_on} loss {evaluation.loss_change:+.3f} from the base{sample}"
+    elif evaluation.curve:
+        tokens, loss = evaluation.curve[-1]
+        if evaluation.loss is not None:  # The final result may be of more examples.
+            loss = evaluation.loss
+        when = "" if tokens else " at the start"
+        yield f"{run.scored_on} loss {loss:.3f}{sample}{when}"
+    if evaluation.accuracy is not None:
+        yield f"{run.accuracy_name} {evaluation.accuracy:.0%}"
+    if evaluation.reward_curve:
+        tokens, reward = evaluation.reward_curve[-1]
+        yield f"held-out reward {reward:.3f}{sample}{'' if tokens else ' at the start'}"
 
 
 def _has_figures(status: Status) -> bool:
@@ -295,8 +274,9 @@ def _members(status: Status) -> str:
 
 def _work(status: Status) -> Iterator[str]:
     """Yields the owner's pause, and the loads and evaluations. Work on bytes has its own bars."""
-    if status.own_control and status.own_control.pause and not status.remaining:
-        yield f"This machine: {status.own_control.pause.sentence.removesuffix('.')}"
+    pause = status.control.pause if status.control else None
+    if pause and status.state is not NodeState.PAUSED and not status.remaining:
+        yield f"This machine: {pause.sentence.removesuffix('.')}"
     for each in status.progress:
         if each.unit != BYTE:
             yield f"{each.what}: {each.words}"

@@ -59,8 +59,8 @@ MEMBERS_MAX = 200
 """The most members that are listed, which bounds the work of the page and of the event loop.
 `num_members` counts the others too."""
 LEARNER_SECTIONS = ("learner", "tokens")
-"""The sections that the bootstrap peer lacks. Its JSON has null for them, and its metrics omit
-them."""
+"""The sections that the owner's node lacks while it has no learner. Its JSON then has null for
+them, and its metrics omit them."""
 
 CurvePoint: TypeAlias = tuple[int, float]
 """An inner step, and a curve's value there."""
@@ -305,7 +305,7 @@ class Disagreement:
             ".3f",
             "headline",
             "parameters: {parameters_share:percent}",
-            unless="overview",
+            unless=("overview",),
         ),
     ] = None
     """It compares the predictions on a fixed probe, and rises before the loss spikes."""
@@ -345,9 +345,9 @@ class Status:
     """What this peer still does after the training. Nothing is left to do once this is None and
     `state` is "finished"."""
     control: Control | None = None
-    """The pause and the limits. The bootstrap peer has none."""
+    """The pause and the limits."""
     own_control: Control | None = None
-    """On the page of `train`: the pause and the limits of the node that it runs."""
+    """On the owner's node, the same as `control`."""
     deadline: whole_run.Deadline | None = None
     """The deadline of `train --until`, which only the bootstrap peer knows."""
     directory: str | None = None
@@ -417,7 +417,7 @@ class Status:
     """None in a run whose merges come as soon as they are due."""
     fragments: Sequence[Fragment] = ()
     members: Sequence[Member] = ()
-    """The nodes that train, this one included. The bootstrap peer is not listed."""
+    """The nodes that train, this one included. A node without a learner is not listed."""
     traffic: Traffic = field(default_factory=Traffic)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     refusals: Annotated[
@@ -429,6 +429,11 @@ class Status:
     """Newest first."""
     counters: Totals = field(default_factory=dict)
     """The values of the Prometheus counters; see `counters.py`. The JSON leaves them out."""
+
+    @property
+    def only_follows(self) -> bool:
+        """Whether this is the owner's node, and it has no learner now."""
+        return self.overview is not None and not self.overview.has_learner
 
     def to_json(self, *, redact: bool = False) -> JsonObject:
         """Returns the document of `GET /api/status`, with plain types, bounded lists and no NaN.
@@ -459,8 +464,7 @@ class Status:
             "lost_total": self.tokens.lost_total,
             "adds_up": self.tokens.adds_up,
         }
-        # Only the bootstrap peer has an `overview`. Its learner's sections become null.
-        return document | dict.fromkeys(LEARNER_SECTIONS if self.overview else ())
+        return document | dict.fromkeys(LEARNER_SECTIONS if self.only_follows else ())
 
 
 def snapshot(section: type[_T], source: object, **values: object) -> _T:

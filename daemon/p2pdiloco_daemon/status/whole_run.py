@@ -187,7 +187,7 @@ class Evaluation:
             "at {curve:last_step} tokens",
             "not measured",
             sample="num_examples",
-            unless="learning",
+            unless=("learning",),
             optional="for scripts",
             replaced_by="loss_change",
         ),
@@ -239,7 +239,7 @@ class Evaluation:
             "at {best_tokens:count} tokens",
             "none kept",
             sample="num_examples",
-            unless="learning",
+            unless=("learning",),
             optional="for scripts",
             replaced_by="loss_change",
         ),
@@ -332,8 +332,10 @@ class Account:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
-    """The section that the bootstrap peer shows in place of a learner."""
+    """What only the owner's node knows of the run."""
 
+    has_learner: bool = False
+    """Whether the node trains too. Without a learner, `learner` and `tokens` are null."""
     evaluation: Evaluation = field(default_factory=Evaluation)
     training_loss: Annotated[
         float | None,
@@ -345,9 +347,9 @@ class Overview:
             optional=True,
         ),
     ] = None
-    """The training loss of the node that `train` runs beside the bootstrap peer."""
+    """The last point of `training_curve`."""
     training_curve: Sequence[tuple[int, float]] = ()
-    """The points (tokens merged, that node's mean training loss since the previous point)."""
+    """The points (tokens merged, this node's mean training loss since the previous point)."""
     processed_tokens_per_s: Annotated[
         float | None,
         Metric("run_processed_tokens_per_second", "Speed of all members, prompts included."),

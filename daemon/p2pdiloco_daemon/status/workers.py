@@ -57,7 +57,7 @@ class Learner:
             note="nats per token, at step {held_out_per_token_curve:last_step}",
             fallback="nats per token",
             sample="held_out_examples",
-            unless="learning",
+            unless=("learning", "overview"),
             optional="for scripts",
         ),
     ] = None
@@ -70,6 +70,7 @@ class Learner:
             "headline",
             note="at step {held_out_accuracy_curve:last_step}",
             sample="held_out_examples",
+            unless=("overview",),
             optional=True,
         ),
     ] = None
@@ -87,7 +88,7 @@ class Learner:
             "count",
             "headline",
             "on this node, at {step_s:duration} per step",
-            unless="learning",
+            unless=("learning", "overview"),
         ),
     ] = None
     """It covers only the tokens that the run counts, which in chats are the answers."""
@@ -95,7 +96,7 @@ class Learner:
     loss: Annotated[
         float | None,
         Metric("training_loss", "Nats per token."),
-        Figure("Training loss", ".3f", optional="for scripts"),
+        Figure("Training loss", ".3f", unless=("overview",), optional="for scripts"),
     ] = None
     held_out_loss: Annotated[float | None, Metric("held_out_loss", "Nats per byte.")] = None
     held_out_examples: int | None = None

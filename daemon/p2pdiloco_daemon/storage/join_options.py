@@ -13,18 +13,18 @@ from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
 from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE as OPTIONS_FILE
 
 
-def remember_options(directory: Path, words: Sequence[str]) -> None:
+def remember_options(directory: Path, words: Sequence[str], name: str = OPTIONS_FILE) -> None:
     """Saves the options in a directory that the caller has locked.
 
     A failure is only logged, so that a full disk does not keep the node from starting.
     """
     with logging_store_errors():
-        write_whole(directory / OPTIONS_FILE, json.dumps(list(words)).encode(), ())
+        write_whole(directory / name, json.dumps(list(words)).encode(), ())
 
 
-def remembered_options(directory: Path) -> tuple[str, ...] | None:
+def remembered_options(directory: Path, name: str = OPTIONS_FILE) -> tuple[str, ...] | None:
     """Returns the saved options, or None if there are none."""
-    path = directory / OPTIONS_FILE
+    path = directory / name
     try:
         words = json.loads(path.read_bytes())
     except FileNotFoundError:

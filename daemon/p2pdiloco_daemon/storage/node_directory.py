@@ -32,8 +32,6 @@ from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE as SPEC_FILE
 
 LISTEN_FILE = "listen.json"
 IDENTITY_FILE = "identity.key"
-SCORES_SOCKET = "scores"
-SIBLING_SOCKET = "sibling"
 
 
 @dataclass(frozen=True, slots=True)

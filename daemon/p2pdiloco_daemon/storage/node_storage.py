@@ -115,7 +115,7 @@ class NodeStorage:
         self.seeded: SeededGenesis | None = None
         """Derives an adapter's version 0. Until it is set, that version is fetched."""
         self.store = store
-        self._worker = worker
+        self.worker = worker
         self._num_computing = 0
         self.num_computed = 0
         """The number of finished `compute` calls, from which `shell/pressure.py` sees activity."""
@@ -150,7 +150,7 @@ class NodeStorage:
         loop = asyncio.get_running_loop()
         self._num_computing += 1
         try:
-            return await loop.run_in_executor(self._worker, lambda: call(*args, **kwargs))
+            return await loop.run_in_executor(self.worker, lambda: call(*args, **kwargs))
         finally:
             self._num_computing -= 1
             self.num_computed += 1

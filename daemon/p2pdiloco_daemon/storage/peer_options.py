@@ -134,12 +134,16 @@ class PeerOptions:
         saved options are damaged.
         """
         is_node = (self.directory / JOIN_FILE).exists()
-        if "all" in self.forget or is_node != self.IS_NODE:
+        return self.recalled_from(OPTIONS_FILE) if is_node == self.IS_NODE else self
+
+    def recalled_from(self, name: str) -> Self:
+        """Does what `recalled` does, with the options in the directory's file of this name."""
+        if "all" in self.forget:
             return self
-        earlier, unknown = self.from_saved(remembered_options(self.directory) or ())
+        earlier, unknown = self.from_saved(remembered_options(self.directory, name) or ())
         if unknown:
             raise UserError(
-                f"{self.directory / OPTIONS_FILE} has an option that cannot be used "
+                f"{self.directory / name} has an option that cannot be used "
                 f"({unknown[0]}); start without those options: --forget all"
             )
         merged = self.merged(earlier)

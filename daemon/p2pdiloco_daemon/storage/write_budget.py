@@ -25,15 +25,6 @@ FILE_BYTES = 16_384
 Clock = Callable[[], float]
 
 
-def own_budget(limit: int | None, is_shared: bool) -> int:
-    """Returns the bytes a day that one peer may write under the user's `limit`.
-
-    The bootstrap peer and the node of `train` store the same merges, so each gets half.
-    """
-    whole = limit or BYTES_PER_DAY
-    return whole // 2 if is_shared else whole
-
-
 def seconds_to_earn(num_bytes: int, share: float, limit: int | None = None) -> float:
     """Returns the seconds in which a share of the budget earns a write of `num_bytes`.
 

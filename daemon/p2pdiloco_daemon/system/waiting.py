@@ -1,8 +1,13 @@
 """Helpers for asyncio: several kinds of wait, and a task that lasts as long as a block."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AbstractContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    suppress,
+)
 
 Waiting = Callable[[], AbstractContextManager[object]]
 """Gives blocking code the context in which to wait for another process."""
@@ -39,10 +44,20 @@ async def first_of(*waits: Coroutine[None, None, object]) -> None:
             task.cancel()
 
 
-@asynccontextmanager
-async def in_background(work: Coroutine[None, None, None], name: str) -> AsyncIterator[None]:
+def in_background(
+    work: Coroutine[None, None, None], name: str
+) -> AbstractAsyncContextManager[None]:
     """Runs `work` during the block. If it fails, so does the block."""
+    return all_in_background({name: work})
+
+
+@asynccontextmanager
+async def all_in_background(
+    works: Mapping[str, Coroutine[None, None, None]],
+) -> AsyncIterator[None]:
+    """Runs each of `works`, under its name, during the block. If one fails, so does the block."""
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(work, name=name)
+        tasks = [group.create_task(work, name=name) for name, work in works.items()]
         yield
-        task.cancel()
+        for task in tasks:
+            task.cancel()

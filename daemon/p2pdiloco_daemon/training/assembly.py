@@ -21,8 +21,10 @@ from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE
 from p2pdiloco_bootstrap.http.peer_api import exchange_application
 from p2pdiloco_bootstrap.http.probe_route import add_probe
+from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
@@ -35,6 +37,8 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.log import naming_members
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
+from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.memory.estimates import WriteCache, save_period_s
 from p2pdiloco_daemon.training.reporting.reporter import Reporter
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
@@ -42,7 +46,13 @@ from p2pdiloco_daemon.training.shell.finish import export_command
 from p2pdiloco_daemon.training.shell.interface import Shell
 from p2pdiloco_daemon.training.shell.link_reports import report_round_trips
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
-from p2pdiloco_daemon.training.shell.periodic import save_periodically, tell_of_sleep
+from p2pdiloco_daemon.training.shell.periodic import (
+    LEARNER_ROLE,
+    OBSERVER_ROLE,
+    discover,
+    save_periodically,
+    tell_of_sleep,
+)
 from p2pdiloco_daemon.training.shell.restore import restore_node
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
 from p2pdiloco_daemon.training.shell.seal_route import add_seal_route
@@ -72,13 +82,14 @@ class PeerContext:
 
 
 class OpenNode:
-    """A restored core in its shell. The core handles no event until `start`."""
+    """A restored core in its shell. The core handles no event until `running`."""
 
     def __init__(
         self, peer: PeerContext, spec: RunSpec, shell: NodeShell, tasks: asyncio.TaskGroup
     ) -> None:
+        assert isinstance(shell.storage.worker, YieldingThread), "`open_storage` makes the storage"
         self.shell = shell
-        self.tasks = tasks
+        self.worker = shell.storage.worker
         self.rediscover = asyncio.Event()
         """Set when members should be looked for at once."""
         self.average = RunningAverage(shell.node, shell.storage) if is_averaged(spec) else None
@@ -87,6 +98,7 @@ class OpenNode:
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
         self._peer = peer
         self._spec = spec
+        self._tasks = tasks
         self.limit_writes(shell.storage.disk.write_limit)
 
     def _after_sleep(self, seconds: float) -> None:
@@ -119,12 +131,40 @@ class OpenNode:
         is_member = self.shell.node.read.member(PeerId(peer)) is not None
         return is_member or peer in relays_in(self._peer.network.addresses())
 
-    def start(self) -> asyncio.Task[None]:
-        """Runs the core and shows it in the status. The task ends once the node has left."""
-        self._peer.status.attach(self.reporter)
-        return self.tasks.create_task(self.shell.run(), name="owner of the core")
+    async def discover(self, host: Host) -> None:
+        """Announces this node in the DHT and looks for members, until cancelled."""
+        shell = self.shell
+        roles = (BOOTSTRAP_ROLE, OBSERVER_ROLE) if shell.node.config.is_owner else (LEARNER_ROLE,)
+        membership_id = self._peer.node_dir.membership_id
+        await discover(host, membership_id, shell, shell.storage, self.rediscover, roles)
 
-    def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
+    async def count_data(self, *, announces: bool) -> None:
+        """Reads the sizes of the data on disk, and tells the others if it `announces` its own."""
+        disk = self.shell.storage.disk
+        files = RunFiles.in_directory(self._peer.node_dir.directory)
+        factor = await disk.run(processed_per_target, self._spec, files)
+        self.reporter.processed_per_target = factor
+        self.shell.processed_per_target = factor
+        if announces and self._spec.keeps_roster:
+            size = await disk.run(own_data_size, self._spec, files)
+            if size:
+                self.shell.post(DataCounted(size))
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Runs the core during the block. Afterwards the node says goodbye, and saves its state."""
+        shell = self.shell
+        self._peer.status.attach(self.reporter)
+        self._tasks.create_task(shell.run(), name="owner of the core")
+        for name, work in self._background_tasks().items():
+            shell.start(work, name)
+        try:
+            yield
+        finally:
+            await shell.leave(GOODBYE_S)
+            shell.save()
+
+    def _background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         """Returns, by name, the work that every node does beside its core."""
         shell = self.shell
         background = {
@@ -144,14 +184,15 @@ class OpenNode:
 def open_storage(
     spec: RunSpec,
     directory: Path,
-    worker: ThreadPoolExecutor,
     cache: WriteCache,
     write_limit: int | None = None,
 ) -> Iterator[NodeStorage]:
     """Opens the store of a directory that the caller has locked, and flushes it at the end."""
     fragments = fragments_of(spec)
     is_short = not cache.holds_states
+    unmap_whole_vectors()
     with (
+        YieldingThread() as worker,
         ThreadPoolExecutor(1, "disk") as disk,
         Store(directory, len(fragments), is_locked=True, has_scratch_files=is_short) as store,
     ):
@@ -171,7 +212,7 @@ async def open_node(
 ) -> AsyncIterator[OpenNode]:
     """Restores the core from `storage`, and yields it in its shell.
 
-    The caller must start the node, and make it leave before the block ends.
+    The owner's node begins without a learner, and so with no data to announce.
     """
     spec = signed.spec
     status = peer.status
@@ -180,27 +221,20 @@ async def open_node(
     restore = partial(
         restore_node,
         orders=peer.orders,
-        is_owner=status.is_observer,
-        has_learner=not status.is_observer,
+        is_owner=status.is_owner,
+        has_learner=not status.is_owner,
         name=status.node_name,
         wants_credit=wants_credit,
         credential=peer.gate.certificate.credential,
     )
-    files = RunFiles.in_directory(peer.node_dir.directory)
-    factor = await storage.disk.run(processed_per_target, spec, files)
-    announces_data = spec.keeps_roster and not status.is_observer
-    data_size = await storage.disk.run(own_data_size, spec, files) if announces_data else None
     now = asyncio.get_running_loop().time()
     core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)
     async with asyncio.TaskGroup() as tasks:
         shell = NodeShell(core, storage, peer.exchange, tasks, partial(handlers_of, spec))
         peer.gate.on_orders = shell.take_orders
         shell.credential_of = peer.gate.credential_of
-        if data_size:
-            shell.post(DataCounted(data_size))
         node = OpenNode(peer, spec, shell, tasks)
-        node.reporter.processed_per_target = factor
-        shell.processed_per_target = factor
+        await node.count_data(announces=not status.is_owner)
         with naming_members(node.reporter.insert_names):
             yield node
 

@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 def command(folder: Path, *more: str) -> list[str]:
     """Writes a model and data, and returns the words that train the one on the other."""
     model, data = write_checkpoint(folder / "base"), write_chats(folder / "chats.jsonl")
-    where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
+    where = ["--listen", "127.0.0.1", "--no-upnp", "--port", str(free_port()), "--status-port", "0"]
     what = ["--model", str(model), "--data", str(data)]
     return ["train", str(folder / "sums.toml"), *what, *where, *more]
 
@@ -62,18 +62,16 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         before = killed.until("merges", lambda status: status["completion"]["tokens_merged"])
         assert anna.get()["node_name"] == "Anna"
         command_lines = command_lines_below(killed)
-        assert "--name=owner" in command_lines and PREFIX not in command_lines
+        assert " join " not in command_lines and PREFIX not in command_lines
         killed.kill()
 
         owner = started(stack, tmp_path, "again", [*words, "--rollouts"])
         again = read_invite(owner.line_starting(PREFIX))
         assert again.bootstraps == read_invite(invite).bootstraps
         wait_until("the killed command's children to end", killed.left_nothing)
-        status = owner.until("both", lambda status: len(others(status)) == 2)
+        status = owner.until("both", lambda status: len(others(status)) == 1)
         assert status["run"]["id"] == before["run"]["id"]
         owner.until("their invites", lambda status: invite_names(status) == {"owner", "Anna"})
-        weights = Path(status["directory"]) / "run-files/base/model.safetensors"
-        assert weights.stat().st_nlink == 2, "the owner's node shares the bootstrap peer's base"
         old = answer_beyond(owner, 0)
         new = answer_beyond(owner, old["policy_versions"][0])
         assert new["logprobs"] != old["logprobs"], "the page's API follows the adapter"
@@ -156,11 +154,10 @@ def test_train_serves_a_paced_adapter_and_judges_its_answers_by_the_target(tmp_p
     paced = ("--pacing", "calibrated")
     with ExitStack() as stack:
         owner = serving_with_a_friend(stack, tmp_path, *paced, "--pacing-target", "0.125")
-        node_page = re.findall(r"node: the status page is at (\S+)/\n", owner.words())[0]
 
         def judged() -> JsonObject | None:
             answer_beyond(owner, 0)
-            pacing: JsonObject = json.loads(owner.ask(f"{node_page}/api/status"))["pacing"]
+            pacing: JsonObject = owner.get()["pacing"]
             return pacing if pacing["answers_total"] else None
 
         pacing = wait_until("an answer that met no merge", judged)
@@ -249,19 +246,41 @@ def test_ctrl_c_stops_every_process_and_says_how_to_go_on(
 
 
 @pytest.mark.exhaustive
-def test_the_owners_node_is_forked_and_stays_supervised_after_a_pause(tmp_path: Path) -> None:
+def test_a_pause_or_a_crash_stops_only_the_owners_learner(tmp_path: Path) -> None:
+    def merged(status: JsonObject) -> int:
+        return int((status["completion"] or {}).get("tokens_merged", 0))
+
+    def learners() -> list[psutil.Process]:
+        children = owner.daemon().children()
+        return [each for each in children if "learner" in " ".join(each.cmdline())]
+
     with ExitStack() as stack:
-        owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "1000"))
-        owner.until("merges", lambda status: (status["completion"] or {}).get("tokens_merged"))
-        [node] = [each for each in owner.daemon().children() if "join" in " ".join(each.cmdline())]
-        assert "-P" not in node.cmdline()
-        [page] = re.findall(r"node: the status page is at (\S+)/\n", owner.words())
-        directory = json.loads(owner.ask(f"{page}/api/status"))["directory"]
+        words = command(tmp_path, "--epochs", "1000", "--rollouts")
+        owner = started(stack, tmp_path, "owner", words)
+        invite = owner.line_starting(PREFIX)
+        directory = owner.until("merges", merged)["directory"]
         assert main(["pause", "--dir", directory]) == 0
-        wait_until("the node's exec", lambda: "-P" in node.cmdline())
-        assert json.loads(owner.ask(f"{page}/api/status"))["directory"] == directory
-        owner.kill()
+        paused = owner.until("no learner", lambda status: status["learner"] is None)
+        assert paused["control"]["pause"] and not learners()
+        stack.callback(NodeProcess(tmp_path / "anna", invite).end)
+        owner.until(
+            "Anna's merges", lambda status: others(status) and merged(status) > merged(paused)
+        )
+
+        assert main(["resume", "--dir", directory]) == 0
+        steps = len(paused["loss_curve"])
+        resumed = owner.until("steps", lambda status: len(status["loss_curve"]) > steps)
+        assert resumed["tokens"]["adds_up"]
+        answer_beyond(owner, 0)
+        [learner] = learners()
+        learner.kill()
+        owner.until("a restart", lambda status: status["learner"]["restarts"])
+        assert main(["limit", "--dir", directory, "--threads", "1"]) == 0
+        assert main(["finish", "--dir", directory]) == 0
+        owner.children()
+        assert owner.process.wait(PATIENCE_S) == 0, owner.words()
         wait_until("its children to end", owner.left_nothing)
+    assert "Traceback" not in owner.words()
 
 
 def test_a_device_that_was_asked_for_and_is_not_there_ends_the_command(tmp_path: Path) -> None:
@@ -310,7 +329,7 @@ def test_gguf_and_push_follow_the_export_and_a_failed_upload_is_tried_again(tmp_
         hub.refusals["/commit/"] = (413, {"error": "too large"})
         for code, outcome in ((1, "but not uploaded"), (0, "had ended before")):
             done = subprocess.run(
-                cli_command(*words, "--no-upnp", "--gguf", "--push", "sums"),
+                cli_command(*words, "--gguf", "--push", "sums"),
                 env=os.environ | variables | {"no_proxy": "127.0.0.1"},
                 stdin=subprocess.DEVNULL,
                 capture_output=True,

@@ -32,7 +32,7 @@ from p2pdiloco_daemon.storage.local_runs import (
     Purpose,
     choose_run,
 )
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import Page, running_page
 
@@ -156,11 +156,8 @@ def exit_code(control: Control) -> int:
 
 def in_directory(directory: Path) -> Target:
     """Returns the directory's node, with its page if it is running. Raises UserError if none."""
-    if not (directory / JOIN_FILE).exists():
-        raise UserError(
-            f"there is no node in {directory}; name its directory with --dir, or the page of a "
-            "bootstrap peer with --port"
-        )
+    if not any((directory / name).exists() for name in (JOIN_FILE, SPEC_FILE)):
+        raise UserError(f"there is no node in {directory}; {_NAME_IT}")
     keep_private(directory)
     return Target(directory, running_page(directory))
 
@@ -184,11 +181,6 @@ def _post(page: Page, action: str, fields: Mapping[str, object]) -> Control:
                 return Control(**answer | {"limits": limits, "pause": pause})
         case 400, {"error": str(message)}:
             raise UserError(printable(message))
-        case 404, {"error": str()}:
-            raise UserError(
-                f"port {port} belongs to a bootstrap peer, which cannot be paused or limited "
-                f"through its page; {_NAME_IT}"
-            )
     raise _not_a_node(port, "its answer is not a node's", code)
 
 

@@ -11,7 +11,6 @@ from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
-from p2pdiloco_daemon.storage.directories import limits_directory
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
@@ -62,8 +61,8 @@ def _bootstrap_pause(run: LocalRun) -> Pause | None:
     peer = run.peer(Need.BOOTSTRAP_PEER)
     assert peer
     with suppress(UserError):  # The peer itself reports a damaged file.
-        kept = load_kept(limits_directory(peer.directory, run.membership_id))
-        return traffic_pause(kept.record.limits, Situation(now=time.time(), usage=kept.total_usage))
+        kept = load_kept(peer.directory)
+        return traffic_pause(kept.record.limits, Situation(now=time.time(), usage=kept.usage))
     return None
 
 

@@ -31,8 +31,8 @@ from p2pdiloco_daemon.member.provision.child_calls import (
     TokenizeRequest,
     batched_progress,
 )
-from p2pdiloco_daemon.storage.directories import is_owners
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
 from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.training.preview import Preview
@@ -58,7 +58,8 @@ def update_shards(
         inputs = _fingerprint(data, files.root, settings)
     except UserError:
         # `train FILE` resumes even without the owner's files. Other members can name theirs anew.
-        if not (is_owners(files.root.parent) and _has_shards(files)):
+        is_member = (files.root.parent / JOIN_FILE).exists()
+        if is_member or not _has_shards(files):
             raise
         return ["the files are gone, so the node trains on the examples that it has made of them"]
     kept = _kept(data, files.root)

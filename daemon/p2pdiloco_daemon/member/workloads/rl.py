@@ -20,7 +20,7 @@ from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedMod
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport, ShareReport
 from p2pdiloco_daemon.training.rl.dispatch.service import RlService
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
-from p2pdiloco_daemon.training.rl.results import add_results, with_results
+from p2pdiloco_daemon.training.rl.results import Results, add_results, with_results
 from p2pdiloco_daemon.training.rl.user_code.consent import require_consent
 from p2pdiloco_daemon.training.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.training.rl.user_code.task import code_of, open_rl_task, require_loadable
@@ -76,8 +76,15 @@ class RlWorkload(ServingWorkload):
     def add_routes(self, server: web.Application) -> None:
         super().add_routes(server)
         self._service.add_to(server)
-        watch = self._service.watch
-        add_results(server, self._shares, self._episodes, lambda: watch.outage, self._parts.traffic)
+        add_results(server, self.results, self._parts.traffic)
+
+    def results(self, step: int, count: int) -> Results:
+        """Returns this node's shares from `step` on, and `count` of its newest episodes."""
+        return Results(
+            shares=[share for share in self._shares.recent if share.step >= step],
+            episodes=list(self._episodes.newest_first)[:count],
+            outage=self._service.watch.outage,
+        )
 
     def on_learner(self, event: LearnerEvent) -> None:
         self._service.on_learner(event)
@@ -90,7 +97,11 @@ class RlWorkload(ServingWorkload):
         async with super().running(shell, learner, resources):
             self._service.learner = learner
             self._service.rollouts = self._rollouts
-            yield
+            try:
+                yield
+            finally:
+                self._service.learner = None
+                self._service.rollouts = None
 
     def evaluator(self, learner: Learner) -> LoadedModel:
         assert self._rollouts

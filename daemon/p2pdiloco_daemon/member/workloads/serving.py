@@ -35,7 +35,7 @@ class ServingWorkload(Workload):
 
     def __init__(self, parts: MemberParts, completions: Completions) -> None:
         self.worker_report: RolloutReport | None = None
-        """None until the worker has been started."""
+        """None unless the worker runs."""
         self._parts = parts
         self._completions = completions
         self._rollouts: Rollouts | None = None
@@ -75,6 +75,8 @@ class ServingWorkload(Workload):
                 yield
             finally:
                 self._completions.rollouts = None
+                self._rollouts = None
+                self.worker_report = None
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         return {"yielding": self._yielding.run()} if self._yielding else {}

@@ -1,21 +1,21 @@
-"""Builds the parts of the bootstrap peer and runs them.
+"""Builds the parts of the owner's node, which is the run's bootstrap peer, and runs them.
 
 The parts start in this order, and stop in the reverse order:
 
-    network -> page and observer, if it follows the merges -> peer API -> members file -> invite
+    limits -> page -> network -> core, if it follows the merges -> peer API -> members -> invites
 
-The bootstrap peer is the owner's peer. It admits members, serves the spec, the files and the
-genesis, and passes on the owner's orders. It usually also follows the merges, as a node without a
-learner (`observer.py`). Only then does it have a status page and evaluate the model.
+The node admits members, serves the spec, the files and the genesis, and passes on the owner's
+orders. It usually also follows the merges (`observer.py`), and only then can it evaluate and train.
 
 The members file tells the owner's other commands who has joined. `train` passes a `Companion`,
-which runs the owner's own node and the export.
+which exports the model.
 """
 
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import fields
 from functools import partial
 
 from p2pdiloco.errors import UserError
@@ -24,16 +24,21 @@ from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
+from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import is_url
+from p2pdiloco_daemon.limits.controller import Controller
+from p2pdiloco_daemon.member.learning import Learning
+from p2pdiloco_daemon.member.parts import LocalRequests, NodeParts, limited_network
 from p2pdiloco_daemon.network.client import Exchange
-from p2pdiloco_daemon.network.network import Network, running_network
+from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.owner.bootstrap_peer import messages
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_warnings import evaluation_warnings
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME
 from p2pdiloco_daemon.owner.bootstrap_peer.invite_addresses import InviteAddresses
-from p2pdiloco_daemon.owner.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.owner.bootstrap_peer.linger import linger
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
@@ -44,23 +49,30 @@ from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_delivery import (
     carry_orders,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_watcher import OrderWatcher
-from p2pdiloco_daemon.owner.bootstrap_peer.own_control import OwnControl
-from p2pdiloco_daemon.status.app import build_app, listen_for_page, serving_page
-from p2pdiloco_daemon.storage.directories import limits_directory
+from p2pdiloco_daemon.owner.bootstrap_peer.relay_need import relay_when_needed
+from p2pdiloco_daemon.owner.bootstrap_peer.traffic_limit import (
+    keep_traffic_limit,
+    wait_for_allowance,
+    warn_of_uncapped_relaying,
+)
+from p2pdiloco_daemon.status.app import listen_for_page, serving_page
+from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.page_file import Page, note_page
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.processes.command import send_event
+from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import Detail, is_brief
-from p2pdiloco_daemon.system.waiting import in_background
+from p2pdiloco_daemon.system.waiting import all_in_background
 from p2pdiloco_daemon.training.memory.resources import require_resources_to_follow
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
-from p2pdiloco_daemon.training.rl.openai.routes import forward
-from p2pdiloco_daemon.training.sibling import SiblingLink
 
-Companion = Callable[[BootstrapPeer, Observer | None, MembersWriter], Coroutine[None, None, None]]
+_ONLY_SERVING = "Admitting members and serving the run's files, without following the merges."
+
+Companion = Callable[[BootstrapPeer, Observer, MembersWriter], Coroutine[None, None, None]]
 """Work that starts once the bootstrap peer is serving. The peer stops when the work returns."""
 
 
@@ -84,24 +96,23 @@ async def _serve(
     ended = asyncio.Event()
     async with AsyncExitStack() as stack:
         reason = _why_not_following(options)
-        observer = None
-        peer = await stack.enter_async_context(_bootstrap_peer(options, ended))
-        if reason and options.time_limit:
+        if reason and options.exports:
             raise UserError(
-                f"--until needs a peer that follows the run, and this one cannot: {reason}; "
-                "--forget until takes the deadline back"
+                f"this machine can neither train in the run nor follow it: {reason}. "
+                "`p2pdiloco bootstrap` serves the run to others"
             )
+        peer, page = await stack.enter_async_context(_bootstrap_peer(options, ended))
+        # A supervisor keeps the output in a log, which must not hold the token.
+        page_url = page.url_with_token if options.flags.supervisor_fd is None else page.url
+        observer = None
         if reason:
-            duties = messages.not_following(reason)
+            peer.status.provision.stage = Cause.FOLLOWING, _ONLY_SERVING
+            duties = messages.not_following(reason, page_url)
             if options.signed.spec.keeps_roster:
                 duties.append(
                     "warning: new members are not waited for, and add nothing to an epoch"
                 )
         else:
-            page = await _open_page(peer, stack, lambda: observer)
-            peer.status.page_url = page.url
-            # A supervisor keeps the output in a log, which must not hold the token.
-            page_url = page.url_with_token if options.flags.supervisor_fd is None else page.url
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, *observer.evaluating.obstacles)
         obstacle, no_room = observer.evaluating.obstacles if observer else (reason, None)
@@ -113,7 +124,7 @@ async def _serve(
         if options.outlasts:
             await stack.enter_async_context(_lingering(options, observer, stop))
         stack.callback(_warn_of_dependents, peer)
-        bound_companion = companion and partial(companion, peer, observer)
+        bound_companion = partial(companion, peer, observer) if companion and observer else None
         await run_until(ended, _attend(peer, observer, duties, addresses, bound_companion, stop))
 
 
@@ -190,22 +201,63 @@ def _why_not_following(options: BootstrapPeerOptions) -> str | None:
 @asynccontextmanager
 async def _bootstrap_peer(
     options: BootstrapPeerOptions, ended: asyncio.Event
-) -> AsyncIterator[BootstrapPeer]:
-    """Starts the network, and yields the parts that every bootstrap peer has."""
+) -> AsyncIterator[tuple[BootstrapPeer, Page]]:
+    """Starts the page and the network, and yields the parts that need no core."""
     signed = options.signed
     directory = options.directory
     node_dir = NodeDirectory(directory, signed.membership_id, signed.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
+    control = Controller(directory, options.limits, this_machine())
     status = StatusBuilder(
-        node_dir, identity.peer_id, is_observer=True, spec=signed.spec, run_id=signed.run_id
+        node_dir,
+        identity.peer_id,
+        OWNER_NAME,
+        is_owner=True,
+        spec=signed.spec,
+        run_id=signed.run_id,
+        pause=lambda: control.traffic_pause,
+        control=lambda: control.status,
     )
+    learner = options.learner
+    requests = LocalRequests(expects_worker=bool(learner and learner.compute.worker(signed.spec)))
     registry = MemberRegistry(read_members(directory))
     orders = options.owner_files.orders()
     gate = bootstrap_peer_gate(options.owner_files, options.owner, orders)
+    host_options = _host_options(options, node_dir, gate, status.traffic)
+    async with (
+        control.watching(),
+        _serving_page(options, status, control, requests) as page,
+        _limited_network(options, host_options, status, control, ended) as network,
+    ):
+        parts = NodeParts(
+            node_dir=node_dir,
+            identity=identity,
+            network=network,
+            exchange=Exchange(network.session, status.traffic),
+            traffic=status.traffic,
+            status=status,
+            orders=orders,
+            gate=gate,
+            control=control,
+            requests=requests,
+        )
+        peer = BootstrapPeer(
+            **{each.name: getattr(parts, each.name) for each in fields(parts)},
+            options=options,
+            registry=registry,
+            stages=MemberStages(registry, unit=signed.spec.traits.unit),
+            learning=Learning(parts, learner, signed) if learner else None,
+        )
+        yield peer, page
+
+
+def _host_options(
+    options: BootstrapPeerOptions, node_dir: NodeDirectory, gate: Gate, traffic: Traffic
+) -> HostOptions:
     host = options.flags.listen
     port = options.flags.port or node_dir.listen_port(host)  # Invites name it, so it is kept.
-    host_options = HostOptions(
-        identity_path=directory / PEER_KEY,
+    return HostOptions(
+        identity_path=options.directory / PEER_KEY,
         listen=(host, port),
         reachability="public",
         announced=options.announced,
@@ -214,26 +266,8 @@ async def _bootstrap_peer(
         tunnel_relays=options.meeting.names,
         tunnel="on",  # `choose_relays` has already allowed for loopback and --no-upnp.
         gate=gate,
-        round_trips=status.traffic.round_trips,
+        round_trips=traffic.round_trips,
     )
-    limiter = Limiter(limits_directory(directory, signed.membership_id))
-    status.pause = lambda: limiter.pause
-    async with _limited_network(options, host_options, status, limiter, ended) as network:
-        status.network = network
-        yield BootstrapPeer(
-            options=options,
-            node_dir=node_dir,
-            identity=identity,
-            network=network,
-            exchange=Exchange(network.session, status.traffic),
-            traffic=status.traffic,
-            status=status,
-            registry=registry,
-            limiter=limiter,
-            stages=MemberStages(registry, unit=options.signed.spec.traits.unit),
-            orders=orders,
-            gate=gate,
-        )
 
 
 @asynccontextmanager
@@ -241,59 +275,49 @@ async def _limited_network(
     options: BootstrapPeerOptions,
     host_options: HostOptions,
     status: StatusBuilder,
-    limiter: Limiter,
+    control: Controller,
     ended: asyncio.Event,
 ) -> AsyncIterator[Network]:
     """Runs the network within the owner's limits, which apply from the first byte on."""
-    await limiter.wait_for_allowance()
-    has_other_relays = options.relays or any(map(is_url, options.meeting.names))
-    async with AsyncExitStack() as stack:
-        if options.node_directory:
-            throttle = status.traffic.throttle
-            link = SiblingLink(options.node_directory, status.peer_id, throttle, limiter.is_shared)
-            await stack.enter_async_context(in_background(link.keep_connected(), "sibling"))
-        network = await stack.enter_async_context(
-            running_network(
-                lambda: host_options,
-                on_end=ended.set,
-                traffic=status.traffic,
-                upload_cap=limiter.limits.upload_bytes_per_s,
-                is_traffic_limited=limiter.limits.traffic is not None,
-                must_relay=not has_other_relays,
-            )
-        )
-        await stack.enter_async_context(limiter.limiting(network))
-        yield network
+    await wait_for_allowance(control)
+    must_relay = not (options.relays or any(map(is_url, options.meeting.names)))
+    opening = limited_network(lambda: host_options, control, status, ended.set, must_relay)
+    async with opening as network:
+        background = {
+            "traffic limit": keep_traffic_limit(control, network),
+            "uncapped relaying": warn_of_uncapped_relaying(control, network),
+            "need for a relay": relay_when_needed(network),
+        }
+        async with all_in_background(background):
+            yield network
 
 
-async def _open_page(
-    peer: BootstrapPeer, stack: AsyncExitStack, observer: Callable[[], Observer | None]
-) -> Page:
-    """Serves the status page until `stack` closes.
+@asynccontextmanager
+async def _serving_page(
+    options: BootstrapPeerOptions,
+    status: StatusBuilder,
+    control: Controller,
+    requests: LocalRequests,
+) -> AsyncIterator[Page]:
+    """Serves the status page during the block.
 
-    `observer` is a getter, because the page opens before the observer starts.
+    Programs look for OpenAI's API on a member's default port, so a node that generates text answers
+    there too, if that port is free and the owner has named none.
     """
-
-    def node_url() -> str | None:
-        running = observer()
-        return running.own.last_report.page_url if running else None
-
-    # `exports` means that this is `train`, whose page forwards OpenAI's API to the owner's node.
-    complete = partial(forward, node_url) if peer.options.exports else None
-    act = None
-    if peer.options.starts_node and peer.options.node_directory:
-        own = OwnControl(peer.options.node_directory)
-        await stack.enter_async_context(in_background(own.watch(), "the node's pause"))
-        peer.status.own_control = lambda: own.control
-        act = own.act
-    directory = peer.options.directory
-    listener = stack.enter_context(_listen_on_first_free(peer.options.status_ports))
-    page = await asyncio.to_thread(note_page, directory, listener.getsockname()[1])
-    # The directory stays locked after the port is free for others to take.
-    stack.push_async_callback(asyncio.to_thread, note_page, directory, 0)
-    app = build_app(peer.status.build, page.token, complete=complete, act=act)
-    await stack.enter_async_context(serving_page(app, listener))
-    return page
+    directory = options.directory
+    async with AsyncExitStack() as stack:
+        listeners = [stack.enter_context(_listen_on_first_free(options.status_ports))]
+        if requests.completions.expects_worker and options.flags.status_port is None:
+            with suppress(UserError):
+                listeners.append(stack.enter_context(listen_for_page(STATUS_PORT)))
+        page = await asyncio.to_thread(note_page, directory, listeners[0].getsockname()[1])
+        status.page_url = page.url
+        # The directory stays locked after the port is free for others to take.
+        stack.push_async_callback(asyncio.to_thread, note_page, directory, 0)
+        for listener in listeners:
+            app = requests.page(status.build, page.token, control.act)
+            await stack.enter_async_context(serving_page(app, listener))
+        yield page
 
 
 def _listen_on_first_free(ports: tuple[int, ...]) -> socket.socket:
@@ -319,7 +343,7 @@ async def _on_the_network(
         peer.registry.update_run(peer=host.peer_id)
         tasks.create_task(addresses.keep(host), name="invite addresses")
         if observer:
-            await observer.discover(host)
+            await observer.node.discover(host)
         else:
             await _stay_announced(peer, host)
 

@@ -8,15 +8,18 @@ from p2pdiloco.protocol.signed.orders import OrderBody
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
+from p2pdiloco_daemon.limits.files import ControlState
+from p2pdiloco_daemon.member.learning import Learning
+from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.limiter import Limiter
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
 from p2pdiloco_daemon.owner.install_line import OwnSource, find_own_source
-from p2pdiloco_daemon.training.assembly import PeerContext
+from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.shell.finish import export_command
 
 
@@ -29,6 +32,8 @@ class BootstrapPeerOptions:
     owner: Identity
     say: Callable[[str], None]
     """Shows lines to the owner."""
+    limits: ControlState = field(default_factory=ControlState)
+    """The directory's pause, limits and traffic count, with the limits that the command gives."""
     files: Mapping[str, Path] = field(default_factory=dict)
     """The run's files by SHA-256."""
     announced: tuple[str, ...] = ()
@@ -46,10 +51,13 @@ class BootstrapPeerOptions:
     """Whether the command exports the final model and then exits, as `train` does."""
     only_shows_result: bool = False
     """Whether that command has found the run finished, and will not stay for late members."""
-    omits_node: bool = False
-    """Whether that command leaves the training to the other members."""
-    node_directory: Path | None = None
-    """The directory of the owner's own node. While that node runs, its learner evaluates."""
+    learner: NodeOptions | None = None
+    """How this node trains, or None if it leaves that to the other members."""
+    must_train: bool = False
+    """Whether the owner gave options for the learner, so that one that cannot start is an error."""
+    serves_final_model: bool = False
+    """Whether the learner outlasts the run, to answer requests with the final model."""
+    forkserver: Forkserver | None = None
     invitees: tuple[str, ...] = (DEFAULT_INVITE,)
     """The names of the invites that the peer prints."""
     source: OwnSource = field(default_factory=find_own_source)
@@ -61,11 +69,6 @@ class BootstrapPeerOptions:
     def directory(self) -> Path:
         """The peer's directory, which the caller has locked."""
         return self.flags.directory
-
-    @property
-    def starts_node(self) -> bool:
-        """Whether the command also runs the owner's own node."""
-        return self.exports and not self.omits_node
 
     @property
     def owner_files(self) -> OwnerFiles:
@@ -83,10 +86,11 @@ class BootstrapPeerOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class BootstrapPeer(PeerContext):
+class BootstrapPeer(NodeParts):
     """The parts that a bootstrap peer has whether or not it follows the merges."""
 
     options: BootstrapPeerOptions
     registry: MemberRegistry
-    limiter: Limiter
     stages: MemberStages
+    learning: Learning | None
+    """None unless the node trains."""

@@ -17,7 +17,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     DEFAULT_INVITE,
-    OWNER_INVITE,
     PLACEHOLDER_PREFIX,
     RELAY_INVITE,
     InviteEntry,
@@ -72,7 +71,8 @@ class MembersWriter:
         if peer.network.host:
             peer.registry.take_tunnels(peer.network.host.has_tunnel)
         paths = peer.network.paths()
-        peer.stages.refresh({each for each in paths if paths[each].kind is not PathKind.NONE})
+        connected = {each for each in paths if paths[each].kind is not PathKind.NONE}
+        peer.stages.refresh({*connected, peer.identity.peer_id})
         peer.registry.update_run(num_orders=len(peer.orders.orders))
         with self._outage:
             await asyncio.to_thread(self._save, peer.registry.file(is_running))
@@ -87,7 +87,7 @@ class MembersWriter:
         used = {each.invite for each in members}
         usable = filter(self._is_usable, named)
         joined = {PeerId(each.peer): names[each.invite] for each in members if each.invite in names}
-        unused = [each for each in usable if each.key not in used and each.name != OWNER_INVITE]
+        unused = [each for each in usable if each.key not in used]
         stages = {
             PeerId(each.peer): "stuck" if each.is_joining and each.obstacle else each.stage
             for each in members
@@ -101,8 +101,6 @@ class MembersWriter:
         if not options.signed.spec.security.robust:  # The core cannot tell who has used which.
             return []
         impersonal = {"", DEFAULT_INVITE, RELAY_INVITE}
-        if not options.starts_node:
-            impersonal.add(OWNER_INVITE)
         registry = self._peer.registry
         used = {each.invite for each in registry.entries.values()}
         of_relays = {
@@ -115,7 +113,10 @@ class MembersWriter:
             if each.key in used or not each.name.startswith(PLACEHOLDER_PREFIX)
         ]
         keys = {each.name: each.key for each in named if each.name not in impersonal}
-        return [key for key in keys.values() if key not in of_relays]
+        expected = [key for key in keys.values() if key not in of_relays]
+        if self._observer and self._observer.model_work.means_to_train:
+            expected.append(self._peer.gate.certificate.invite)
+        return expected
 
     def _downloading(self) -> set[str]:
         """Returns the invites of the members that are fetching the base model without a problem."""

@@ -158,8 +158,8 @@ def following(
         best = f"but a best one only once it has the memory to evaluate: {no_room}"
     elif no_room:
         node = "a `p2pdiloco join` on this machine"
-        if options.starts_node:
-            node = "this machine's node"
+        if options.learner:
+            node = "this machine's learner"
         best = f"but a best one only while {node} evaluates for it: to do so itself, {no_room}"
     return [
         f"the status page is at {page_url}",
@@ -168,11 +168,12 @@ def following(
     ]
 
 
-def not_following(reason: str) -> list[str]:
+def not_following(reason: str, page_url: str) -> list[str]:
     """Returns the welcome's lines for a peer that does not follow the merges."""
     return [
         f"this peer does not follow the merges: {reason}",
-        "for the status page and the model, use a member",
+        "for the model and its curves, use a member",
+        f"the status page is at {page_url}",
     ]
 
 

@@ -1,39 +1,27 @@
-"""Runs the core without a learner (the observer), so that the bootstrap peer follows the merges.
+"""Runs the core of the owner's node, with the duties that only the owner has.
 
-The observer holds the newest model as any member does. This module adds the work that only the
-bootstrap peer does with that model: it evaluates it, keeps states for a rollback, counts each
-member's tokens, writes the curves, and tells the owner the result.
+The node holds the newest model as any member does. Besides, it counts each member's tokens, keeps
+states for a rollback, and writes the curves. `evaluation/run_evaluation.py` evaluates and concludes
+the run, and `model_work.py` trains in it.
 
-`evaluation/run_evaluation.py` evaluates and concludes the run.
-
-Start at `running_observer`, which builds the `Observer` and starts its `background_tasks`.
+Start at `running_observer`, which builds the `Observer` and starts its background tasks.
 """
 
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Coroutine, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, closing
-from dataclasses import replace
-from functools import partial
 
 from aiohttp import web
 
-from p2pdiloco.errors import PayloadError, StoreError
-from p2pdiloco.node import Node
-from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.protocol.deadline import is_move
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Order
-from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, GenesisContent
-from p2pdiloco_bootstrap.http.peer_api import RecordsPage
-from p2pdiloco_bootstrap.libp2p.host import Host
-from p2pdiloco_bootstrap.libp2p.transport.serving import Body
+from p2pdiloco_bootstrap.http.app import GenesisContent
 from p2pdiloco_daemon.owner.bootstrap_peer.absences import AbsenceWatcher
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_evaluation import (
-    Obstacles,
     RunEvaluation,
     find_obstacles,
 )
@@ -41,18 +29,16 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, scal
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import read_deadline_file
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
+from p2pdiloco_daemon.owner.bootstrap_peer.model_work import ModelWork
+from p2pdiloco_daemon.owner.bootstrap_peer.owner_content import OwnerContent, store_genesis
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
-from p2pdiloco_daemon.status.own_training import OwnTraining
-from p2pdiloco_daemon.status.progress_line import show_progress
+from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
+from p2pdiloco_daemon.status.view import CurvePoint
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
-from p2pdiloco_daemon.storage.content_source import NodeContent
-from p2pdiloco_daemon.storage.genesis_states import genesis_path
-from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.write_budget import own_budget
-from p2pdiloco_daemon.training.assembly import GOODBYE_S, OpenNode, open_node, open_storage
+from p2pdiloco_daemon.system.waiting import all_in_background, in_background
+from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
-from p2pdiloco_daemon.training.shell.periodic import OBSERVER_ROLE, discover
 
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
@@ -60,50 +46,8 @@ CURVES_PERIOD_S = 10.0
 logger = logging.getLogger(__name__)
 
 
-class ObserverContent(NodeContent):
-    """Serves what any node serves, plus the initial weights and the target of a rollback.
-
-    Both come from files of their own, since the node's store keeps only recent versions.
-    """
-
-    def __init__(
-        self, signed_spec: bytes, node: Node, storage: NodeStorage, genesis: GenesisContent
-    ) -> None:
-        super().__init__(signed_spec, node, storage)
-        self._genesis = genesis
-
-    async def records(self, fragment: int, since: int) -> RecordsPage | None:
-        """Returns the fragment's merge records, and the snapshots from which a peer can start.
-
-        An epoch is the number of the rollback under which a merge was made.
-        """
-        chain = self._node.read.fragment(fragment).chain if self._knows(fragment) else None
-        if chain is None:
-            return await self._genesis.records(fragment, since)
-        head = chain.head
-        if head is None or head.epoch == self._node.read.progress().epoch:
-            return await super().records(fragment, since)
-        # The owner has ordered a rollback, and no merge has followed it yet. The page then always
-        # includes the head's record, and offers the kept state as the snapshot of that version.
-        page = await super().records(fragment, min(since, head.version - 1))
-        if page and await self._kept_part(fragment, head.state_digest):
-            return replace(page, snapshots=((head.version, head.state_digest),))
-        return page
-
-    async def state(self, fragment: int, version: int, digest: str) -> Body | None:
-        body = await super().state(fragment, version, digest)
-        body = body or await self._genesis.state(fragment, version, digest)
-        return body or await self._kept_part(fragment, digest)
-
-    async def _kept_part(self, fragment: int, digest: str) -> Body | None:
-        """Locates the fragment in a kept state. Kept states are served only after a rollback."""
-        is_rolled_back = self._knows(fragment) and self._node.read.progress().rollback_targets
-        kept = self._storage.kept if is_rolled_back else None
-        return await self._storage.disk.run(kept.state_part, fragment, digest) if kept else None
-
-
 class Observer:
-    """The bootstrap peer's node, which follows the merges, with its evaluation and bookkeeping.
+    """The core of the owner's node, with its evaluation and its bookkeeping.
 
     The constructor reads the directory, and blocks.
     """
@@ -118,10 +62,8 @@ class Observer:
         options = peer.options
         shell = node.shell
         self.shell = shell
-        self.own = OwnTraining()
-        """The progress of the owner's own node, if `train` runs one."""
+        self.node = node
         self._peer = peer
-        self._node = node
         self._curves = curves
         self._tally = Tally(options.directory)
         self._retention = None
@@ -133,6 +75,8 @@ class Observer:
             self._absences = AbsenceWatcher(shell.node, self._retention, options.export_command)
         self.evaluating = RunEvaluation(peer, node, curves, self._retention, obstacles)
         self.conclusion = self.evaluating.conclusion
+        self.workload = self.evaluating.workload
+        self.model_work = ModelWork(peer, node, self.evaluating)
         if self._absences:
             self.conclusion.after_result = self._absences.warn_at_end
 
@@ -140,15 +84,10 @@ class Observer:
         """Returns the peer API that this node serves."""
         shell = self.shell
         packed = self._peer.options.signed.pack()
-        return self._node.application(ObserverContent(packed, shell.node, shell.storage, genesis))
-
-    async def discover(self, host: Host) -> None:
-        """Announces this peer in the DHT and looks for members, until cancelled."""
-        membership_id = self._peer.node_dir.membership_id
-        roles = (BOOTSTRAP_ROLE, OBSERVER_ROLE)
-        await discover(
-            host, membership_id, self.shell, self.shell.storage, self._node.rediscover, roles
-        )
+        app = self.node.application(OwnerContent(packed, shell.node, shell.storage, genesis))
+        if self._peer.learning:
+            self._peer.learning.workload.add_routes(app)
+        return app
 
     async def keep_state_before(self, orders: Sequence[Order]) -> None:
         """Keeps the current model for a rollback, if one of these new orders is an amendment.
@@ -172,6 +111,9 @@ class Observer:
         targets = node.read.progress().rollback_targets
         await storage.disk.run(self._tally.update, chains, known, targets)
         registry.take_node(node, self._tally.tokens, self._tally.refusals)
+        if self._peer.learning:
+            registry.take_self(node)
+            self._peer.stages.take(node.config.me, self.model_work.stage())
         is_concluding = self.conclusion.remaining() is not None
         registry.update_run(is_ending=node.read.progress().is_ending or is_concluding)
         for line in registry.news(node):
@@ -182,20 +124,18 @@ class Observer:
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
         """Returns the work that runs beside the core, by task name."""
-        shell = self.shell
-        background = self._node.background_tasks() | {
+        peer = self._peer
+        background = {
+            "uplink": report_uplink_capacity(self.shell, peer.exchange, peer.traffic, peer.network),
+            "write budget": self._follow_write_limit(),
             "curves": self._write_curves(),
             "missing members": self._tell_of_missing_members(),
         }
-        # Only a peer that no other process supervises shows a progress line.
-        if self._peer.options.flags.supervisor_fd is None:
-            background["progress"] = show_progress(
-                self._peer.status.build, lambda: self.own.last_report.words
-            )
-        peer = self._peer
-        background["uplink"] = report_uplink_capacity(
-            shell, peer.exchange, peer.traffic, peer.network
-        )
+        is_supervised = peer.options.flags.supervisor_fd is not None
+        if not is_supervised:
+            background["progress"] = show_progress(peer.status.build)
+        elif peer.learning:
+            background["problems"] = log_problems(peer.status.build)
         if self._retention:
             background["kept states"] = self._retention.run()
         if self._absences:
@@ -209,11 +149,21 @@ class Observer:
     def evaluation(self) -> Evaluation:
         return self.evaluating.status()
 
+    def training_curve(self) -> Sequence[CurvePoint]:
+        return self.model_work.losses.points()
+
     def accounts(self) -> Sequence[Account]:
         return self._peer.registry.accounts(self._peer.orders)
 
     def refused_newcomers(self) -> Sequence[str]:
         return self._peer.registry.run.refused_newcomers
+
+    async def _follow_write_limit(self) -> None:
+        control = self._peer.control
+        disk = self.shell.storage.disk
+        while True:
+            await control.until(lambda: control.limits.write_bytes_per_day != disk.write_limit)
+            self.node.limit_writes(control.limits.write_bytes_per_day)
 
     async def _write_curves(self) -> None:
         """Adds the swarm's figures to the TensorBoard curves whenever the merged tokens change."""
@@ -225,8 +175,9 @@ class Observer:
             tokens = node.read.progress().tokens_merged
             if tokens != written:
                 scalars = scalars_of(node)
-                if self.own.last_report.is_training and self.own.loss is not None:
-                    scalars["loss/training"] = self.own.loss
+                losses = self.training_curve()
+                if losses and node.read.training().has_learner:
+                    scalars["loss/training"] = losses[-1][1]
                 disk.save("curves", self._curves.add, tokens, scalars)
                 written = tokens
 
@@ -236,71 +187,46 @@ class Observer:
         We log it here, because the bootstrap peer does not log the core's notes, and the progress
         line truncates long messages.
         """
+        read = self.shell.node.read
         told = ""
+
+        def has_news() -> bool:
+            progress = read.progress()
+            return progress.awaits_partners and progress.end_explanation != told
+
         while True:
-            await asyncio.sleep(POLL_S)
-            progress = self.shell.node.read.progress()
-            if progress.awaits_partners and progress.end_explanation != told:
-                told = progress.end_explanation
-                logger.warning("%s", told)
+            await self.shell.changes.until(has_news)
+            told = read.progress().end_explanation
+            logger.warning("%s", told)
 
 
 @asynccontextmanager
 async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
-    """Starts the observer and its background tasks. On exit it says goodbye and saves its state."""
+    """Runs the core, the owner's duties and any learner. On exit the node says goodbye."""
     signed = peer.options.signed
     directory = peer.options.directory
+    learning = peer.learning
     obstacles = await find_obstacles(peer.options)
-    cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not any(obstacles))
+    if learning:
+        cache = await learning.write_cache()
+    else:
+        cache = await asyncio.to_thread(write_cache_to_follow, signed.spec, not any(obstacles))
     async with AsyncExitStack() as stack:
         curves = stack.enter_context(closing(CurveWriter(directory)))
-        worker = stack.enter_context(ThreadPoolExecutor(1, "worker"))
-        writes = _write_budget(peer)
-        storage = stack.enter_context(open_storage(signed.spec, directory, worker, cache, writes))
-        await storage.disk.run(_store_genesis, peer, storage)
+        writes = peer.control.limits.write_bytes_per_day
+        storage = stack.enter_context(open_storage(signed.spec, directory, cache, writes))
+        await storage.disk.run(store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
-        _limit_writes(peer, node)
-        peer.limiter.on_change = partial(_limit_writes, peer, node)
+        if learning:
+            await stack.enter_async_context(learning.opened(node))
         observer = await storage.disk.run(Observer, peer, node, curves, obstacles)
         node.reporter.owner_view = observer
-        node.reporter.workload = observer.evaluating.workload
         await observer.update_registry()  # Count the stored chains before a catch-up replaces them.
         last_members = await storage.disk.run(read_members, directory)
         if last_members:
             issued_while_down = peer.orders.orders[last_members.num_orders :]
             await observer.keep_state_before(issued_while_down)
-        node.start()
-        for name, work in observer.background_tasks().items():
-            node.shell.start(work, name)
-        try:
-            yield observer
-        finally:
-            await node.shell.leave(GOODBYE_S)
-            node.shell.save()
-
-
-def _write_budget(peer: BootstrapPeer) -> int:
-    is_shared = peer.limiter.is_shared and not peer.options.omits_node
-    return own_budget(peer.limiter.limits.write_bytes_per_day, is_shared)
-
-
-def _limit_writes(peer: BootstrapPeer, node: OpenNode) -> None:
-    budget = _write_budget(peer)
-    node.limit_writes(budget)
-    if peer.options.starts_node:
-        node.reporter.child_budget_bytes_per_day = budget
-
-
-def _store_genesis(peer: BootstrapPeer, storage: NodeStorage) -> None:
-    """Stores the initial weights as the snapshot of each fragment that has none. This blocks."""
-    signed = peer.options.signed
-    assert signed.spec.genesis
-    for p, digest in zip(storage.replica.fragments, signed.spec.genesis.state_digests, strict=True):
-        if storage.store.snapshots(p.index):
-            continue
-        path = genesis_path(peer.options.directory, p.index)
-        try:
-            state = unpack_state(path.read_bytes(), p.index, p.size, digest)
-            storage.store.save_snapshot(state, None)
-        except (OSError, PayloadError, StoreError) as error:
-            logger.warning("cannot start from %s, so it is fetched from members: %s", path, error)
+        await stack.enter_async_context(node.running())
+        await stack.enter_async_context(all_in_background(observer.background_tasks()))
+        await stack.enter_async_context(in_background(observer.model_work.run(), "model work"))
+        yield observer

@@ -1,7 +1,6 @@
 """The rules that say what a working node does, or what it waits for."""
 
 import math
-from dataclasses import replace
 
 from p2pdiloco.protocol.presence.common_start import name_list
 from p2pdiloco.protocol.state import Condition
@@ -68,8 +67,7 @@ def without_training(facts: Facts) -> Finding | None:
             detail = ONLY_SERVES if facts.only_serves else ""
             return Finding.of(Cause.FINISHING, f"The run is ending: {facts.ending}.", detail)
         case Condition.FOLLOWING:
-            shown = Cause.TRAINING if facts.trains_beside else Cause.FOLLOWING
-            return replace(Finding.of(Cause.FOLLOWING, facts.activity), label=shown.label)
+            return Finding.of(Cause.FOLLOWING, facts.activity)
         case Condition.SETTLED:
             return Finding.of(Cause.SETTLING, f"{stopped}what was merged last is still on its way.")
         case _:
@@ -146,6 +144,8 @@ def training(facts: Facts) -> Finding:
     elif facts.num_unready:
         are = "is" if facts.num_unready == 1 else "are"
         why = f"{plural(facts.num_unready, 'other node')} {are} here, but not ready to merge."
+    if facts.is_bootstrap_peer:  # A run begins with its owner alone.
+        return Finding.of(Cause.TRAINING, "Training on this machine, alone.", why)
     advice = "Nothing is wrong with this machine's connection." if facts.hears_anybody else ""
     return Finding.of(Cause.ALONE, locally, why, advice)
 

@@ -50,9 +50,9 @@ export function startControls(connection) {
 }
 
 export function drawControls(status) {
-  // The owner's page controls the node that `train` runs, which leaves only with that command.
-  const control = status.control ?? status.own_control;
-  isOwners = !status.control;
+  // The owner's node leaves only with its command.
+  const { control } = status;
+  isOwners = Boolean(status.overview);
   byId("leave").hidden = isOwners;
   const isDone = status.state === "finished" && !onlyServes(status);
   byId("controls").hidden = !control || hasLeft || isDone || status.is_redacted;

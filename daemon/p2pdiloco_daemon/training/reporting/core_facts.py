@@ -87,27 +87,18 @@ def with_learner(facts: Facts, node: Node, learner: LearnerReport, now: float) -
     )
 
 
-def without_learner(facts: Facts, node: Node, own_node_trains: bool) -> Facts:
-    """Adds what a peer without a learner is doing. Under `train`, a node may train beside it."""
-    return replace(
-        facts,
-        activity=_describe_following(node, own_node_trains),
-        trains_beside=own_node_trains,
-        only_serves=not node.config.is_owner,
-    )
+def without_learner(facts: Facts, node: Node) -> Facts:
+    """Adds what a node without a learner is doing."""
+    return replace(facts, activity=_describe_following(node), only_serves=not node.config.is_owner)
 
 
-def _describe_following(node: Node, own_node_trains: bool) -> str:
+def _describe_following(node: Node) -> str:
     num_training = node.read.count_training()
     num_loading = sum(each.is_loading for each in node.read.members())
     if not num_training:
         parts = ["Waiting for members: nobody is training"]
-    elif not own_node_trains:
-        parts = [f"Following the run, with {plural(num_training, 'member')} contributing"]
-    elif num_training > 1:
-        parts = [f"Training on this machine, with {plural(num_training - 1, 'other member')}"]
     else:
-        parts = ["Training on this machine, alone"]
+        parts = [f"Following the run, with {plural(num_training, 'member')} contributing"]
     if num_loading:
         verb = "is" if num_loading == 1 else "are"
         parts.append(f"{plural(num_loading, 'member')} {verb} loading the model")

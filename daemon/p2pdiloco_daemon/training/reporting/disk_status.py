@@ -14,22 +14,20 @@ def checkpoint(
     save_period_s: float | None,
     unmerged_s: float,
     written_last_day_bytes: int | None,
-    child_budget_bytes_per_day: int,
 ) -> view.Checkpoint:
-    """Builds the section. The writes and the budget include those of child processes."""
+    """Builds the section. The writes include those of child processes."""
     disk = storage.disk
     last_saved_s_ago = None if disk.saved_at is None else now - disk.saved_at
     unsaved_s = save_period_s
     if disk.error and last_saved_s_ago:
         unsaved_s = (unsaved_s or 0.0) + last_saved_s_ago
     at_risk_s = (unsaved_s or 0.0) + unmerged_s
-    own_budget_bytes = disk.write_limit or BYTES_PER_DAY
     return view.Checkpoint(
         last_saved_s_ago=last_saved_s_ago,
         error=disk.error,
         bytes_on_disk=storage.bytes_on_disk,
         written_last_day_bytes=written_last_day_bytes,
-        budget_bytes_per_day=own_budget_bytes + child_budget_bytes_per_day,
+        budget_bytes_per_day=disk.write_limit or BYTES_PER_DAY,
         at_risk_s=at_risk_s or None,
         save_period_s=unsaved_s,
         why_over_budget=None if disk.keeps_budget else OVER_BUDGET,

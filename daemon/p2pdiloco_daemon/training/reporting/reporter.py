@@ -1,8 +1,8 @@
 """Turns the views of a running core, its storage and its learner into the status of a peer.
 
 It supplies the sections that the page shows, and the facts from which `status/diagnosis.py` says
-how the peer is doing. There are three kinds of peer: a member that trains has a `learner`, the
-bootstrap peer has an `owner_view`, and a node that only serves the final model has neither.
+how the peer is doing. A node that trains has a `learner`, the owner's node has an `owner_view` with
+or without one, and a member that only serves the final model has neither.
 
 A field belongs in the module of its topic: `run_status`, `round_status`, `member_status`,
 `learner_status` or `disk_status`, and a fact in `core_facts`. This module calls those, and adds
@@ -23,7 +23,6 @@ from p2pdiloco.views import FragmentView
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.merge_watch import MergeWatch
-from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
@@ -47,9 +46,11 @@ how often the run merges."""
 class OwnerView(Protocol):
     """The facts about a run that only its bootstrap peer has."""
 
-    own: OwnTraining
-    """The training of the node that `train` runs beside this peer."""
+    @property
+    def workload(self) -> WorkloadReport:
+        """The figures of all members, which take the place of this node's own."""
 
+    def training_curve(self) -> Sequence[view.CurvePoint]: ...
     def invite_name_of(self, peer: PeerId) -> str | None: ...
     def evaluation(self) -> whole_run.Evaluation: ...
     def accounts(self) -> Sequence[whole_run.Account]: ...
@@ -71,7 +72,7 @@ class Reporter:
     """Returns monotonic seconds."""
     export_command: str
     learner: LearnerReport | None = None
-    """None on the bootstrap peer, and on a node that only serves the final model."""
+    """None on a node that never has a learner."""
     owner_view: OwnerView | None = None
     """None except on the bootstrap peer."""
     workload: WorkloadReport = field(default_factory=WorkloadReport)
@@ -80,8 +81,6 @@ class Reporter:
     """The number of processed tokens, prompts included, for each token that the run counts. It
     is None if this peer cannot know that."""
     stopping: bool = False
-    child_budget_bytes_per_day: int = 0
-    """The write budget of the node that `train` runs, whose writes count as those of a child."""
 
     def __post_init__(self) -> None:
         self.node = self.shell.node
@@ -98,6 +97,10 @@ class Reporter:
     @property
     def steps_taken(self) -> int:
         return self.learner.steps_taken if self.learner else 0
+
+    @property
+    def _active_learner(self) -> LearnerReport | None:
+        return self.learner if self.node.read.training().has_learner else None
 
     @property
     def tokens(self) -> Totals:
@@ -137,15 +140,12 @@ class Reporter:
         facts = core_facts.with_stage(facts, self.node)
         facts = core_facts.with_members(facts, self.node, self._names)
         facts = core_facts.with_obstacles(facts, self.node)
-        if self.learner:
-            facts = core_facts.with_learner(facts, self.node, self.learner, self.now())
-            if self.node.is_finished and self.learner.is_evaluating:  # for the bootstrap peer
-                facts = replace(facts, remaining=view.Remaining.EVALUATION)
+        if self._active_learner:
+            facts = core_facts.with_learner(facts, self.node, self._active_learner, self.now())
         else:
-            own_node_trains = bool(self.owner_view and self.owner_view.own.last_report.is_training)
-            facts = core_facts.without_learner(facts, self.node, own_node_trains)
-        facts = self._with_own_facts(facts)
-        return self.workload.add_facts(facts)
+            facts = core_facts.without_learner(facts, self.node)
+        facts = self.workload.add_facts(self._with_own_facts(facts))
+        return self.owner_view.workload.add_facts(facts) if self.owner_view else facts
 
     def add_sections(self, status: view.Status, started: float) -> view.Status:
         """Returns `status` with the sections of the core, the workload and the learner filled in.
@@ -155,9 +155,10 @@ class Reporter:
         status = self._with_run(status)
         status = round_status.with_rounds(status, self.shell, started, self.now())
         status = self._with_daemon(status)
-        if self.owner_view:
-            status = self._with_owner(status, self.owner_view)
         status = self.workload.add_sections(status, self.now())
+        if self.owner_view:
+            status = self.owner_view.workload.add_sections(status, self.now())
+            status = replace(status, overview=self._overview(self.owner_view))
         if self.learner:
             return self._with_learner(status, self.learner)
         if self.node.config.is_owner:
@@ -217,7 +218,6 @@ class Reporter:
                 save_period_s=self.save_period_s,
                 unmerged_s=round_status.unmerged_s(self.node, self._period_s()),
                 written_last_day_bytes=self.writes.num_bytes,
-                child_budget_bytes_per_day=self.child_budget_bytes_per_day,
             ),
             events=[
                 view.Event(seconds_ago=self.now() - at, text=self.insert_names(text))
@@ -240,25 +240,19 @@ class Reporter:
             pacing=learner_status.pacing(self.node),
         )
 
-    def _with_owner(self, status: view.Status, owner: OwnerView) -> view.Status:
-        rollouts = owner.own.last_report.rollouts
-        return replace(
-            status,
-            overview=self._overview(owner),
-            rollouts=view.Rollouts(**rollouts) if rollouts else status.rollouts,
-        )
-
     def _overview(self, owner: OwnerView) -> whole_run.Overview:
         """Builds the bootstrap peer's overview of the whole run."""
         accounts = sorted(owner.accounts(), key=lambda each: (-each.tokens_merged, each.peer))
         tokens_per_s = self.node.read.speed().tokens_per_s
         gain = self._gain_warning.newest
+        curve = owner.training_curve()
         return whole_run.Overview(
+            has_learner=self._active_learner is not None,
             evaluation=owner.evaluation(),
             tokens_per_s=tokens_per_s,
             processed_tokens_per_s=self._processed_rate(tokens_per_s),
-            training_loss=owner.own.loss,
-            training_curve=owner.own.curve.points(),
+            training_loss=curve[-1][1] if curve else None,
+            training_curve=curve,
             speed_up=gain.speed_up if gain else None,
             accounts=accounts[: view.MEMBERS_MAX],
             num_accounts=len(accounts),
@@ -268,7 +262,8 @@ class Reporter:
     def _members(self) -> list[view.Member]:
         """Lists the members that train. This node comes first, if it has a learner."""
         table = MemberTable(self.node, self._names, self.now())
-        rows = [table.own_row(), *table.other_rows()] if self.learner else table.other_rows()
+        own_rows = [table.own_row()] if self._active_learner else []
+        rows = [*own_rows, *table.other_rows()]
         return [
             replace(row, processed_tokens_per_s=self._processed_rate(row.tokens_per_s))
             for row in rows

@@ -103,8 +103,7 @@ class StatusBuilder:
     node_dir: NodeDirectory
     peer_id: str
     node_name: str | None = None
-    is_observer: bool = False
-    """Whether this node is the bootstrap peer, which does not train."""
+    is_owner: bool = False
     spec: RunSpec | None = None
     run_id: str | None = None
     ledger: Ledger = field(default_factory=lambda: Ledger(0))
@@ -124,8 +123,9 @@ class StatusBuilder:
     idle_gpus: tuple[str, ...] = ()
     """Why each of this machine's GPUs is not used, if the node has fallen back to the CPU."""
     pause: Callable[[], Pause | None] = lambda: None
-    """Returns why a bootstrap peer is offline. A member's pause is added by its `Controller`."""
-    own_control: Callable[[], Control | None] = lambda: None
+    """Returns why the owner's node is offline. A member's pause is added by its `Controller`."""
+    control: Callable[[], Control | None] = lambda: None
+    """Returns the pause and the limits of the owner's node, which follows the run in a pause."""
     deadline: Callable[[], whole_run.Deadline | None] = lambda: None
     results: Callable[[], Sequence[ResultRow]] = lambda: ()
     general: Callable[[], whole_run.GeneralResult | None] = lambda: None
@@ -133,7 +133,7 @@ class StatusBuilder:
     """Returns what a member tells the owner once the run is finished."""
     remaining: Callable[[], view.Remaining | None] = lambda: None
     meters: Callable[[], Sequence[Meter]] = lambda: ()
-    """Returns the work under way in the learner, or in the bootstrap peer and its children."""
+    """Returns the work under way in the learner, or in the owner's evaluation and export."""
 
     def __post_init__(self) -> None:
         self._started = self.now()
@@ -224,7 +224,8 @@ class StatusBuilder:
             state=diagnosis.state,
             sentence=diagnosis.sentence,
             findings=diagnosis.findings,
-            own_control=self.own_control(),
+            control=self.control(),
+            own_control=self.control(),
             deadline=self.deadline(),
             directory=facts.directory,
             page_url=self.page_url,
@@ -234,7 +235,7 @@ class StatusBuilder:
             access=access,
             results=self.results(),
             general=self.general(),
-            overview=whole_run.Overview() if self.is_observer else None,
+            overview=whole_run.Overview() if self.is_owner else None,
             tokens=self._tokens(),
             uptime_s=self.now() - self._started,
             traffic=_traffic(self.traffic),
@@ -257,7 +258,7 @@ class StatusBuilder:
             is_receiving=provision.is_receiving,
             network_problem=network.problem if network else None,
             has_twin=bool(network and network.has_twin),
-            is_bootstrap_peer=self.is_observer,
+            is_bootstrap_peer=self.is_owner,
             refusal=network.refusal() if network else None,
             isolation_reason=network.isolation_reason() if network else None,
             has_network=self.has_network,

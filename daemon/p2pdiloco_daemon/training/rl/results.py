@@ -21,7 +21,6 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
 from p2pdiloco_daemon.training.learner.messages import ShareProcessed
 from p2pdiloco_daemon.training.learner.supervision.report import SHARES_KEPT, ShareReport, scores_of
-from p2pdiloco_daemon.training.rl.worker.report import RecentEpisodes
 
 RESULTS_BYTES_MAX = 1 << 18
 """The largest response. It fits a page's transcripts, even with every character escaped."""
@@ -50,21 +49,13 @@ def with_results(
 
 
 def add_results(
-    app: web.Application,
-    shares: ShareReport,
-    episodes: RecentEpisodes,
-    outage: Callable[[], Outage | None],
-    traffic: Traffic,
+    app: web.Application, read: Callable[[int, int], Results], traffic: Traffic
 ) -> None:
-    """Adds the route that serves this member's results."""
+    """Adds the route that serves this member's results, which `read` takes by step and count."""
 
     async def get(request: web.Request) -> web.StreamResponse:
         step, count = (int(request.match_info[key]) for key in ("step", "count"))
-        results = Results(
-            shares=[share for share in shares.recent if share.step >= step],
-            episodes=list(episodes.newest_first)[:count],
-            outage=outage(),
-        )
+        results = read(step, count)
         return await send_body(request, results.model_dump_json().encode(), "results", traffic)
 
     app.router.add_get(r"/v1/results/{step:\d{1,16}}/{count:\d{1,2}}", get)

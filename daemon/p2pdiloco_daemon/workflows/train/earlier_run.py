@@ -6,7 +6,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_INVITE, OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.files import read_json
 from p2pdiloco_daemon.storage.local_runs import run_of
@@ -40,7 +40,7 @@ def may_have_trained(directory: Path) -> bool:
         return True
     known = read_members(directory) or MembersFile()
     members = [each for each in known.members if each.is_member and not each.is_relay]
-    if any(each.invite_name != OWNER_INVITE for each in members):
+    if any(each.invite_name != OWNER_NAME for each in members):
         return True
     waits = signed.spec.sync.wait_for > 1 and not OwnerFiles(directory, signed).orders().has_start
     return not waits and any(each.last_seen for each in members)

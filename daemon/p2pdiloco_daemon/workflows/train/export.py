@@ -28,7 +28,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORT_COUNT_F
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     ID_CHARS,
-    OWNER_INVITE,
+    OWNER_NAME,
     RELAY_INVITE,
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
@@ -280,7 +280,7 @@ class FinalExport:
         """
         known = read_members(self.directory) or MembersFile()
         nodes = [each for each in known.members if each.peer not in known.relays]
-        others = [each for each in nodes if each.invite_name not in (OWNER_INVITE, RELAY_INVITE)]
+        others = [each for each in nodes if each.invite_name not in (OWNER_NAME, RELAY_INVITE)]
         if any(each.has_final_model for each in others):
             return []
         names = dict.fromkeys(

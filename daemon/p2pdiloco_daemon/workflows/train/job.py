@@ -1,7 +1,7 @@
 """Does the owner's whole job for `train`, from writing the spec to exporting the model.
 
-The work of `new` and `bootstrap` is done in this process, and `join` and `export` run as its
-children. One forkserver starts all children, so torch and transformers are imported only once.
+The work of `new` and `bootstrap` is done in this process, whose node also trains. One forkserver
+starts the learner and the other children, so torch and transformers are imported only once.
 
 A repeated command resumes, because each step finds what an earlier start has left.
 """
@@ -19,28 +19,34 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.limits.bootstrap_limits import prepare_limits
-from p2pdiloco_daemon.limits.files import load_record
-from p2pdiloco_daemon.member.option_checks import compute_options, data_path, require_precision
-from p2pdiloco_daemon.member.options import JoinOptions
-from p2pdiloco_daemon.member.place import reserve_for_owner
+from p2pdiloco_daemon.member.option_checks import (
+    chosen_devices,
+    compute_options,
+    data_path,
+    node_options,
+    require_compatible_devices,
+    require_precision,
+    require_suitable,
+)
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
-    DEFAULT_INVITE,
-    OWNER_INVITE,
+    OWNER_NAME,
     PLACEHOLDER_PREFIX,
     RELAY_INVITE,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode, require_gguf
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.owner.start import SpecFile, opened_run, serve, settled
 from p2pdiloco_daemon.owner.tries import directory_for, owner_of
-from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.system.processes.forkserver import (
     COMMANDS,
+    Forkserver,
     GetForkserver,
     forkserver_on_demand,
 )
@@ -48,6 +54,7 @@ from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
 from p2pdiloco_daemon.training.compute_options import require_servable
+from p2pdiloco_daemon.training.rollout_backends import require_backend
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.upgrade.run_file import current_keys
 from p2pdiloco_daemon.upgrade.successor import continue_run
@@ -68,14 +75,16 @@ INVITES_MAX = 16
 """
 
 _PEER_MODULE = "p2pdiloco_daemon.owner.bootstrap_peer.app"
-"""The module that imports torch and hivemind, which this process and its node both need."""
+"""The module that imports torch and hivemind, which this process and its children need."""
 
 
 def run_train(options: TrainOptions) -> int:
     """Runs `train`, and returns the exit code of the export, or 130 if it was stopped before."""
     _require_own_names(options.invitees)
     if options.no_train and options.node.rollouts:
-        raise UserError("--rollouts needs the node that --no-train leaves out; choose one of them")
+        raise UserError(
+            "--rollouts needs the learner that --no-train leaves out; choose one of them"
+        )
     require_valid_variable()  # This checks the environment variable that names the relays.
     if options.ollama is not None:
         require_valid_name(options.ollama)
@@ -121,7 +130,7 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
     with suppress(KeyboardInterrupt):
         if export.ollama:
             export.ollama.require_ollama()
-        options = replace(options, peer=settled(replace(options.peer, dir=directory)))
+        options = replace(options, peer=settled(_following(options.peer, directory)))
         _serve(options, SpecFile(path, draft, owner), node, export, get_forkserver)
     if export.exit_code is None:
         say("stopped before the export; type the same command again to resume", file=sys.stderr)
@@ -137,9 +146,9 @@ def _serve(
     export: FinalExport,
     get_forkserver: GetForkserver,
 ) -> None:
-    """Checks and signs a new run, then runs its bootstrap peer together with the owner's node.
+    """Checks and signs a new run, and then runs the owner's node.
 
-    The `OwnPart` runs that node, and calls `export.write` when the run has ended.
+    The `OwnPart` calls `export.write` when the run has ended.
     """
     num_awaited = options.peer.wait_for or file.draft.sync.wait_for
     num_own = 1 if node else 0
@@ -167,27 +176,16 @@ def _serve(
             revealed = what_an_export_reveals(peer.signed.spec, peer.directory)
             say(f"--push will put into {place}: {revealed}")
         spec = with_unsigned_keys(peer.signed.spec, peer.directory)
-        directory = _reserve_node(peer)
-        prepare_limits(peer.directory, peer.signed.membership_id, options.node.limits)
         if node and time_limit:
-            until.warn_of_hours(load_record(directory).limits.hours)
-        join = _join_options(options, file.path, spec, directory)
-        resumed = _as_resumed(join)
-        export.device = _device_in(resumed)
-        peer = replace(peer, node_directory=directory, device=export.device)
+            until.warn_of_hours(peer.limits.record.limits.hours)
+        flags = _learner_flags(options, file.path, spec, peer.directory)
+        learner = _learner(flags, peer.signed.spec, forkserver) if node else None
+        export.device = _device_in(flags)
         # Imported late, because hivemind takes seconds and mistakes should be reported at once.
         from p2pdiloco_daemon.workflows.train.own_part import OwnPart
 
-        generates_text = resumed.rollouts or spec.traits.rolls_out
-        part = OwnPart(
-            join,
-            forkserver,
-            export.write_and_stay if options.stay else export.write,
-            stays=options.stay,
-            must_train_here=options.must_train_here,
-            trains=node is not None,
-            node_stays=options.stay and generates_text,
-        )
+        part = OwnPart(export.write_and_stay if options.stay else export.write, stays=options.stay)
+        generates_text = learner is not None and bool(learner.compute.worker(spec))
         if not (spec.end.tokens or spec.end.epochs or time_limit):
             say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
         prints_invites = _prints_invites(options, peer.directory)
@@ -196,7 +194,11 @@ def _serve(
             peer,
             exports=True,
             only_shows_result=_only_shows_result(options, peer.directory),
-            omits_node=node is None,
+            learner=learner,
+            must_train=options.must_train_here,
+            serves_final_model=options.stay and generates_text,
+            device=export.device,
+            forkserver=forkserver,
             invitees=invitees,
             time_limit=time_limit,
         )
@@ -225,46 +227,35 @@ def _own_node(options: TrainOptions, *, chooses_length: bool) -> OwnNode | None:
     )
 
 
-def _join_options(options: TrainOptions, file: Path, spec: RunSpec, directory: Path) -> JoinOptions:
-    """Returns the options of the owner's node, with those that follow from the run and its peer.
+def _following(peer: BootstrapOptions, directory: Path) -> BootstrapOptions:
+    """Returns the options of a node that follows the merges, whatever `bootstrap` was told."""
+    return replace(peer, dir=directory, forget=(*peer.forget, "no-follow"))
 
-    The owner is not asked to agree to the run's code or to name data, since both are the owner's.
-    """
-    peer = options.peer
-    join = replace(
-        options.node,
-        dir=directory,
-        name=OWNER_INVITE,
-        listen=(peer.listen, 0),
-        no_upnp=peer.no_upnp,
-        limits={},  # They are stored, so that a restart of the node cannot undo a later `limit`.
-        forget=tuple(name for name in peer.forget if name in ("all", "no-upnp")),
-        given=options.node.given | {"listen"},  # Even the default replaces a remembered address.
-    )
-    if "device" in join.given and join.device == "auto":  # It keeps a remembered `--devices`.
-        join = replace(join, given=join.given - {"device"}, forget=(*join.forget, "device"))
-    if peer.meet_at:  # The owner has asked for tunnels, also on loopback or with --no-upnp.
-        join = replace(join, tunnel="on")
-    if peer.status_port is not None:  # The default ports may then be in use.
-        join = replace(join, port=0)
-    if spec.adapter and spec.manifest and not spec.manifest.hub:  # Avoids a third copy of the base.
-        join = replace(join, base=str(RunFiles.in_directory(peer.directory.absolute()).base))
-    if spec.task_code:
-        join = replace(join, allow_code=spec.code_digest)
+
+def _learner_flags(
+    options: TrainOptions, file: Path, spec: RunSpec, directory: Path
+) -> JoinOptions:
+    """Returns the options that `join` would have for this learner, with those of the last start."""
+    forget = ("all",) if "all" in options.peer.forget else ()
+    flags = replace(options.node, dir=directory, limits={}, forget=forget)
+    if "device" in flags.given and flags.device == "auto":  # It keeps a remembered `--devices`.
+        flags = replace(flags, given=flags.given - {"device"}, forget=(*forget, "device"))
     if spec.data.source == "own":
         base = file.absolute().parent
         data = tuple(str(base / os.path.expanduser(path)) for path in spec.data.paths)
         with suppress(UserError):  # If the files are gone, the node has its shards of them.
-            join = replace(join, data=tuple(map(data_path, data)))
-    return join
+            flags = replace(flags, data=tuple(map(data_path, data)))
+    return flags.recalled_from(LEARNER_OPTIONS_FILE)
 
 
-def _as_resumed(join: JoinOptions) -> JoinOptions:
-    """Returns the options that the node will have, once it has recalled those of its last start."""
-    with suppress(UserError):  # The node reports damaged options itself.
-        earlier, _ = JoinOptions.from_saved(remembered_options(join.directory) or ())
-        return join.merged(earlier)
-    return join
+def _learner(flags: JoinOptions, spec: RunSpec, forkserver: Forkserver | None) -> NodeOptions:
+    """Chooses the devices, and remembers the options unless the run refuses them."""
+    require_backend(flags.rollout_backend)
+    require_compatible_devices(flags)
+    learner = node_options(flags, forkserver, chosen_devices(flags))
+    require_suitable(learner, spec)
+    remember_options(flags.directory, flags.to_saved(), LEARNER_OPTIONS_FILE)
+    return learner
 
 
 def _device_in(join: JoinOptions) -> str:
@@ -276,17 +267,6 @@ def _device_in(join: JoinOptions) -> str:
     )
 
     return first_device(join.devices)
-
-
-def _reserve_node(peer: "BootstrapPeerOptions") -> Path:
-    """Reserves a directory for the owner's node, and returns it.
-
-    This must happen before the invites are printed. Otherwise a friend's `join` on this machine
-    could take the directory first.
-    """
-    invites = peer.owner_files.read().invites
-    friends = {each.key for each in invites if each.name not in (OWNER_INVITE, DEFAULT_INVITE)}
-    return reserve_for_owner(peer.signed.membership_id, friends)
 
 
 def _prints_invites(options: TrainOptions, directory: Path) -> bool:
@@ -310,7 +290,7 @@ def _require_own_names(names: Sequence[str]) -> None:
     """Raises UserError if `--invite` has too many names, or an empty, reserved or repeated one."""
     folded = [name.casefold() for name in names]
     for name, key in zip(names, folded, strict=True):
-        if key in ("", OWNER_INVITE, RELAY_INVITE) or folded.count(key) > 1:
+        if key in ("", OWNER_NAME, RELAY_INVITE) or folded.count(key) > 1:
             raise UserError(f"--invite {name!r}: that name is empty or taken; choose another")
     if len(names) > INVITES_MAX:
         raise UserError(f"--invite takes {INVITES_MAX} names; `p2pdiloco invite` makes more")

@@ -19,12 +19,12 @@ NODE_FIELDS = (
     *("limits", "rollouts", "rollout_backend", "pacing_target", "device", "devices", "shard"),
     *("precision", "micro_batch", "gradient_checkpointing", "compile"),
 )
-"""The options of `train` that are for the owner's node. Others, like `port`, only share a name."""
+"""The options of `train` that are for the learner. Others, like `port`, only share a name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainOptions:
-    """What `train` is asked to do, with the options for the spec and for each of its two peers."""
+    """What `train` is asked to do, with the options for the spec, the node and its learner."""
 
     file: Path | None
     invitees: tuple[str, ...]
@@ -68,7 +68,7 @@ class TrainOptions:
 
     @property
     def must_train_here(self) -> bool:
-        """Whether the owner gave options for the node, so that a node that fails is an error."""
+        """Whether the owner gave options for the learner, so that it must be able to start."""
         return bool(self.node.given)
 
 

@@ -22,7 +22,7 @@ def evaluation_warnings(
     """
     if why_not_evaluated:
         problem = _without_evaluation(options, why_not_evaluated)
-    elif no_room and (options.signed.spec.traits.rolls_out or not options.starts_node):
+    elif no_room and (options.signed.spec.traits.rolls_out or not options.learner):
         problem = _without_room(options, no_room)
     elif is_all_trained(options.signed.spec):
         problem = _without_held_out_data(options)
@@ -70,7 +70,7 @@ def _without_time(options: BootstrapPeerOptions) -> str | None:
     num_points = expected_points(forecast.run_s, sample_share * forecast.full_sample_s)
     if num_points <= patience:  # One evaluation finds the best model, and `patience` must follow.
         return _too_short(patience, num_points, "train for longer")
-    if options.starts_node:
+    if options.learner:
         return None
     num_points = expected_points(forecast.run_s, CHILD_START_S + forecast.full_sample_s)
     if patience and num_points <= patience:

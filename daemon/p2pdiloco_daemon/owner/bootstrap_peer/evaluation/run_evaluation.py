@@ -39,7 +39,6 @@ from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.progress import Count, CountFollower, Meter
-from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.assembly import OpenNode
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
@@ -81,6 +80,7 @@ class RunEvaluation:
         """The progress of the export, which `train` supplies."""
         self._options = options
         self._shell = shell
+        self._learning = peer.learning
         self._is_on = obstacles.why_not_evaluated is None
         self._remaining_timer = CountFollower()
         """Shows how long the present step after the training has taken so far."""
@@ -92,9 +92,7 @@ class RunEvaluation:
         )
         self._evaluator.problem = obstacles.why_not_evaluated
         self.workload = _choose_workload(peer, shell, curves, self._evaluate_now)
-        # A supervised peer, such as the demo's, leaves the cores to the nodes beside it.
-        threads = usable_cores() if options.flags.supervisor_fd is None else 1
-        process_options = ProcessOptions(device=options.device, threads=threads)
+        process_options = ProcessOptions(device=options.device)  # `ModelWork` adds the limits.
         self._model = ModelProcess(spec, options.directory, process_options)
         self._work = CountFollower()
         """The progress of the evaluation that is under way."""
@@ -181,7 +179,8 @@ class RunEvaluation:
         label = None if is_counted else _REMAINING_LABELS.get(self.conclusion.remaining())
         self._remaining_timer.take(Count(label) if label else None)
         followers = (self._remaining_timer, self._work, self.export)
-        return [*own_meters, *(each.meter for each in followers if each.meter)]
+        meters = [*own_meters, *(each.meter for each in followers if each.meter)]
+        return meters or (self._learning.report.meters() if self._learning else [])
 
     async def _held_out_loss(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates unwitnessed work for the core, or returns None if that is impossible."""

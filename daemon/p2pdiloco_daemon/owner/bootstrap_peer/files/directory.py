@@ -12,6 +12,7 @@ DIR/first-peer/exporting.json the progress of that export, while it runs
 DIR/first-peer/skip-evaluation    the request of `finish --skip-evaluation`, until the peer takes it
 DIR/first-peer/ollama.json    the request of `train --ollama`, until the model is in Ollama
 DIR/first-peer/deadline.json  the deadline of `train --until`, and the amendments made for it
+DIR/first-peer/learner-options.json   the options of `train` for its learner, such as --device
 DIR/first-peer/best.model     the weights with the best evaluation result
 DIR/first-peer/kept/          the states for a rollback, see `kept_states`
 DIR/first-peer/tensorboard/   event files
@@ -26,6 +27,7 @@ FOLDER = "first-peer"
 SCORES_FILE = f"{FOLDER}/scores.json"
 EXPORTED_FILE = f"{FOLDER}/exported.json"
 EXPORT_COUNT_FILE = f"{FOLDER}/exporting.json"
+LEARNER_OPTIONS_FILE = f"{FOLDER}/learner-options.json"
 SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"
 DEADLINE_FILE = f"{FOLDER}/deadline.json"

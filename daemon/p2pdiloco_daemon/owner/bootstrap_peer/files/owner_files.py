@@ -49,11 +49,11 @@ from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
 RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
-OWNER_INVITE = "owner"
-"""The name of the invite with which `train` joins on the owner's machine."""
+OWNER_NAME = "owner"
+"""The name of the owner's node among the members, which no invite may have."""
 PLACEHOLDER_PREFIX = "friend-"
 """Begins the names of the invites that `train` makes unasked."""
-_RESERVED_NAMES = (DEFAULT_INVITE, RELAY_INVITE, OWNER_INVITE)
+_RESERVED_NAMES = (DEFAULT_INVITE, RELAY_INVITE, OWNER_NAME)
 SHARED_INVITE = (
     "all who share an invite are one member: they have one voice, are left out together for a "
     "fault, and do not check each other's work. Give each person their own with "
@@ -208,8 +208,7 @@ class OwnerFiles:
     def contacts(self) -> tuple[Contact, ...]:
         """Returns the members that a new invite names: the live ones, then the last seen.
 
-        Their addresses are for a newcomer who has no tunnel, or reaches no relay. The node of
-        `train` is left out, since it stops with the bootstrap peer.
+        Their addresses are for a newcomer who has no tunnel, or reaches no relay.
         """
         known = read_members(self.directory) or MembersFile()
         orders = self.orders()
@@ -217,7 +216,7 @@ class OwnerFiles:
         contacts = []
         for member in sorted(known.members, key=_seen_at, reverse=True):
             is_revoked = orders.revocation_of(member.peer, member.invite)
-            if is_revoked or member.accusation or member.invite_name == OWNER_INVITE:
+            if is_revoked or member.accusation or member.peer == known.peer:
                 continue
             addresses = known.direct_addresses_of(member.peer)
             if addresses or (has_relays and member.has_tunnel):
@@ -236,8 +235,8 @@ class OwnerFiles:
         names_invitee = stored.shares_names and name not in _RESERVED_NAMES
         invitee = valid_name(name) if names_invitee else None
         membership_id = self.signed.membership_id
-        # The bootstrap peer hands over the invites of its node and relays while it is running.
-        contacts = () if name in (OWNER_INVITE, RELAY_INVITE) else self.contacts()
+        # The bootstrap peer hands over the invite of its relays while it is running.
+        contacts = () if name == RELAY_INVITE else self.contacts()
         return make_invite(
             owner, membership_id, addresses, expires_at, key, stored.relays, invitee, contacts
         )

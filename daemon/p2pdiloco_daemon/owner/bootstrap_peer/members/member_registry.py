@@ -13,6 +13,7 @@ from p2pdiloco_bootstrap.membership.addresses import is_public, is_relayed
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry, MembersFile
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
 from p2pdiloco_daemon.status.whole_run import Account
 from p2pdiloco_daemon.system.waiting import Changes
@@ -127,10 +128,18 @@ class MemberRegistry:
             is_finished=node.condition is Condition.FINISHED,
         )
 
+    def take_self(self, node: Node) -> None:
+        """Lists the owner's node among the members, which it is if it trains."""
+        has_learner = node.read.training().has_learner
+        me = node.config.me
+        self.update(me, name=OWNER_NAME, invite_name=OWNER_NAME, is_alive=has_learner)
+        self.update(me, num_orders=len(node.read.orders().orders), has_final_model=node.is_finished)
+
     def news(self, node: Node) -> list[str]:
         """Returns a line for each member that has come or gone since the last call."""
         before = self._present
         self._present = {p for p, entry in self.entries.items() if entry.is_alive and entry.name}
+        self._present.discard(node.config.me)
         lines = []
         for peer in sorted((before ^ self._present) & self.entries.keys()):
             member = node.read.member(PeerId(peer))

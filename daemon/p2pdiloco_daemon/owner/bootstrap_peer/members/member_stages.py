@@ -17,7 +17,6 @@ from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco_bootstrap.http.peer_api import MESSAGE_TIMEOUT_S
 from p2pdiloco_bootstrap.libp2p.transport.serving import sender
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_INVITE
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
 from p2pdiloco_daemon.status.stages import (
@@ -59,6 +58,9 @@ class MemberStages:
         app.router.add_post(STAGE_PATH, self._receive)
 
     def take(self, peer: str, report: StageReport) -> None:
+        """Keeps the report for the next `refresh`. Its result counts at once."""
+        if report.result and peer in self._registry.entries:
+            self._registry.update(peer, result=report.result)
         self._reports[peer] = self._now(), report
         self._reports.move_to_end(peer)
         if len(self._reports) > MEMBERS_MAX:
@@ -97,9 +99,8 @@ class MemberStages:
             advice=obstacle.advice if obstacle else None,
             result=report.result or entry.result,
         )
-        # The owner's own node prints its problems itself.
         label = label_of(entry.peer, entry.invite_name, entry.name)
-        if obstacle and stage != SILENT and entry.invite_name != OWNER_INVITE:
+        if obstacle and stage != SILENT:
             self._warn(f"member {label} is {stage}: {obstacle.words}. {obstacle.advice}")
         if report.lead:
             self._warn(

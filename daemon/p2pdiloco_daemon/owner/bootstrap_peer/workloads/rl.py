@@ -22,8 +22,9 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.environments import NO_HELD_OUT_REWARD
 from p2pdiloco.tasks.rl.outages import Outage, OutageWatch, Report
 from p2pdiloco.views import MemberView
+from p2pdiloco_daemon.member.workloads.rl import RlWorkload
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_INVITE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload, Curves
 from p2pdiloco_daemon.status import view
@@ -135,7 +136,7 @@ class RlBootstrapWorkload(BootstrapWorkload):
     async def _follow_outages(self) -> None:
         read = self._shell.node.read
         invite_name_of = self._peer.registry.invite_name_of
-        watch = OutageWatch(OWNER_INVITE, read.progress().tokens_merged, read.now())
+        watch = OutageWatch(OWNER_NAME, read.progress().tokens_merged, read.now())
         while True:
             await asyncio.sleep(POLL_S)
             if read.progress().is_ending:
@@ -143,8 +144,8 @@ class RlBootstrapWorkload(BootstrapWorkload):
             members = [each for each in read.members() if each.is_alive and each.has_learner]
             await self._ask_for_outages(members)
             reports = {
-                each.peer: Report(invite_name_of(each.peer), self._outages.get(each.peer))
-                for each in members
+                peer: Report(invite_name_of(peer), self._outages.get(peer))
+                for peer in (*self._own_peers(), *(each.peer for each in members))
             }
             verdict = watch.verdict(reports, read.progress().tokens_merged, read.now())
             if verdict and (not verdict.needs_confirmation or await self._fails_here()):
@@ -153,7 +154,8 @@ class RlBootstrapWorkload(BootstrapWorkload):
 
     async def _ask_for_outages(self, members: Sequence[MemberView]) -> None:
         """Renews the outages. A member has a new one only if it has stepped aside."""
-        peers = [each.peer for each in members if not each.is_ready or each.peer in self._outages]
+        peers = self._own_peers()
+        peers += [each.peer for each in members if not each.is_ready or each.peer in self._outages]
         step = max(0, self._shell.node.read.fragment(0).version)
         async with asyncio.TaskGroup() as tasks:
             answers = {
@@ -190,7 +192,8 @@ class RlBootstrapWorkload(BootstrapWorkload):
     async def _ask_all(self, step: int) -> list[Results]:
         """Fetches the members' results from this step on, and a random member's episodes."""
         alive = (member for member in self._shell.node.read.members() if member.is_alive)
-        peers = [member.peer for member in alive if member.is_ready and not member.is_flagged]
+        peers = self._own_peers()
+        peers += [member.peer for member in alive if member.is_ready and not member.is_flagged]
         async with asyncio.TaskGroup() as tasks:
             answers = [
                 tasks.create_task(self._ask(peer, step, 0 if index else EPISODES_MAX))
@@ -198,7 +201,15 @@ class RlBootstrapWorkload(BootstrapWorkload):
             ]
         return [answer.result() for answer in answers]
 
+    def _own_peers(self) -> list[PeerId]:
+        """Returns this node's id while it trains, and otherwise nothing."""
+        node = self._shell.node
+        return [node.config.me] if node.read.training().has_learner else []
+
     async def _ask(self, peer: str, step: int, count: int) -> Results:
+        own = self._peer.learning.workload if self._peer.learning else None
+        if peer == self._shell.node.config.me and isinstance(own, RlWorkload):
+            return own.results(step, count)
         try:
             async with asyncio.timeout(ASK_S):
                 return await fetch_results(self._peer.exchange, peer, step, count)

@@ -141,12 +141,17 @@ class LearnerReport(view.Learner):
     """Why no script is attached, on a node whose learner is a user's script."""
     shares: ShareReport = field(default_factory=ShareReport)
 
-    @property
-    def is_evaluating(self) -> bool:
-        return any(meter.unit == EXAMPLE for meter in self.meters())
-
     def meters(self) -> list[Meter]:
         return [self.work.meter] if self.work.meter else []
+
+    def forget_learner(self) -> None:
+        """Forgets the state of a learner that was stopped. Its curves and totals go on."""
+        self.state = view.LearnerState.STARTING
+        self.paused = False
+        self.saving = False
+        self.stepped_at = None
+        self.death = None
+        self.work.take(None)
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
         if isinstance(event, messages.Ready | messages.Evaluated | IncomingScored | learners.Died):

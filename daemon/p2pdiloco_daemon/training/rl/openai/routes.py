@@ -2,8 +2,7 @@
 
 It has completions, chats and the list of models. docs/reference/openai-api.md lists the
 parameters and the extensions. `Completions` answers with this node's rollout worker, the child
-process that generates text. The bootstrap peer has no worker, so `forward` passes its requests to
-the node on the same machine.
+process that generates text.
 
     200    the answer, or with `stream` a stream of server-sent events, ended by `[DONE]`
     400    invalid request     413   too large     415   not JSON
@@ -18,11 +17,9 @@ import asyncio
 import json
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import ExitStack
-from functools import partial
 
-import aiohttp
 from aiohttp import web
 from pydantic import ValidationError
 
@@ -46,12 +43,8 @@ READ_TIMEOUT_S = 30.0
 """The timeout for the request body, which occupies a request slot meanwhile."""
 WRITE_TIMEOUT_S = 10.0
 """A client that reads nothing for this long is disconnected."""
-FORWARD_TIMEOUT = aiohttp.ClientTimeout(sock_connect=10.0, sock_read=3600.0)
-"""The timeouts of a forwarded request. An answer that is not streamed sends nothing until it is
-complete."""
 
-_STARTING = "the node is starting; ask again in some seconds"
-_NO_NODE = "this machine's node is starting or paused, or has ended"
+_STARTING = "the node is starting, or is paused; ask again in some seconds"
 
 
 class Unanswered(Exception):
@@ -79,7 +72,7 @@ class Completions:
         """None until the node knows its run."""
         self.model = ""
         """The run's name."""
-        self._expects_worker = expects_worker
+        self.expects_worker = expects_worker
         self._created = int(time.time())
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
@@ -87,7 +80,7 @@ class Completions:
 
     def _worker(self) -> Rollouts:
         if self.rollouts is None:
-            raise Unanswered(503, _STARTING) if self._expects_worker else Unanswered(404, NO_WORKER)
+            raise Unanswered(503, _STARTING) if self.expects_worker else Unanswered(404, NO_WORKER)
         return self.rollouts
 
     def _models(self, request: web.Request) -> JsonObject:
@@ -135,47 +128,6 @@ class Completions:
                     event = await _next(request, answer)
                     reply.add(event)
         return web.json_response(body=await asyncio.to_thread(reply.encoded))
-
-
-async def forward(node_url: Callable[[], str | None], request: web.Request) -> web.StreamResponse:
-    """Forwards a request to the node at `node_url`, so that the bootstrap peer loads no model."""
-    return await _or_error(request, _forward(request, node_url()))
-
-
-async def _forward(request: web.Request, node_url: str | None) -> web.StreamResponse:
-    body = await _body(request) if request.method == "POST" else None
-    if node_url is None:
-        raise Unanswered(503, _NO_NODE)
-    relaying = asyncio.create_task(_relay(request, node_url + request.raw_path[1:], body))
-    try:
-        while _is_connected(request):
-            done, _pending = await asyncio.wait((relaying,), timeout=POLL_S)
-            if done:
-                return relaying.result()
-        raise ClientGone
-    finally:
-        relaying.cancel()
-
-
-async def _relay(request: web.Request, url: str, body: bytes | None) -> web.StreamResponse:
-    """Sends the request to `url`, and streams the node's response back to the client."""
-    response = web.StreamResponse()
-    headers = _passed_on(request.headers)
-    ask = partial(aiohttp.request, allow_redirects=False, timeout=FORWARD_TIMEOUT)
-    try:
-        async with ask(request.method, url, data=body, headers=headers) as answer:
-            response = web.StreamResponse(status=answer.status, headers=_passed_on(answer.headers))
-            await response.prepare(request)
-            async for chunk in answer.content.iter_any():
-                await _flush(response.write(chunk))
-    except (aiohttp.ClientError, OSError) as error:
-        raise (ClientGone() if response.prepared else Unanswered(503, _NO_NODE)) from error
-    await _flush(response.write_eof())
-    return response
-
-
-def _passed_on(headers: Mapping[str, str]) -> dict[str, str]:
-    return {name: headers[name] for name in ("Content-Type", "Retry-After") if name in headers}
 
 
 async def _or_error(
