@@ -53,6 +53,9 @@ class VirtualOwner:
         await asyncio.sleep(self.export_s)
         return now()
 
+    async def save(self) -> None:
+        """Saves nothing, since this run has no directory for its orders."""
+
     async def give(self, order: Start | MoveEnd) -> bool:
         shell = self.nodes.shells[BOOTSTRAP_PEER]
         body: OrderBody

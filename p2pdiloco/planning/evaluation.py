@@ -302,11 +302,17 @@ def curve_share(run_s: float, standard_sample_s: float, held_out: HeldOutSize) -
     return held_out.rounded(max(SAMPLE_SHARE_MIN, min(wanted, limit)))
 
 
-def result_share(run_s: float, standard_sample_s: float, held_out: HeldOutSize) -> float:
-    """Returns the sample for the final result of a run of this length."""
+def result_share(
+    run_s: float, standard_sample_s: float, held_out: HeldOutSize, is_awaited: bool = True
+) -> float:
+    """Returns the sample for the final result of a run of this length.
+
+    Nobody awaits the result of a run that ends before its deadline, however short it is.
+    """
     if not standard_sample_s:
         return held_out.least_result_share
-    budget_s = min(RESULT_S_MAX, RESULT_SHARE * run_s * min(1.0, run_s / UNATTENDED_RUN_S))
+    patience = min(1.0, run_s / UNATTENDED_RUN_S) if is_awaited else 1.0
+    budget_s = min(RESULT_S_MAX, RESULT_SHARE * run_s * patience)
     return max(held_out.least_result_share, held_out.rounded(budget_s / standard_sample_s))
 
 

@@ -20,7 +20,7 @@ from p2pdiloco.planning.duration import CLOSING_S, Work, forecast_duration
 from p2pdiloco.planning.evaluation import RESULT_SHARE
 from p2pdiloco.protocol.learning.speed import ROUGH_S
 from p2pdiloco.protocol.learning.steering import DECAYED_SHARE
-from p2pdiloco.protocol.signed.orders import Amendment, Order, Rollback, Roster, Start
+from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderLog, Rollback, Roster, Start
 
 MARGIN_SHARE = 0.015
 """The share of the time until the deadline that is left over, for errors in the forecasts."""
@@ -196,6 +196,21 @@ def planned_end(
     """Returns the tokens after which the run would end without any deadline, if it has an end."""
     amendment = Amendment(end_tokens=owners_end(orders, moves))
     return amendment.end_instead_of(roster.end_tokens or spec_end)
+
+
+def amendment_to_move(
+    log: OrderLog, moves: Mapping[int, int | None], spec_end: int | None, tokens: int | None
+) -> Amendment | None:
+    """Returns the amendment that ends the run after `tokens`, or else at its planned end.
+
+    The planned end holds if `tokens` is None or later. The result is None if the run has that end
+    already, or was ended by `finish`.
+    """
+    planned = planned_end(log.orders, moves, log.roster, spec_end)
+    is_earlier = tokens is not None and (planned is None or tokens < planned)
+    end = tokens if is_earlier else owners_end(log.orders, moves)
+    amendment = replace(log.amendment, end_tokens=end)
+    return None if amendment == log.amendment or log.has_finish else amendment
 
 
 def is_overruled(orders: Iterable[Order], moves: Mapping[int, int | None], due_at: float) -> bool:

@@ -18,7 +18,7 @@ from pydantic import BaseModel, ValidationError
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.learn.member_result import MemberResult, Rise, Scores, model_tag
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.answers import ANSWERS_S_MAX, answers_budget_s
+from p2pdiloco.planning.answers import answers_budget_s, trained_answers_budget_s
 from p2pdiloco.planning.evaluation import Costs, own_result_share
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -224,7 +224,8 @@ class OwnResult:
     async def _keep_general(
         self, model: int, final: Sequence[Vector], before: Responses | None
     ) -> None:
-        after = await self._responses(final, ANSWERS_S_MAX) if before else None
+        budget_s = trained_answers_budget_s(self._costs().elapsed_s)
+        after = await self._responses(final, budget_s) if before else None
         result = compare(before, after).general if before and after else None
         if result is None:
             return

@@ -71,17 +71,10 @@ class _BriefFilter(logging.Filter):
             text = _PARTICULARS.sub("", record.getMessage())
         except (TypeError, ValueError):  # The handler reports a bad format.
             return True
-        recent = [each for at, each in self._warnings if record.created < at + REPEAT_S]
-        # `train` repeats the warnings of its node after a prefix, and may have the same ones.
-        if any(_is_same_warning(text, each) for each in recent):
+        if any(each == text and record.created < at + REPEAT_S for at, each in self._warnings):
             return False
         self._warnings.append((record.created, text))
         return True
-
-
-def _is_same_warning(one: str, other: str) -> bool:
-    """Returns whether two warnings are equal, apart from a prefix that ends in a colon."""
-    return one == other or one.endswith(f": {other}") or other.endswith(f": {one}")
 
 
 def configure_logging() -> None:

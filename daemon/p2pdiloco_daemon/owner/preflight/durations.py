@@ -1,7 +1,12 @@
 """Gathers what `planning.duration` needs to forecast a run, from the timings of the check."""
 
 from p2pdiloco.learn.layout import usual_prefix
-from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens, answers_budget_s
+from p2pdiloco.planning.answers import (
+    ANSWERS_S_MAX,
+    affordable_tokens,
+    answers_budget_s,
+    trained_answers_budget_s,
+)
 from p2pdiloco.planning.duration import Work, forecast_duration
 from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
 from p2pdiloco.planning.link_budget import DENSITY_MAX
@@ -52,7 +57,9 @@ def forecast_run(
             period_s=expected.gain.period_s,
             merge_s=MergeWork(expected.gain.num_values, DENSITY_MAX, size).owner_s,
             answers_s=_answers_s(task, answers_budget_s(pace.run_s), reading_s, step.token_s),
-            trained_answers_s=_answers_s(task, ANSWERS_S_MAX, reading_s, step.token_s),
+            trained_answers_s=_answers_s(
+                task, trained_answers_budget_s(pace.run_s), reading_s, step.token_s
+            ),
             standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,

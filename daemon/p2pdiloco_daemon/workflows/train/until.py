@@ -3,7 +3,8 @@
 It finds the deadline, says how much of the run fits, and refuses a time that cannot be met. The
 bootstrap peer then keeps the deadline; see `deadline/keeper.py`.
 
-The same text means the same deadline, so `--until 8h` does not start anew with a repeated command.
+A repeated command keeps the deadline, so `--until 8h` does not start anew. A time of day always
+means its next occurrence, unless the run has ended and the command is repeated for its result.
 """
 
 import math
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Self
 
 from p2pdiloco.display import rough_duration
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.times import Hours, instant_text
+from p2pdiloco.limits.times import Hours, instant_text, is_time_of_day
 from p2pdiloco.planning.duration import Work, forecast_duration
 from p2pdiloco.protocol.deadline import amount_of_run, is_overruled, least_total_s, share_that_fits
 from p2pdiloco.spec import RunSpec
@@ -70,7 +71,7 @@ class Until:
         kept = stored.deadline
         is_forgotten = "until" in forget or "all" in forget
         is_spent = kept is not None and _is_spent(directory, stored)
-        if kept and not (is_forgotten or is_spent) and (given is None or given.text == kept.text):
+        if kept and not (is_forgotten or is_spent) and _repeats(given, kept, directory):
             verb = "is" if time.time() < kept.due_at else "was"
             say(
                 f"as at the last start: the deadline {verb} {_text_of(kept.due_at)} (to train for "
@@ -162,6 +163,15 @@ class Until:
             f"first merge, the evaluation and the export take about {rough_duration(needed_s)}; "
             f"the earliest is {earliest}, or --until {minutes}min"
         )
+
+
+def _repeats(given: Deadline | None, kept: Deadline, directory: Path) -> bool:
+    """Returns whether the command means the deadline of the last start."""
+    if given is None:
+        return True
+    if is_time_of_day(given.text) and not _progress(directory).is_at_end:
+        return given.due_at == kept.due_at
+    return given.text == kept.text
 
 
 def _is_spent(directory: Path, stored: DeadlineFile) -> bool:

@@ -1,18 +1,25 @@
 """`train --until` keeps its deadline across restarts, and refuses one that cannot be met."""
 
+import asyncio
+import errno
+import os
 import re
 import time
 from datetime import datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from saved_runs import END_TOKENS, SavedRun
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.times import read_hours
-from p2pdiloco.protocol.signed.orders import Amendment, Finish
+from p2pdiloco.protocol.deadline import MoveEnd
+from p2pdiloco.protocol.signed.orders import Amendment, Finish, Order, Start
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.deadline.signer import DeadlineSigner
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, move_end
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
     DEADLINE_FILE,
@@ -63,13 +70,47 @@ def test_a_restart_keeps_the_deadline_until_another_is_given(peer: BootstrapPeer
     assert start(peer, None, "until") is start(peer, None) is None
 
 
-def test_a_deadline_that_has_passed_does_not_keep_the_owner_from_the_model(
-    peer: BootstrapPeerOptions, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("text", "is_typed", "has_ended", "is_kept"),
+    [
+        ("07:00", True, False, False),
+        ("07:00", True, True, True),
+        ("07:00", False, False, True),
+        ("1h", True, False, True),
+    ],
+)
+def test_after_its_deadline_only_a_typed_time_of_day_gives_an_unfinished_run_another_night(
+    peer: BootstrapPeerOptions,
+    monkeypatch: pytest.MonkeyPatch,
+    text: str,
+    is_typed: bool,
+    has_ended: bool,
+    is_kept: bool,
 ) -> None:
-    first = start(peer, deadline("07:00", 3600))
+    first = start(peer, deadline(text, 3600))
+    move_end(peer.owner_files, peer.owner, MERGED if has_ended else 2 * MERGED)
     later = time.time() + 7200
     monkeypatch.setattr(time, "time", lambda: later)
-    assert start(peer, deadline("07:00", 23 * 3600)) == first
+    given = deadline(text, 23 * 3600) if is_typed else None
+    assert start(peer, given) == (first if is_kept else given)
+    assert (end_of(peer) == END_TOKENS) != is_kept
+
+
+def test_a_full_disk_delays_only_the_saving_of_the_deadlines_orders(
+    peer: BootstrapPeerOptions, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    given: list[Order] = []
+    signer = DeadlineSigner(peer, SimpleNamespace(take_orders=given.extend))
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        for order in (Start(), MoveEnd(300), MoveEnd(200)):
+            assert asyncio.run(signer.give(order))
+        assert not asyncio.run(signer.give(MoveEnd(200)))
+    assert [each.number for each in given] == [1, 2, 3] and end_of(peer) == END_TOKENS
+    assert caplog.text.count("cannot be saved yet") == 1
+    asyncio.run(signer.save())
+    assert peer.owner_files.orders().orders == given
+    assert move_end(peer.owner_files, peer.owner, None) and end_of(peer) == END_TOKENS
 
 
 @pytest.mark.parametrize("is_typed_again", [False, True])

@@ -43,6 +43,9 @@ class Signer(Protocol):
     async def give(self, order: Start | MoveEnd) -> bool:
         """Returns whether a new order was given."""
 
+    async def save(self) -> None:
+        """Tries again to save the orders that were given."""
+
 
 class Result(Protocol):
     """The evaluation at the end of the run."""
@@ -74,6 +77,7 @@ class DeadlineKeeper:
             self._shell.post(PartnersGivenUp())
         while True:
             await asyncio.sleep(POLL_S)
+            await self._signer.save()
             if is_overruled(self._orders().orders, self._signer.moves, self._due_at):
                 return
             now = self._shell.wall_clock()

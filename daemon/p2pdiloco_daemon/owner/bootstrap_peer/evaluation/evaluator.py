@@ -32,7 +32,7 @@ from p2pdiloco.learn.early_stopping import (
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.answers import answers_budget_s
+from p2pdiloco.planning.answers import answers_budget_s, trained_answers_budget_s
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.best_keeper import BestKeeper, is_tainted
@@ -127,11 +127,6 @@ class Evaluator:
     @property
     def scores(self) -> Scores:
         return self._scores
-
-    @property
-    def answers_limit_s(self) -> float:
-        """The time in which the base may write its sample answers."""
-        return answers_budget_s(self.trained_s)
 
     @property
     def has_new_model(self) -> bool:
@@ -278,26 +273,44 @@ class Evaluator:
         """
         self._is_concluding = True
         try:
-            is_result = sample_share >= result_share()
-            await self._evaluate(evaluate, self._options(sample_share)._replace(answers=is_result))
+            await self._evaluate(evaluate, self._options(sample_share))
             states = self._held_states()
             newest = self._scores.newest
             if not (newest and self._is_evaluated(states)):
                 return
-            if newest.sample_share >= result_share():
-                self._compare_with_best(states, self.best, newest)
-            else:
-                try:
+            try:
+                if newest.sample_share >= result_share():
+                    self._compare_with_best(states, self.best, newest)
+                else:
                     await self._evaluate_result(states, evaluate, result_share())
-                except Expected as error:
-                    self._record_failure(states, error)
-            if (
-                self._scores.beaten == self._position_of(states)
-                and self._scores.samples is not None
-            ):
+                await self._add_answers(states, evaluate)
+            except Expected as error:
+                self._record_failure(states, error)
+                return
+            if self._scores.beaten == self._position_of(states):
                 await self._add_earlier_answers(evaluate)
         finally:
             self._is_concluding = False
+
+    async def _add_answers(
+        self, states: Sequence[FragmentState], evaluate: EvaluationFunction
+    ) -> None:
+        """Has the final model answer. That comes last, so that a deadline costs no loss."""
+        anchors, _ = await self._anchors_of(states)
+        findings = await self._answers_of(anchors, evaluate)
+        answers = {"samples": findings.samples, "general": findings.general}
+        self._scores = self._scores.model_copy(update=answers)
+        self._compared_digests = _digests(states)
+        self._storage.disk.save("scores", write_json, self._path, self._scores)
+
+    async def _answers_of(
+        self, anchors: Sequence[Vector], evaluate: EvaluationFunction
+    ) -> Findings:
+        wanted = self._options(STANDARD_SAMPLE)._replace(loss=False, answers=True)
+        findings = await evaluate(anchors, wanted)
+        if findings.problem:
+            raise UserError(findings.problem)
+        return findings
 
     async def _add_earlier_answers(self, evaluate: EvaluationFunction) -> None:
         """Has the best model answer too, since it is exported in place of the final one."""
@@ -309,10 +322,7 @@ class Evaluator:
             best, anchors = await self._keeper.read()
             if best is None:
                 raise UserError("the best model's file is damaged")
-            wanted = self._options(best.sample_share)._replace(loss=False, answers=True)
-            findings = await evaluate(anchors, wanted)
-            if findings.problem:
-                raise UserError(findings.problem)
+            findings = await self._answers_of(anchors, evaluate)
             earlier = EarlierAnswers(model=best, samples=findings.samples, general=findings.general)
         except Expected as error:
             self._report_comparison_failure(reason_of(error))
@@ -374,13 +384,14 @@ class Evaluator:
 
     @property
     def _is_finished(self) -> bool:
-        return self._node.condition is Condition.FINISHED
+        return self._node.is_finished
 
     def _options(self, sample_share: float) -> EvaluationOptions:
         return EvaluationOptions(
             is_final=self._is_finished,
             sample_share=sample_share,
-            answers_s=self.answers_limit_s,
+            answers_s=answers_budget_s(self.trained_s),
+            trained_answers_s=trained_answers_budget_s(self.trained_s),
         )
 
     def _held_states(self) -> list[FragmentState]:
@@ -468,8 +479,6 @@ class Evaluator:
             )
             if is_tainted(scored, self._node) or epoch != self._node.read.progress().epoch:
                 return
-            if self._retention and candidate:
-                self._retention.offer(candidate, scored.loss)
             if self.best is None or scored.loss < self.best.loss:
                 await self._keeper.keep(scored, anchors, at_once=self._is_finished)
         except Expected as error:
@@ -479,12 +488,13 @@ class Evaluator:
         num_candidates = sum(at <= self.best.tokens for at, _ in self._scores.curve)
         is_inconclusive = may_have_improved(self.best, scored, num_candidates)
         scores = self._scores.followed_by(scored, is_inconclusive)
-        if wanted.answers and not findings.problem:
-            scores = scores.model_copy(update=_answers_in(findings))
         self._diverged_epoch = None
         self.problem = None
-        self._compared_digests = scored.digests if wanted.answers else ()
+        self._compared_digests = ()
         self._record(scores, tokens, score)
+        # No wait may lie between these two, or the last loss would look like a jump from this one.
+        if self._retention and candidate:
+            self._retention.offer(candidate, scored.loss)
         self._log(scored)
 
     async def _anchors_of(self, states: Sequence[FragmentState]) -> tuple[list[Vector], bool]:
@@ -509,14 +519,13 @@ class Evaluator:
     ) -> None:
         """Evaluates the base, the final model and the curve's best model on a larger sample.
 
-        It stores the results and the final model's answers as the run's result. The final model
-        becomes the best one unless the earlier best also beats it on that sample.
+        It stores them as the run's result. The final model becomes the best one unless the earlier
+        best also beats it on that sample.
         """
         newest = self._scores.newest
         assert newest
-        self._withdraw_answers()
         anchors, _ = await self._anchors_of(states)
-        wanted = self._options(sample_share)._replace(base=True, answers=True)
+        wanted = self._options(sample_share)._replace(base=True)
         findings = await evaluate(anchors, wanted)
         score = findings.merged
         assert score
@@ -542,11 +551,9 @@ class Evaluator:
         if findings.problem:
             self._report_comparison_failure(findings.problem)
         result = Result(base=base, final=final, best=best)
-        answers = {} if findings.problem else _answers_in(findings)
         self._scores = self._scores.model_copy(
-            update={"result": result, "beaten": None, "earlier": None, **answers}
+            update={"result": result, "beaten": None, "earlier": None}
         )
-        self._compared_digests = final.digests
         self._storage.disk.save("scores", write_json, self._path, self._scores)
         self._compare_with_best(states, best, score)
 
@@ -624,11 +631,6 @@ class Evaluator:
         if findings.problem:
             self._report_comparison_failure(findings.problem)
         return findings
-
-
-def _answers_in(findings: Findings) -> dict[str, object]:
-    """Returns the fields of `Scores` that hold a final model's responses."""
-    return {"samples": findings.samples, "general": findings.general}
 
 
 def _digests(states: Sequence[FragmentState]) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from contextlib import suppress
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.planning.answers import answers_budget_s
 from p2pdiloco.planning.duration import Work
 from p2pdiloco.planning.evaluation import (
     RESULT_S_MAX,
@@ -131,6 +132,12 @@ class FinalEvaluation:
             compares_with_base = bool(anchors) and wanted.base
             if compares_with_base:
                 share = await self._find_share_in_stages(anchors, wanted)
+        # Even the deadline's last seconds are shared among the answers of two or three models.
+        left_s = self._time_left_s() / 3
+        wanted = wanted._replace(
+            answers_s=min(wanted.answers_s, left_s),
+            trained_answers_s=min(wanted.trained_answers_s, left_s),
+        )
         findings = await self._model.evaluate(anchors, wanted._replace(sample_share=share))
         if share < wanted.sample_share:
             self._deadline_share = share
@@ -155,15 +162,15 @@ class FinalEvaluation:
         scores = self._evaluator.scores
         evaluated_share = scores.sample_share if scores.curve else 0.0
         standard_sample_s = self._sizes.standard_sample_s
+        least_gain = min(STANDARD_SAMPLE, self._model.held_out.least_result_share / 8)
         while True:
             affordable_share = self._affordable_share(evaluated_share, standard_sample_s)
             if affordable_share >= wanted.sample_share:
                 return wanted.sample_share
             stage_share = self._model.held_out.rounded(max(affordable_share, SAMPLE_SHARE_MIN))
-            adds_little = stage_share < evaluated_share + STANDARD_SAMPLE
-            if adds_little:
+            if stage_share < evaluated_share + least_gain:
                 return max(stage_share, evaluated_share)
-            stage = wanted._replace(answers=False, sample_share=stage_share)
+            stage = wanted._replace(sample_share=stage_share)
             measured_s = await self._time_stage(anchors, stage, evaluated_share)
             # Losses that were saved before a restart make a stage look too fast. We therefore
             # keep the slower estimate.
@@ -173,17 +180,23 @@ class FinalEvaluation:
     def _affordable_share(self, evaluated_share: float, standard_sample_s: float) -> float:
         """Returns the share that all models can reach in half of the spare time.
 
-        The other half is the margin for examples that take longer than those so far.
+        The other half is the margin for examples that take longer than those so far. The answers
+        get their time only once the sample is large enough for a result.
         """
-        # The answers get the time limits of the base and the final model, or a longer forecast.
-        reserved_s = max(2 * self._evaluator.answers_limit_s, self._expected_answers_s())
+        left_s = self._time_left_s()
         num_models = 2
         if self._evaluator.has_contender:
             # The contender comes last, and has yet to see the examples that the others have seen.
-            reserved_s += evaluated_share * standard_sample_s
+            left_s -= evaluated_share * standard_sample_s
             num_models = 3
-        spare_s = max(0.0, self._time_left_s() - reserved_s)
-        return evaluated_share + spare_s / 2 / (num_models * standard_sample_s)
+
+        def share_in(spare_s: float) -> float:
+            return evaluated_share + max(0.0, spare_s) / 2 / (num_models * standard_sample_s)
+
+        # The answers get twice the base's time limit, or a longer forecast.
+        answers_s = max(2 * answers_budget_s(self._sizes.run_s()), self._expected_answers_s())
+        least_share = min(self._model.held_out.least_result_share, share_in(left_s))
+        return max(least_share, share_in(left_s - answers_s))
 
     async def _time_stage(
         self, anchors: Sequence[Vector], stage: EvaluationOptions, evaluated_share: float

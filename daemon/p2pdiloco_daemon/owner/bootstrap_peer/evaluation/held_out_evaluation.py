@@ -38,7 +38,9 @@ class EvaluationOptions(NamedTuple):
     sample_share: float = STANDARD_SAMPLE
     """The size of the sample, relative to the standard one."""
     answers_s: float = ANSWERS_S_MAX
-    """The time in which the base may write its answers. A trained model has `ANSWERS_S_MAX`."""
+    """The time in which the base may write its answers."""
+    trained_answers_s: float = ANSWERS_S_MAX
+    """The same for the given anchors."""
     loss: bool = True
     """Whether to compute the loss of the given anchors."""
 
@@ -96,7 +98,7 @@ class HeldOutEvaluation:
                     self._count = losses._replace(part=losses.num_parts - 1)
                     found = found._replace(base=await self._base_score(model, found))
                 if wanted.answers:
-                    found = await self._with_answers(found, model, anchors, wanted.answers_s)
+                    found = await self._with_answers(found, model, anchors, wanted)
             except StoppedError:
                 raise
             except (OSError, P2PDilocoError) as error:
@@ -114,16 +116,20 @@ class HeldOutEvaluation:
         return score
 
     async def _with_answers(
-        self, found: Findings, model: LoadedModel, anchors: Sequence[Vector], base_s: float
+        self,
+        found: Findings,
+        model: LoadedModel,
+        anchors: Sequence[Vector],
+        wanted: EvaluationOptions,
     ) -> Findings:
         """Has the base answer, unless it has before, and then the anchors, if there are any."""
         if self._base_responses is None:
             self._count = _ANSWERING
-            self._base_responses = await _responses_of(model, await self._base(), base_s)
+            self._base_responses = await _responses_of(model, await self._base(), wanted.answers_s)
         if not anchors:
             return found
         self._count = _ANSWERING._replace(done=1)
-        responses = await _responses_of(model, anchors, ANSWERS_S_MAX)
+        responses = await _responses_of(model, anchors, wanted.trained_answers_s)
         samples, general = compare(self._base_responses, responses)
         return found._replace(samples=samples, general=general)
 

@@ -10,6 +10,7 @@ most one piece.
 from contextlib import suppress
 
 from p2pdiloco.node import Node
+from p2pdiloco.planning.answers import answers_budget_s
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import (
@@ -68,16 +69,13 @@ class Preparation:
         if not self._may_prepare():
             return None
         last = self._last_piece
-        # The time limit for the answers depends on the run's length, so they wait for its end.
-        if self._node.read.progress().is_drained and not last.answers:
-            return EvaluationOptions(
-                answers=True, answers_s=self._evaluator.answers_limit_s, sample_share=self.share
-            )
         next_share = min(self.share + STANDARD_SAMPLE, self._sizes.for_result())
-        if next_share <= self.share:
+        if next_share > self.share:
+            return last._replace(base=True, sample_share=next_share)
+        if last.answers:
             return None
-        # `last` may also ask for the answers. That costs nothing, since they are remembered.
-        return last._replace(base=True, sample_share=next_share)
+        answers_s = answers_budget_s(self._sizes.run_s())
+        return last._replace(base=False, answers=True, answers_s=answers_s)
 
     def _may_prepare(self) -> bool:
         progress = self._node.read.progress()

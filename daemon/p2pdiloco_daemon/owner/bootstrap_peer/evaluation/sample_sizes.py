@@ -6,6 +6,7 @@ a `share` of it: 0.5 is half of the standard sample, and 3 is three times as man
 The formulas are in `p2pdiloco.planning.evaluation`. This module estimates their inputs.
 """
 
+import math
 from collections.abc import Callable
 
 from p2pdiloco.node import Node
@@ -69,18 +70,18 @@ class SampleSizes:
         return share if expected_points(run_s, share * standard_sample_s) else None
 
     def for_result(self) -> float:
-        """Returns the share for the final result, if the run ended now.
-
-        Before the run starts, it returns the share for a run of the expected length.
-        """
-        run_s = self._evaluator.trained_s
-        if self._node.read.progress().awaits_start:
-            run_s = self._expected_run_s() or run_s
+        """Returns the share for the final result. A deadline may shrink it yet."""
         standard_sample_s = self.standard_sample_s
         saved = self._evaluator.result_timing  # from before a restart
         if not standard_sample_s and saved and saved.has_learner == self._model.has_learner:
             standard_sample_s = saved.standard_sample_s
-        return result_share(run_s, standard_sample_s, self._model.held_out)
+        is_awaited = math.isinf(self._time_left_s())
+        return result_share(self.run_s(), standard_sample_s, self._model.held_out, is_awaited)
+
+    def run_s(self) -> float:
+        """Returns the run's length if it ended now, or before its start the expected length."""
+        expected_s = self._expected_run_s() if self._node.read.progress().awaits_start else None
+        return expected_s or self._evaluator.trained_s
 
     def _is_curve_fixed(self) -> bool:
         """Returns whether the curve has begun. It keeps its sample, so that its losses compare.

@@ -4,14 +4,13 @@ An amendment has no field for its cause. The file therefore lists these amendmen
 apart from the ends that the owner sets with `amend`.
 """
 
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from pydantic import BaseModel
 
 from p2pdiloco.planning.duration import Work
-from p2pdiloco.protocol.deadline import owners_end, planned_end
+from p2pdiloco.protocol.deadline import amendment_to_move
 from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import DEADLINE_FILE
@@ -58,22 +57,23 @@ def keep_deadline(directory: Path, deadline: Deadline | None) -> None:
     write_json(directory / DEADLINE_FILE, DeadlineFile(deadline=deadline, moves=moves))
 
 
-def move_end(files: OwnerFiles, owner: Identity, tokens: int | None) -> Order | None:
-    """Amends the run to end after `tokens`, or at its planned end if that is None or earlier.
+def keep_moves(directory: Path, moves: dict[int, int | None]) -> None:
+    """Replaces the stored amendments. Raises StoreError."""
+    deadline = read_deadline_file(directory).deadline
+    write_json(directory / DEADLINE_FILE, DeadlineFile(deadline=deadline, moves=moves))
 
-    Returns the order, or None if the run has that end already or was ended by `finish`. This
-    blocks, and raises StoreError or UserError.
+
+def move_end(files: OwnerFiles, owner: Identity, tokens: int | None) -> Order | None:
+    """Issues the `amendment_to_move` the end, if there is one, and returns that order.
+
+    This blocks, and raises StoreError or UserError.
     """
     with files.locked():
         log = files.orders()
-        stored = read_deadline_file(files.directory)
-        planned = planned_end(log.orders, stored.moves, log.roster, files.signed.spec.end_tokens)
-        is_earlier = tokens is not None and (planned is None or tokens < planned)
-        end = tokens if is_earlier else owners_end(log.orders, stored.moves)
-        amendment = replace(log.amendment, end_tokens=end)
-        if amendment == log.amendment or log.has_finish:
+        moves = read_deadline_file(files.directory).moves
+        amendment = amendment_to_move(log, moves, files.signed.spec.end_tokens, tokens)
+        if amendment is None:
             return None
         # The file is written first, so that no crash makes this end pass for the owner's.
-        moves = {**stored.moves, log.next_number: end}
-        write_json(files.directory / DEADLINE_FILE, stored.model_copy(update={"moves": moves}))
+        keep_moves(files.directory, {**moves, log.next_number: amendment.end_tokens})
         return files.issue(log, owner, amendment)

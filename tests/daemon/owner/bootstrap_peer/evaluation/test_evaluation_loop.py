@@ -16,7 +16,6 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.answers import ANSWERS_S_MIN
 from p2pdiloco.planning.evaluation import (
     FORWARD_SHARE,
     RESULT_S_MAX,
@@ -77,6 +76,10 @@ class TrainingRun(Run):
         self.base_at: float | None = None
         self.ended_at = 0.0
         self._random = Random(0)
+
+    @property
+    def loss_shares(self) -> list[float]:
+        return [wanted.sample_share for wanted in self.asked if wanted.loss]
 
     def train(self, losses: Sequence[float], num_planned: int = 0, ends: bool = True) -> Evaluator:
         predicted_s = self.misjudged_by * self.standard_sample_s
@@ -180,7 +183,7 @@ def test_a_negligible_lead_on_the_curve_does_not_lengthen_the_end(
     run: TrainingRun, lead: float, num_models: int
 ) -> None:
     run.train([2.0] * 50 + [2.0 + lead] * 10)
-    assert sum(wanted.sample_share == 1 for wanted in run.asked) == num_models
+    assert run.loss_shares.count(1) == num_models
 
 
 def test_a_long_run_has_the_full_sample_and_its_result_reuses_the_base(run: TrainingRun) -> None:
@@ -192,7 +195,7 @@ def test_a_long_run_has_the_full_sample_and_its_result_reuses_the_base(run: Trai
 
 def test_a_run_without_time_for_a_curve_evaluates_only_its_result(run: TrainingRun) -> None:
     status = run.train(falling(4)).status()
-    assert [wanted.sample_share for wanted in run.asked] == [1]
+    assert run.loss_shares == [1]
     assert status.curve == ((0, BASE_LOSS), (400, 2)) and status.samples == SAMPLES
 
 
@@ -207,7 +210,7 @@ def test_the_curve_keeps_to_its_part_of_the_sample_and_the_result_has_all_of_it(
     assert (status.base_loss, status.loss, status.best_loss) == (9, 2, 2)
     assert status.comparison == "held-out loss: 9.0000 before training, 2.0000 after"
     assert status.samples == SAMPLES and not status.earlier_model
-    assert sum(wanted.sample_share == 1 for wanted in run.asked) == 1, "the best is the final one"
+    assert run.loss_shares.count(1) == 1, "the best is the final one"
 
 
 def test_a_short_run_that_overfits_uses_up_its_patience_and_exports_its_best_model(
@@ -384,6 +387,49 @@ def test_the_final_model_answers_once_however_much_a_deadline_shrinks_the_result
     assert sum(wanted.answers for wanted in chats.asked) == 1
 
 
+@pytest.mark.parametrize("deadline_s", [100, 150])
+def test_the_answers_leave_the_result_its_examples_before_a_near_deadline(
+    run: TrainingRun, deadline_s: float
+) -> None:
+    """The 16 examples take 64 s for both models."""
+    chats = RememberedChats(run.directory, run.curves)
+    chats.work = replace(WorkForecast.of_loading(0.0).alone, answers_s=45, trained_answers_s=100)
+
+    def time_left_s() -> float:
+        since_end_s = asyncio.get_running_loop().time() - chats.ended_at
+        return deadline_s - since_end_s if chats.ended_at else math.inf
+
+    chats.time_left_s = time_left_s
+    assert chats.train(falling(150)).status().num_examples == 16
+    assert chats.busy_until - chats.ended_at <= deadline_s
+
+
+def test_a_short_run_that_ends_long_before_its_deadline_is_judged_on_more_examples(
+    chats: LongChats,
+) -> None:
+    chats.standard_sample_s = 0.5
+    chats.time_left_s = lambda: 3600.0
+    assert chats.train(falling(150)).status().num_examples == 100
+
+
+def test_a_skip_during_the_answers_keeps_the_losses(
+    chats: LongChats, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scene(_: Evaluator, loop: EvaluationLoop) -> None:
+        async def evaluate(anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
+            if wanted.answers:
+                loop.skipping.set()
+                await asyncio.Event().wait()
+            return await LongChats.evaluate(chats, anchors, wanted)
+
+        monkeypatch.setattr(chats, "evaluate", evaluate)
+        await asyncio.sleep(200)
+
+    chats.train(falling(150), ends=False)
+    chats.node.condition = Condition.FINISHED
+    assert chats.play(scene).status().comparison.endswith("2.0000 after, on 16 examples")
+
+
 def test_a_peer_whose_first_evaluation_is_the_last_still_uses_enough_examples(
     chats: LongChats,
 ) -> None:
@@ -477,6 +523,7 @@ def test_the_wait_for_friends_evaluates_the_base_by_one_standard_sample_at_a_tim
     chats.account.charge = lambda *_: None  # That speed must not replace the forecast.
     status = chats.play(lambda *_: asyncio.sleep(200)).status()
     assert (status.base_loss, status.curve_num_examples) == (BASE_LOSS, on_curve)
+    assert chats.asked.pop().answers, "the base's answers come last"
     counts = [chats.SIZE.count(each.sample_share) for each in chats.asked]
     assert counts.pop(math.ceil(on_curve / 2)) == on_curve, "it is shown as soon as it is known"
     assert counts == [*range(2, on_result + 1, 2)]
@@ -505,7 +552,7 @@ def test_a_learner_that_waits_for_the_end_prepares_the_answers_and_the_base(
     run.progress.is_drained = True
     run.node.condition = Condition.FINISHING
     run.play(lambda *_: asyncio.sleep(60))
-    assert [(each.answers, each.base) for each in run.asked] == [(True, False), (True, True)]
+    assert [(each.answers, each.base) for each in run.asked] == [(False, True), (True, False)]
 
 
 def test_without_a_learner_the_curves_sample_is_chosen_once_the_speed_is_known(
@@ -619,9 +666,7 @@ def test_only_an_idle_process_prepares_the_result_and_only_until_that_fails(
     run.progress.awaits_start = waits_for == "the start"
     run.progress.is_drained = waits_for == "the end"
     evaluator = run.play(lambda *_: asyncio.sleep(60))
-    answers = EvaluationOptions(answers=True, sample_share=0, answers_s=ANSWERS_S_MIN)
-    score = EvaluationOptions(base=True)
-    expected = {"the start": [score], "the end": [answers], "nothing": []}[waits_for]
+    expected = [] if waits_for == "nothing" else [EvaluationOptions(base=True)]
     assert run.asked == (expected if has_learner or waits_for == "the end" else [])
     assert evaluator.status().comparison_problem is None
 

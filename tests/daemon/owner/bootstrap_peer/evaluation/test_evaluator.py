@@ -55,6 +55,14 @@ BASE_LOSS = 9
 SAMPLES = (Sample("2+2?", Answer("5", is_cut=True), Answer("4", is_cut=False)),)
 
 
+class NodeStub(SimpleNamespace):
+    has_left_finished = False
+
+    @property
+    def is_finished(self) -> bool:
+        return self.condition is Condition.FINISHED or self.has_left_finished
+
+
 class Run:
     """A model of one value, which is its loss."""
 
@@ -71,7 +79,7 @@ class Run:
         )
         self.flagged: dict[str, Accusation] = {}
         fragment = SimpleNamespace(index=0, chain=Chain(0, ""), is_catching_up=False)
-        self.node: Any = SimpleNamespace(
+        self.node: Any = NodeStub(
             condition=Condition.FOLLOWING,
             config=SimpleNamespace(initial_tokens=0),
             read=SimpleNamespace(
@@ -163,9 +171,9 @@ class Run:
         return HeldOutScore(loss + 2 * (self.precision == "4bit"), precision=self.precision)
 
     async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
-        self.num_scores += 1
+        self.num_scores += wanted.loss
         self.num_base_scores += wanted.base
-        await asyncio.sleep(SCORE_S)
+        await asyncio.sleep(SCORE_S * wanted.loss)
         for _ in range(bool(anchors) + wanted.base):
             self.account.charge(SCORE_S, sample_share=1.0)
         if self.fails_at == "start" or (anchors and anchors[0][0] < 0):
@@ -366,6 +374,37 @@ def test_the_comparison_comes_at_the_end_and_outlives_a_restart(run: Run) -> Non
         assert status.samples == SAMPLES and run.num_scores == 2
     run.node.condition = Condition.FOLLOWING  # an amendment has moved the end
     assert not run.follow([None]).status().samples
+
+
+def test_the_result_stays_on_the_page_while_the_node_leaves(run: Run) -> None:
+    run.node.condition = Condition.FINISHED
+    evaluator = run.follow([3])
+    shown = evaluator.status()
+    run.node.condition = Condition.LEFT
+    run.node.has_left_finished = True
+    assert evaluator.status() == shown and shown.comparison and shown.samples
+
+
+def test_a_falling_loss_never_shows_as_a_jump(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    retention = SimpleNamespace(best=None, candidate=object)
+    retention.offer = lambda _, loss: vars(retention).update(
+        best=SimpleNamespace(version=1, loss=loss)
+    )
+
+    async def scene(evaluator: Evaluator, _: EvaluationLoop) -> None:
+        async def write_slowly(*_: object, is_forced: bool) -> None:
+            await asyncio.sleep(5)
+
+        monkeypatch.setattr(run.disk, "write_or_defer", write_slowly)
+        evaluator._retention = retention
+        for loss in (1.4, 0.2):
+            run.merge(loss)
+            for _second in range(600):
+                await asyncio.sleep(1)
+                assert not evaluator.status().jump
+        assert retention.best.loss == pytest.approx(0.2)
+
+    run.play(scene)
 
 
 def test_a_run_that_has_done_harm_says_so(run: Run) -> None:
