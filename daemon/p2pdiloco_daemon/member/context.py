@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind
@@ -17,12 +18,14 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.member.current_spec import RETRY_S, SpecSource
+from p2pdiloco_daemon.member.current_spec import SpecSource
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
 from p2pdiloco_daemon.member.next_run import take_spec
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.parts import LocalRequests, NodeParts, limited_network
+from p2pdiloco_daemon.member.provision.store import FileStore
+from p2pdiloco_daemon.member.spec_wait import wait_for_spec
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status.app import serving_page
 from p2pdiloco_daemon.status.control import Control
@@ -51,6 +54,7 @@ class NodeContext(NodeParts):
 
     options: NodeOptions
     specs: SpecSource
+    store: FileStore
     scripts: ScriptListener | None
     """Accepts a user's script. It is None if this node starts a learner of its own."""
     stop: asyncio.Event
@@ -109,6 +113,7 @@ async def node_context(
             network=network,
             exchange=exchange,
             specs=specs,
+            store=FileStore(RunFiles.in_directory(node_dir.directory).root, status.provision),
             traffic=traffic,
             status=status,
             requests=requests,
@@ -124,12 +129,9 @@ async def find_spec(context: NodeContext) -> SignedSpec:
     saved = node_dir.spec()
     if saved:
         return saved
-    while (signed := await context.specs.ask_everybody()) is None:
-        status.no_spec = context.specs.problem
-        await asyncio.sleep(RETRY_S)
+    signed = await wait_for_spec(context, context.specs, context.store)
     await asyncio.to_thread(take_spec, node_dir, signed)
     _enter_run(signed, context.gate, context.orders, node_dir)
-    status.no_spec = None
     status.spec = signed.spec
     status.run_id = signed.run_id
     return signed

@@ -13,7 +13,6 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import OutdatedError, PeerError
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.membership.addresses import split_peer
@@ -21,21 +20,13 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_daemon.member.next_run import RunReplacedError
 from p2pdiloco_daemon.network.client import Exchange, ExchangeError
 from p2pdiloco_daemon.network.network import Network
-from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.training.shell.interface import Expected
 
-RETRY_S = 2.0
-"""The pause after no peer has given the spec."""
 POLL_S = 1.0
 """How often a running node looks whether a handshake has named a later run."""
 ASK_AGAIN_S = (2.0, 600.0)
 """The first and the longest pause before a peer that has named a later run is asked again."""
-
-_NO_SPEC = (
-    "the run's settings cannot be fetched from any peer (%s); trying again. %s If the run is up, "
-    "`p2pdiloco doctor` looks for the cause"
-)
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +48,6 @@ class SpecSource:
         self._gate = gate
         self._network = network
         self._exchange = exchange
-        self._has_warned = False
 
     async def ask_everybody(self) -> SignedSpec | None:
         """Asks each known peer once, the latest generation first, until one gives a valid spec."""
@@ -74,10 +64,6 @@ class SpecSource:
                 self.problem = None
                 return signed
         self.problem = problems[0]
-        # If the owner has another protocol, the user has been told that already.
-        if not self._has_warned and self._gate.owners_protocol == PROTOCOL_VERSION:
-            logger.warning(_NO_SPEC, self.problem, HOW_TO_GET_IN)
-            self._has_warned = True
         return None
 
     @asynccontextmanager
