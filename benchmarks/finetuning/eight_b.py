@@ -18,6 +18,7 @@ the card, which has one kernel for that. For the Mac it runs bitsandbytes' gener
 """
 
 import argparse
+import asyncio
 import json
 import multiprocessing
 import shutil
@@ -108,11 +109,17 @@ def make_run(work: Path, num_layers: int) -> None:
     )
     with (
         lock_after_commands(work / "boot"),
-        patch.object(signing, "check_draft", lambda request, _: draft_check.try_draft(request)),
+        patch.object(
+            signing,
+            "check_draft",
+            lambda request, *_: asyncio.to_thread(draft_check.try_draft, request),
+        ),
         patch.object(draft_check, "_try_model", lambda *_: None),
     ):
-        signing.prepare_run(
-            draft, owner, work / "boot", work, lambda r: print(*r.lines(), sep="\n")
+        asyncio.run(
+            signing.prepare_run(
+                draft, owner, work / "boot", work, lambda r: print(*r.lines(), sep="\n")
+            )
         )
     with Swarm(work, spec=None, launcher=EXECUTED) as swarm:
         swarm.first.leave()

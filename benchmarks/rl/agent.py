@@ -15,6 +15,7 @@ step. Core-seconds include every process of the swarm.
 """
 
 import argparse
+import asyncio
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -67,7 +68,9 @@ class Bench:
         orders.write_orders_task(folder)
         owner, draft = Identity.load_or_create(folder / "owner.key"), orders.orders_draft()
         self._directory = folder / "run"
-        self._run = prepare_run(with_defaults(draft), owner, self._directory, folder).spec
+        self._run = asyncio.run(
+            prepare_run(with_defaults(draft), owner, self._directory, folder)
+        ).spec
         self._files, self._num_tasks = RunFiles.in_directory(self._directory), num_tasks
         model = ModelSpec(checkpoint=str(self._warm_start))
         self._draft = draft.model_copy(update={"seed": seed, "model": model})

@@ -54,13 +54,17 @@ class Identity:
             return cls._of(_parse_key_file(path.read_bytes(), path))
         except FileNotFoundError:
             identity = cls.generate()
-            _write_key_file(path, identity.private_key)
+            identity.save(path)
             return identity
         except OSError as error:
             raise UserError(
                 f"cannot read the identity file {path}: {error.strerror}; "
                 "make it readable for this user, or name another directory"
             ) from error
+
+    def save(self, path: Path) -> None:
+        """Writes the key to a new file with mode 0600. Raises UserError."""
+        _write_key_file(path, self.private_key)
 
     @classmethod
     def _of(cls, private_key: Ed25519PrivateKey) -> "Identity":

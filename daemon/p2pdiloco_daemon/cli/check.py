@@ -1,6 +1,7 @@
 """`p2pdiloco check FILE`: runs the preflight check on a draft, and reports its data and costs."""
 
 import argparse
+import asyncio
 import base64
 import json
 import shlex
@@ -18,6 +19,7 @@ from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.signing import build_draft
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.number_arguments import count_of
+from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.upgrade.run_file import read_run_file
 
 if TYPE_CHECKING:
@@ -55,7 +57,8 @@ def run(arguments: argparse.Namespace) -> int:
             return 0
         with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
             request = CheckRequest(draft=draft, base=base, directory=Path(scratch), is_kept=False)
-            _, report = build_draft(request)
+            with interruptible():
+                _, report = asyncio.run(build_draft(request))
     except UserError as error:
         print(f"p2pdiloco: {error}", file=sys.stderr)
         return 1

@@ -134,6 +134,7 @@ async def _provision(
         context.exchange,
         donors,
         status.provision,
+        context.store,
         workload.prepare,
     )
     status.sentence = "Getting the files that the first step needs."
@@ -152,7 +153,9 @@ async def _train(context: NodeContext, signed: SignedSpec, learning: Learning) -
         writes = control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, cache, writes))
         peer = bootstrap_peers(context.node_dir)[0]
-        watch = EndWatch(context.exchange, storage, peer, partial(context.is_connected_to, peer))
+        watch = EndWatch(
+            context.exchange, storage, peer, partial(context.network.is_connected_to, peer)
+        )
         async with (
             in_background(watch.ask(), "asking for the seal"),
             in_background(_leave_if_too_late(context, watch.is_stranded), "too late"),

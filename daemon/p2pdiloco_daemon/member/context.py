@@ -13,7 +13,6 @@ from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -59,10 +58,6 @@ class NodeContext(NodeParts):
     """Accepts a user's script. It is None if this node starts a learner of its own."""
     stop: asyncio.Event
     """Set when the node is to save and say goodbye, for whatever reason."""
-
-    def is_connected_to(self, peer: str) -> bool:
-        path = self.network.paths().get(peer)
-        return path is not None and path.kind is not PathKind.NONE
 
 
 @asynccontextmanager

@@ -57,7 +57,7 @@ class DraftWatch:
         self.notice: DraftNotice | None = None
         """The owner's last notice, if this node has had any."""
         self._node_dir = node_dir
-        self._owners_peer = bootstrap_peers(node_dir)[0]
+        self.owners_peer = bootstrap_peers(node_dir)[0]
         self._gate = gate
         self._exchange = exchange
         self._store = store
@@ -67,7 +67,7 @@ class DraftWatch:
 
     async def poll(self) -> bool:
         """Asks for the notice. Returns False if the run is signed, or the owner is offline."""
-        peer = self._owners_peer
+        peer = self.owners_peer
         if not self._gate.admits(peer) or self._gate.runs[peer]:
             return False
         try:
@@ -94,7 +94,7 @@ class DraftWatch:
 
     async def fetch_base(self, may_send_bulk: Callable[[str], bool]) -> None:
         """Fetches the base that the owner has named last, until cancelled."""
-        donors = Donors(self._exchange, [self._owners_peer], _nobody, may_send_bulk)
+        donors = Donors(self._exchange, [self.owners_peer], _nobody, may_send_bulk)
         await self._changes.until(lambda: self._base)
         while base := self._base:
             async with in_background(self._fetch(base, donors), "fetching the base"):

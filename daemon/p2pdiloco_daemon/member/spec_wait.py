@@ -15,8 +15,8 @@ from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.waiting import in_background
 from p2pdiloco_daemon.training.assembly import PeerContext
 
-RETRY_S = (0.25, 2.0)
-"""The first and the longest pause after no peer has given the spec. The pause doubles."""
+RETRY_S = 2.0
+"""The pause after no peer has given the spec."""
 
 _NO_SPEC = (
     "the run's settings cannot be fetched from any peer (%s); trying again. %s If the run is up, "
@@ -42,22 +42,21 @@ async def wait_for_spec(node: PeerContext, specs: SpecSource, store: FileStore) 
 
 
 async def _ask_until_given(node: PeerContext, specs: SpecSource, draft: DraftWatch) -> SignedSpec:
-    first_s, longest_s = RETRY_S
-    pause_s = first_s
     while True:
         while await draft.poll():
             node.status.no_spec = None
-            pause_s = first_s
             await asyncio.sleep(POLL_S)
         signed = await specs.ask_everybody()
         if signed:
             return signed
-        if not draft.notice:
+        if draft.notice and node.network.is_connected_to(draft.owners_peer):
+            await asyncio.sleep(POLL_S)  # The owner has signed, and serves the run in a moment.
+            continue
+        if draft.notice:
+            draft.note_absence()
+        else:
             # If the owner has another protocol, the user has been told that already.
             if not node.status.no_spec and node.gate.owners_protocol == PROTOCOL_VERSION:
                 logger.warning(_NO_SPEC, specs.problem, HOW_TO_GET_IN)
             node.status.no_spec = specs.problem
-        elif pause_s == longest_s:  # An owner who has just signed needs a moment to serve the run.
-            draft.note_absence()
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, longest_s)
+        await asyncio.sleep(RETRY_S)

@@ -212,7 +212,7 @@ def obstacle_of(error: Exception) -> MemberObstacle:
 
 def _sender_of(context: NodeContext) -> StageSender:
     peer = bootstrap_peers(context.node_dir)[0]
-    return StageSender(context.exchange, peer, partial(context.is_connected_to, peer))
+    return StageSender(context.exchange, peer, partial(context.network.is_connected_to, peer))
 
 
 def _last_report(context: NodeContext) -> StageReport:

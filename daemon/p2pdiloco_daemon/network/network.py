@@ -24,7 +24,7 @@ from p2pdiloco.errors import NetworkError, UserError
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.nat.reach import PeerPath
+from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind, PeerPath
 from p2pdiloco_bootstrap.libp2p.p2pd.control import Stream
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.libp2p.transport.streams import new_session
@@ -250,6 +250,10 @@ class Network:
     def paths(self) -> Mapping[str, PeerPath]:
         """Returns how each peer is reached, or why it is not."""
         return self.host.paths() if self.host and not self.problem else {}
+
+    def is_connected_to(self, peer: str) -> bool:
+        path = self.paths().get(peer)
+        return path is not None and path.kind is not PathKind.NONE
 
     def why_stays_relayed(self) -> str | None:
         """Returns the cause if this node depends on a free relay for all its tunnels."""

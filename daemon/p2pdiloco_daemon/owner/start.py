@@ -27,6 +27,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     OwnerFiles,
     lock_after_commands,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.owner.bootstrap_peer.options import PAGE_PORT, BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
     RelayChoice,
@@ -35,14 +36,16 @@ from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
 )
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
+from p2pdiloco_daemon.owner.earlier_invites import move_unsigned_run
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input
-from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware
+from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware, OnBase
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.signing import (
     AnyReport,
     prepare_run,
     read_signed_spec,
+    require_same_run,
     served_files,
 )
 from p2pdiloco_daemon.owner.preflight.summary import summary_rows, summary_warnings
@@ -58,18 +61,25 @@ from p2pdiloco_daemon.storage.directories import (
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
-from p2pdiloco_daemon.system.lasting_import import freeze_objects
+from p2pdiloco_daemon.system.lasting_import import freeze_objects, import_lasting
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import open_log_file
 from p2pdiloco_daemon.system.private_text import private
-from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, forkserver_on_demand
+from p2pdiloco_daemon.system.processes.forkserver import (
+    Forkserver,
+    running_forkserver,
+)
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say, styled, warn, warning_line
 from p2pdiloco_daemon.upgrade.successor import continue_run
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.app import Companion
+    from p2pdiloco_daemon.owner.bootstrap_peer.before_signing import Prepare
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+
+PEER_MODULE = "p2pdiloco_daemon.owner.bootstrap_peer.app"
+"""The module that imports torch and hivemind, which this process and its children need."""
 
 PORTS_TRIED = 20
 """How many consecutive ports are tried, and so how many bootstrap peers can share a machine.
@@ -90,17 +100,30 @@ class SpecFile:
 def run_bootstrap(path: Path, draft: RunSpec, options: BootstrapOptions) -> None:
     """Serves the run of the spec file, which holds `draft`, until the peer is stopped."""
     file = SpecFile(path, draft, read_owner(path))
-    options = replace(options, dir=_directory_of(file, options.dir))
+    directory = _directory_of(file, options.dir)
+    if options.dir is None:
+        move_unsigned_run(directory, file.owner)
+    options = replace(options, dir=directory)
     continue_run(path, draft, file.owner, options.directory, options.continue_from)
     options = settled(options)
-    with opened_run(file, options) as peer:
-        serve(peer)
+    with opened_run(file, options) as peer, ExitStack() as checking:
+        forkserver = None
+        if isinstance(peer.run, UnsignedRun):
+            forkserver = checking.enter_context(running_forkserver(preloaded=()))
+
+        async def prepare(
+            peer: "BootstrapPeerOptions", on_base: OnBase | None
+        ) -> "BootstrapPeerOptions":
+            with checking:  # The forkserver's memory is not needed after the check.
+                return await signed_run(file, peer, on_base, forkserver)
+
+        serve(peer, prepare)
 
 
 def settled(options: BootstrapOptions) -> BootstrapOptions:
     """Adds the options of the last start, picks a port, and raises UserError for mistakes.
 
-    This comes before `opened_run`, whose check takes long.
+    This comes before the imports and the check, which take long.
     """
     # A peer that already runs here holds the port too. The lock's error explains that better.
     if is_in_use(options.directory):
@@ -122,19 +145,10 @@ def settled(options: BootstrapOptions) -> BootstrapOptions:
 
 
 @contextmanager
-def opened_run(
-    file: SpecFile,
-    options: BootstrapOptions,
-    num_members: int = MEMBERS,
-    hardware: Hardware = ANY_HARDWARE,
-    get_forkserver: GetForkserver | None = None,
-    time_row: Callable[[Report], str] | None = None,
-) -> Iterator["BootstrapPeerOptions"]:
-    """Locks the run's directory, and yields the options with which to run its bootstrap peer.
+def opened_run(file: SpecFile, options: BootstrapOptions) -> Iterator["BootstrapPeerOptions"]:
+    """Locks the run's directory, and yields the options with which to start its bootstrap peer.
 
-    A run that has not started yet is checked and signed first. The check forecasts the costs for a
-    group of `num_members`. Without `get_forkserver`, the check starts a forkserver of its own,
-    which ends with the check. `time_row` replaces what the summary says about the run's time.
+    A run that has not started yet is still unsigned in them, until `signed_run` has checked it.
     """
     directory = options.directory
     # While no peer runs, an owner's command may lock the directory to deliver an order itself. This
@@ -144,48 +158,67 @@ def opened_run(
         os.register_at_fork(after_in_child=lock.close)
         if options.supervisor_fd is None:  # A supervisor keeps the output by itself.
             open_log_file(directory)
-        signed_before = read_signed_spec(directory)
-        resumed_spec = signed_before.spec if signed_before else None
+        signed = read_signed_spec(directory)
+        resumed_spec = signed.spec if signed else None
         draft_with_wait = _waiting_for(options.wait_for, file.draft, resumed_spec)
-        resolved_draft = resolve_draft(draft_with_wait, file.path.absolute().parent, resumed_spec)
-        if signed_before:
-            doing = f"resuming the run in {directory}"
-        else:
-            doing = "checking the run and making its first weights ..."
-        say(doing, file=sys.stderr)
-        base = file.path.absolute().parent
-        with ExitStack() as stack:
-            if get_forkserver is None:
-                get_forkserver = stack.enter_context(forkserver_on_demand("torch", preloaded=()))
-            show = partial(_show, resolved_draft, hardware, time_row)
-            signed = prepare_run(
-                resolved_draft,
-                file.owner,
-                directory,
-                base,
-                show,
-                get_forkserver(),
-                num_members,
-                hardware,
-                partial(_keep_length, file.path),
-            )
-        if signed_before:
-            _tell_of_change(resolved_draft, file.path, directory)
-        if signed.spec.task_code:
-            digest = signed.spec.code_digest
-            say(
-                f"members agree to the run's code with: join --allow-code {digest}", file=sys.stderr
-            )
+        draft = resolve_draft(draft_with_wait, file.path.absolute().parent, resumed_spec)
+        if signed:
+            say(f"resuming the run in {directory}", file=sys.stderr)
+            require_same_run(signed, draft, file.owner, directory)
+            _tell_of_change(draft, file.path, directory)
+        run = signed or UnsignedRun.open(directory, draft, file.owner.public_key)
         with logging_store_errors():
-            if not signed_before:
-                note_given_keys(file.draft, directory)
-            signing_key_path = owner_key_path(file.path)
-            OwnerFiles(directory, signed).remember_key(signing_key_path)
+            OwnerFiles(directory, run).remember_key(owner_key_path(file.path))
         remember_options(directory, [str(file.path.absolute()), *options.to_saved()])
-        yield _prepare_peer(options, file.owner, signed)
+        yield _prepare_peer(options, file.owner, run)
 
 
-def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None) -> None:
+async def signed_run(
+    file: SpecFile,
+    peer: "BootstrapPeerOptions",
+    on_base: OnBase | None,
+    forkserver: Forkserver | None,
+    num_members: int = MEMBERS,
+    hardware: Hardware = ANY_HARDWARE,
+    time_row: Callable[[Report], str] | None = None,
+) -> "BootstrapPeerOptions":
+    """Checks and signs the run unless it has started, and returns the options with its files.
+
+    The check forecasts the costs for a group of `num_members`. `time_row` replaces what the summary
+    says about the run's time.
+    """
+    directory = peer.directory
+    run = peer.run
+    if isinstance(run, UnsignedRun):
+        say("checking the run and making its first weights ...", file=sys.stderr)
+        signed = await prepare_run(
+            run.spec,
+            file.owner,
+            directory,
+            file.path.absolute().parent,
+            partial(_show, run.spec, hardware, time_row),
+            forkserver,
+            num_members,
+            hardware,
+            partial(_keep_length, file.path),
+            run.membership_id,
+            on_base,
+        )
+        with logging_store_errors():
+            await asyncio.to_thread(note_given_keys, file.draft, directory)
+            await asyncio.to_thread(run.close)
+    else:
+        signed = run
+    if signed.spec.task_code:
+        digest = signed.spec.code_digest
+        say(f"members agree to the run's code with: join --allow-code {digest}", file=sys.stderr)
+    files = await asyncio.to_thread(served_files, signed.spec, directory)
+    return replace(peer, run=signed, files=files)
+
+
+def serve(
+    options: "BootstrapPeerOptions", prepare: "Prepare", companion: "Companion | None" = None
+) -> None:
     """Runs the bootstrap peer until it is stopped, or until `companion` returns.
 
     `train` passes a companion that exports the model.
@@ -201,7 +234,7 @@ def serve(options: "BootstrapPeerOptions", companion: "Companion | None" = None)
     logging.getLogger("p2pdiloco_daemon.training.shell.node_shell").setLevel(logging.WARNING)
     # A collection that walks torch's objects would stop the loop for half a second.
     freeze_objects()
-    asyncio.run(run_bootstrap_peer(options, companion))
+    asyncio.run(run_bootstrap_peer(options, prepare, companion))
 
 
 def _directory_of(file: SpecFile, named: Path | None) -> Path:
@@ -306,27 +339,26 @@ def _tell_of_change(draft: RunSpec, file: Path, directory: Path) -> None:
 
 
 def _prepare_peer(
-    options: BootstrapOptions, owner: Identity, signed: SignedSpec
+    options: BootstrapOptions, owner: Identity, run: SignedSpec | UnsignedRun
 ) -> "BootstrapPeerOptions":
     """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
     directory = options.directory
-    files = served_files(signed.spec, directory)
     limits = load_kept(directory)
     record = record_at_start(limits.record, options.limits, this_machine())
     limits.is_record_saved = record == limits.record
     limits.record = record
     # Imported late, because hivemind takes seconds and mistakes should be reported at once.
+    import_lasting(PEER_MODULE)
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 
     return BootstrapPeerOptions(
         flags=options,
-        signed=signed,
+        run=run,
         owner=owner,
         say=say,
-        files=files,
         announced=announced_addresses(options.announce),
         relays=_tickets(options.relay),
-        meeting=_settle_relays(options, OwnerFiles(directory, signed)),
+        meeting=_settle_relays(options, OwnerFiles(directory, run)),
         status_ports=(PAGE_PORT, 0) if options.status_port is None else (options.status_port,),
         limits=limits,
         outlasts=options.outlast and options.supervisor_fd is not None,

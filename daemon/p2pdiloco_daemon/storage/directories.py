@@ -17,7 +17,7 @@ from pathlib import Path
 from platformdirs import user_data_path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE, SPEC_FILE
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE, SPEC_FILE, is_in_use
 
 STATUS_PORT = 8700
 """The default port of the status page, which is always on loopback."""
@@ -191,15 +191,20 @@ def known_directories() -> dict[Path, float]:
         if os.path.exists(node / JOIN_FILE):
             noted[node] = _modified_at(data / _LAST_NODE_FILE)
     last_started = last_bootstrap_peer()
-    if last_started:
+    if last_started and _holds_run(last_started):
         noted[last_started] = _modified_at(data / _LAST_BOOTSTRAP_PEER_FILE)
     nodes = [path for path in data.glob("nodes/*") if os.path.exists(path / JOIN_FILE)]
     bootstrap_peers = (*data.glob("bootstrap/*"), *_earlier_bootstrap_peers())
-    others = [*nodes, *(path for path in bootstrap_peers if os.path.exists(path / SPEC_FILE))]
+    others = [*nodes, *filter(_holds_run, bootstrap_peers)]
     return {
         path: max(noted.get(path, 0.0), _started_at(path))
         for path in (*noted, *(path.resolve() for path in others))
     }
+
+
+def _holds_run(directory: Path) -> bool:
+    """Returns whether the owner's directory has a signed run, or one that is being checked."""
+    return os.path.exists(directory / SPEC_FILE) or is_in_use(directory)
 
 
 def _earlier_bootstrap_peers() -> list[Path]:

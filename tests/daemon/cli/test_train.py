@@ -1,5 +1,6 @@
 """`train` finds its run again, and two runs never share a file, a directory or a port."""
 
+import asyncio
 import shutil
 from operator import attrgetter
 from pathlib import Path
@@ -238,14 +239,18 @@ def test_a_place_that_the_export_would_refuse_is_refused_at_the_start(
 def test_the_check_is_asked_for_the_hardware_of_the_node(
     options: str, expected: Hardware, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def opened_run(*arguments: object) -> None:
+    async def signed_run(*arguments: object) -> None:
         asked.extend(each for each in arguments if isinstance(each, Hardware))
         raise KeyboardInterrupt
 
     asked: list[Hardware] = []
-    monkeypatch.setattr(train_job, "opened_run", opened_run)
-    monkeypatch.setattr(train_job, "settled", lambda options: options)
-    train.run(build_parser(["train"]).parse_args(f"train {JOB} {options}".split()))
+    monkeypatch.setattr(train_job, "signed_run", signed_run)
+    monkeypatch.setattr(train_job, "_learner", lambda *_: None)  # This machine may have no card.
+    monkeypatch.setattr(
+        train_job, "serve", lambda peer, prepare, _: asyncio.run(prepare(peer, None))
+    )
+    command = f"train {JOB} {options} --listen 127.0.0.1 --no-upnp"
+    train.run(build_parser(["train"]).parse_args(command.split()))
     [hardware] = asked
     assert (hardware.device, hardware.precision) == (expected.device, expected.precision)
     assert hardware.node.compute.preferences.precision == expected.precision

@@ -39,7 +39,7 @@ class EarlyJoin:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.lobby = lobby.Lobby(OWNER, MEMBERSHIP, root / "owner", str)
+        self.lobby = lobby.Lobby(OWNER, MEMBERSHIP, root / "owner")
         self.report = ProvisionReport()
         self.store = FileStore(RunFiles.in_directory(root / "anna").root, self.report)
 

@@ -182,7 +182,7 @@ def test_a_script_finds_each_invite_once_and_on_a_line_of_its_own(
 ) -> None:
     signed: SignedSpec = SimpleNamespace(spec=SPEC)  # type: ignore[assignment]
     options = BootstrapPeerOptions(
-        flags=BootstrapOptions(dir=tmp_path), signed=signed, owner=OWNER, say=print, source=source
+        flags=BootstrapOptions(dir=tmp_path), run=signed, owner=OWNER, say=print, source=source
     )
     said = messages.renewed_invites(options, INVITES)
     assert re.findall(r"p2pdiloco:\S+", said) == list(INVITES.values())

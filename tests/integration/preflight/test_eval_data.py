@@ -1,5 +1,6 @@
 """`--eval-data`, from `new` through the signed run to the export."""
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -40,15 +41,17 @@ def draft_of(*options: str, file: str = "run.toml") -> RunSpec:
 @pytest.mark.slow
 def test_the_report_says_what_is_held_out_and_members_need_not_know_the_key() -> None:
     draft, key, lines = draft_of(*LORA, "--eval-data", "val.jsonl"), Identity.generate(), []
-    signed = prepare_run(draft, key, Path("first"), on_checked=lambda r: lines.extend(r.lines()))
+    signed = asyncio.run(
+        prepare_run(draft, key, Path("first"), on_checked=lambda r: lines.extend(r.lines()))
+    )
     report = "\n".join(lines)
     assert "40 examples to train on, 7 held out" in report
     assert "held out: 7 examples in data.eval_paths, and nothing of the training data" in report
     assert "held out: read: JSON Lines in UTF-8, columns question and answer: val.jsonl" in report
     assert b'"eval_paths":[]' in signed.spec_bytes
-    assert prepare_run(draft, key, Path("first")) == signed
+    assert asyncio.run(prepare_run(draft, key, Path("first"))) == signed
     with pytest.raises(UserError, match=r"data\.eval_paths: the run .*val\.jsonl"):
-        prepare_run(draft_of(*LORA, file="other/run.toml"), key, Path("first"))
+        asyncio.run(prepare_run(draft_of(*LORA, file="other/run.toml"), key, Path("first")))
 
 
 def test_an_export_has_no_training_or_held_out_data() -> None:

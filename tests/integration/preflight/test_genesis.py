@@ -1,5 +1,6 @@
 """From a draft to a run: the first weights are made once, in a child process, and kept."""
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -28,7 +29,7 @@ DRAFT = RunSpec(name="a")
 @pytest.mark.exhaustive
 def test_a_draft_becomes_a_run_once(tmp_path: Path) -> None:
     owner = Identity.generate()
-    signed = prepare_run(DRAFT, owner, tmp_path)
+    signed = asyncio.run(prepare_run(DRAFT, owner, tmp_path))
     kept = (tmp_path / SIGNED_SPEC_FILE).read_bytes()
     assert SignedSpec.unpack(kept, verify_with_key) == signed
 
@@ -39,11 +40,11 @@ def test_a_draft_becomes_a_run_once(tmp_path: Path) -> None:
         state = unpack_state(packed, fragment.index, fragment.size, digest)
         assert not state.momentum.any()
 
-    assert prepare_run(DRAFT, owner, tmp_path) == signed
+    assert asyncio.run(prepare_run(DRAFT, owner, tmp_path)) == signed
     with pytest.raises(UserError, match=r"(?s)has started cannot be changed.*seed: the run 0"):
-        prepare_run(RunSpec(name="a", seed=3), owner, tmp_path)
+        asyncio.run(prepare_run(RunSpec(name="a", seed=3), owner, tmp_path))
     with pytest.raises(UserError, match="owner: the run"):
-        prepare_run(DRAFT, Identity.generate(), tmp_path)
+        asyncio.run(prepare_run(DRAFT, Identity.generate(), tmp_path))
 
 
 def test_only_the_owner_needs_the_checkpoint_that_a_run_starts_from(tmp_path: Path) -> None:
@@ -67,7 +68,9 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
         rl=RlSpec(),
     )
     with pytest.raises(UserError, match="sequence_length 14, of a whole trajectory, leaves no"):
-        prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
+        asyncio.run(
+            prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
+        )
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
     roomier = draft.model_copy(update={"data": DataSpec(sequence_length=15)})
     assert try_draft(CheckRequest(draft=roomier, directory=tmp_path)).report.task == "rl"
@@ -76,7 +79,9 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
 def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
     draft = RunSpec(name="a", model=ModelSpec(config={"model_type": "no-such-model"}))
     with pytest.raises(UserError) as refusal:
-        prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
+        asyncio.run(
+            prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
+        )
     message = unmarked(str(refusal.value))
     assert message.startswith("model.config does not describe a 'no-such-model'")
     assert not (tmp_path / SIGNED_SPEC_FILE).exists()
@@ -114,4 +119,4 @@ def test_a_tokenizer_with_more_tokens_than_the_model_is_told(tmp_path: Path) -> 
 def test_a_damaged_run_file_is_told(tmp_path: Path) -> None:
     (tmp_path / SIGNED_SPEC_FILE).write_bytes(b"\x00garbage")
     with pytest.raises(UserError, match=r"run\.spec: .*restore it from a backup"):
-        prepare_run(DRAFT, Identity.generate(), tmp_path)
+        asyncio.run(prepare_run(DRAFT, Identity.generate(), tmp_path))

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import logging
+import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,13 +22,16 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     read_members,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UNSIGNED_FILE
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
+CHECK_POLL_S = 0.25
 CONFIRM_S = 15.0
 """How long a command waits for its order to be confirmed. The order spreads in any case."""
 POLL_S = 0.2
@@ -68,6 +72,7 @@ class OwnedRun:
         """Opens the run that `--dir` or `--run` chooses. Raises UserError if there is none."""
         directory = named or take_directory(wanted_run, Need.BOOTSTRAP_PEER, purpose)
         is_node = (directory / JOIN_FILE).exists()
+        _wait_for_check(directory)
         signed = read_signed_spec(directory) if directory.is_dir() and not is_node else None
         if signed is None:
             found = "is a member's directory" if is_node else "holds no run"
@@ -175,3 +180,16 @@ class OwnedRun:
 def is_current(members: MembersFile) -> bool:
     """Returns whether the members file was written recently by a bootstrap peer that still runs."""
     return members.is_running and time.time() - members.written_at < STALE_S
+
+
+def _wait_for_check(directory: Path) -> None:
+    """Waits for as long as the owner's node is checking the run, which has no spec until then."""
+
+    def is_checking() -> bool:
+        is_unsigned = (directory / UNSIGNED_FILE).exists() and not (directory / SPEC_FILE).exists()
+        return is_unsigned and is_in_use(directory)
+
+    if is_checking():
+        print("waiting until the run has passed its check ...", file=sys.stderr, flush=True)
+    while is_checking():
+        time.sleep(CHECK_POLL_S)

@@ -54,6 +54,7 @@ class Provisioner:
         exchange: Exchange,
         donors: Donors,
         report: ProvisionReport,
+        store: FileStore,
         prepare_workload: Callable[[Fetch], Awaitable[None]] | None = None,
     ) -> None:
         self._spec = spec
@@ -63,7 +64,7 @@ class Provisioner:
         self._files = RunFiles.in_directory(options.directory)
         self._reads_data = not options.compute.attach
         self._is_own = self._reads_data and spec.data.source == "own"
-        self.store = FileStore(self._files.root, report)
+        self.store = store
         base = base_files(spec)
         self._peers = PeerFetcher(exchange, donors, self.store, report, bulk_files(base))
         self._base = BaseFetcher(base, self.store, self._peers, report, exchange.throttle)

@@ -2,7 +2,10 @@
 
 The parts start in this order, and stop in the reverse order:
 
-    limits -> page -> network -> core, if it follows the merges -> peer API -> members -> invites
+    limits -> page -> network -> signing -> core, if it follows the merges -> peer API -> members
+
+A new run prints its invites as soon as the network is up (`before_signing.py`), and a resumed one
+once it serves.
 
 The node admits members, serves the spec, the files and the genesis, and passes on the owner's
 orders. It usually also follows the merges (`observer.py`), and only then can it evaluate and train.
@@ -15,7 +18,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import fields
+from dataclasses import replace
 from functools import partial
 
 from p2pdiloco.errors import UserError
@@ -25,19 +28,25 @@ from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
-from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import is_url
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.learning import Learning
-from p2pdiloco_daemon.member.parts import LocalRequests, NodeParts, limited_network
+from p2pdiloco_daemon.member.parts import LocalRequests, limited_network
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.owner.bootstrap_peer import messages
+from p2pdiloco_daemon.owner.bootstrap_peer.before_signing import (
+    Invitation,
+    Prepare,
+    prepare_while_inviting,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_warnings import evaluation_warnings
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME
+from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.owner.bootstrap_peer.invite_addresses import InviteAddresses
 from p2pdiloco_daemon.owner.bootstrap_peer.linger import linger
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
@@ -77,23 +86,46 @@ Companion = Callable[[BootstrapPeer, Observer, MembersWriter], Coroutine[None, N
 
 
 async def run_bootstrap_peer(
-    options: BootstrapPeerOptions, companion: Companion | None = None
+    options: BootstrapPeerOptions, prepare: Prepare, companion: Companion | None = None
 ) -> None:
     """Runs the bootstrap peer until a stop signal. Raises NetworkError if p2pd keeps dying."""
     # The supervisor is the process that started this peer. Its end stops the peer, except with
     # `outlasts`, where `_lingering` watches it instead.
     with stop_signals(None if options.outlasts else options.flags.supervisor_fd) as stop:
-        await run_until(stop, _serve(options, stop, companion))
+        await run_until(stop, _serve(options, prepare, stop, companion))
 
 
 async def _serve(
-    options: BootstrapPeerOptions, stop: asyncio.Event, companion: Companion | None
+    options: BootstrapPeerOptions,
+    prepare: Prepare,
+    stop: asyncio.Event,
+    companion: Companion | None,
 ) -> None:
     """Builds the parts, and serves until cancelled or until the network has failed for good.
 
     Setting `stop` makes the caller cancel this. `ended` is set by the network when it gives up.
     """
     ended = asyncio.Event()
+    async with _bootstrap_peer(options, ended) as (peer, page):
+        await run_until(ended, _serve_run(peer, page, prepare, stop, companion))
+
+
+async def _serve_run(
+    peer: BootstrapPeer,
+    page: Page,
+    prepare: Prepare,
+    stop: asyncio.Event,
+    companion: Companion | None,
+) -> None:
+    """Has the run signed if it is new, and then builds and runs the parts that need its spec."""
+    addresses = InviteAddresses(peer)
+    printed = None
+    if isinstance(peer.options.run, UnsignedRun):
+        options, printed = await prepare_while_inviting(peer, addresses, prepare)
+    else:
+        options = await prepare(peer.options, None)
+    peer = _in_signed_run(peer, options)
+    addresses.peer = peer
     async with AsyncExitStack() as stack:
         reason = _why_not_following(options)
         if reason and options.exports:
@@ -101,7 +133,6 @@ async def _serve(
                 f"this machine can neither train in the run nor follow it: {reason}. "
                 "`p2pdiloco bootstrap` serves the run to others"
             )
-        peer, page = await stack.enter_async_context(_bootstrap_peer(options, ended))
         # A supervisor keeps the output in a log, which must not hold the token.
         page_url = page.url_with_token if options.flags.supervisor_fd is None else page.url
         observer = None
@@ -117,7 +148,6 @@ async def _serve(
             duties = messages.following(options, page_url, *observer.evaluating.obstacles)
         obstacle, no_room = observer.evaluating.obstacles if observer else (reason, None)
         duties += await asyncio.to_thread(evaluation_warnings, options, obstacle, no_room)
-        addresses = InviteAddresses(peer)
         # The network runs this work again on each new host, as after a crash of p2pd.
         work = partial(_on_the_network, peer, observer, addresses)
         await stack.enter_async_context(peer.network.working(work))
@@ -125,7 +155,18 @@ async def _serve(
             await stack.enter_async_context(_lingering(options, observer, stop))
         stack.callback(_warn_of_dependents, peer)
         bound_companion = partial(companion, peer, observer) if companion and observer else None
-        await run_until(ended, _attend(peer, observer, duties, addresses, bound_companion, stop))
+        await _attend(peer, observer, duties, addresses, printed, bound_companion, stop)
+
+
+def _in_signed_run(peer: BootstrapPeer, options: BootstrapPeerOptions) -> BootstrapPeer:
+    """Names the signed run to members and on the page, and returns the parts that train in it."""
+    signed = options.signed
+    peer.gate.hold(HeldRun(signed.run_id, signed.generation))
+    peer.status.spec = signed.spec
+    peer.status.run_id = signed.run_id
+    peer.status.sentence = "Starting."
+    learning = Learning(peer, options.learner, signed) if options.learner else None
+    return replace(peer, options=options, learning=learning)
 
 
 @asynccontextmanager
@@ -147,25 +188,28 @@ async def _attend(
     observer: Observer | None,
     duties: list[str],
     addresses: InviteAddresses,
+    printed: Invitation | None,
     companion: Callable[[MembersWriter], Coroutine[None, None, None]] | None,
     stop: asyncio.Event,
 ) -> None:
-    """Prints the welcome with the invites, and then attends to the owner's commands.
+    """Prints the welcome, and then attends to the owner's commands.
 
-    `duties` are the lines of the welcome that say what this peer does.
+    `duties` are the lines of the welcome that say what this peer does. It also has the invites,
+    unless they were `printed` before the run was signed.
     """
     members = MembersWriter(peer, observer)
     orders = OrderWatcher(peer, observer)
-    audience = await addresses.first_audience()  # The audience says who can reach this peer.
-    invites = await addresses.invites(audience)
+    audience = printed.audience if printed else await addresses.first_audience()
+    invites = printed.invites if printed else await addresses.invites(audience)
+    unprinted = None if printed else invites
     await members.write()  # The invites must exist by now, to be listed as unused.
     # The write has signed the first roster. Without it, a node would not wait for invited members.
     await orders.poll()
     for invite in invites.values():
         send_event("invite", invite)
-    peer.options.say(Detail(messages.welcome(peer.options, invites, audience, duties)))
+    peer.options.say(Detail(messages.welcome(peer.options, unprinted, audience, duties)))
     if is_brief():
-        peer.options.say(messages.brief_welcome(peer.options, invites, audience, duties))
+        peer.options.say(messages.brief_welcome(peer.options, unprinted, audience, duties))
     try:
         async with keeping_awake("Serving a run"), asyncio.TaskGroup() as tasks:
             if invites:
@@ -202,10 +246,10 @@ def _why_not_following(options: BootstrapPeerOptions) -> str | None:
 async def _bootstrap_peer(
     options: BootstrapPeerOptions, ended: asyncio.Event
 ) -> AsyncIterator[tuple[BootstrapPeer, Page]]:
-    """Starts the page and the network, and yields the parts that need no core."""
-    signed = options.signed
+    """Starts the page and the network, and yields the parts that need no signed run."""
+    run = options.run
     directory = options.directory
-    node_dir = NodeDirectory(directory, signed.membership_id, signed.owner, bootstraps=())
+    node_dir = NodeDirectory(directory, run.membership_id, run.owner, bootstraps=())
     identity = Identity.load_or_create(directory / PEER_KEY)
     control = Controller(directory, options.limits, this_machine())
     status = StatusBuilder(
@@ -213,13 +257,11 @@ async def _bootstrap_peer(
         identity.peer_id,
         OWNER_NAME,
         is_owner=True,
-        spec=signed.spec,
-        run_id=signed.run_id,
         pause=lambda: control.traffic_pause,
         control=lambda: control.status,
     )
     learner = options.learner
-    requests = LocalRequests(expects_worker=bool(learner and learner.compute.worker(signed.spec)))
+    requests = LocalRequests(expects_worker=bool(learner and learner.compute.worker(run.spec)))
     registry = MemberRegistry(read_members(directory))
     orders = options.owner_files.orders()
     gate = bootstrap_peer_gate(options.owner_files, options.owner, orders)
@@ -229,7 +271,7 @@ async def _bootstrap_peer(
         _serving_page(options, status, control, requests) as page,
         _limited_network(options, host_options, status, control, ended) as network,
     ):
-        parts = NodeParts(
+        peer = BootstrapPeer(
             node_dir=node_dir,
             identity=identity,
             network=network,
@@ -240,13 +282,10 @@ async def _bootstrap_peer(
             gate=gate,
             control=control,
             requests=requests,
-        )
-        peer = BootstrapPeer(
-            **{each.name: getattr(parts, each.name) for each in fields(parts)},
             options=options,
             registry=registry,
-            stages=MemberStages(registry, unit=signed.spec.traits.unit),
-            learning=Learning(parts, learner, signed) if learner else None,
+            stages=MemberStages(registry, unit=run.spec.traits.unit),
+            learning=None,
         )
         yield peer, page
 

@@ -14,6 +14,7 @@ from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
@@ -28,7 +29,7 @@ class BootstrapPeerOptions:
     """The flags of a running bootstrap peer, its run, and what is derived from them."""
 
     flags: BootstrapOptions
-    signed: SignedSpec
+    run: SignedSpec | UnsignedRun
     owner: Identity
     say: Callable[[str], None]
     """Shows lines to the owner."""
@@ -66,13 +67,19 @@ class BootstrapPeerOptions:
     """The deadline of `train --until`, for which the peer moves the run's end."""
 
     @property
+    def signed(self) -> SignedSpec:
+        """The run, for the parts that start once it is signed."""
+        assert isinstance(self.run, SignedSpec)
+        return self.run
+
+    @property
     def directory(self) -> Path:
         """The peer's directory, which the caller has locked."""
         return self.flags.directory
 
     @property
     def owner_files(self) -> OwnerFiles:
-        return OwnerFiles(self.directory, self.signed)
+        return OwnerFiles(self.directory, self.run)
 
     @property
     def export_command(self) -> str:
@@ -93,4 +100,4 @@ class BootstrapPeer(NodeParts):
     registry: MemberRegistry
     stages: MemberStages
     learning: Learning | None
-    """None unless the node trains."""
+    """None unless the run is signed, and the node trains."""

@@ -36,7 +36,8 @@ class InviteAddresses:
     """Tracks the addresses at which newcomers reach the bootstrap peer."""
 
     def __init__(self, peer: BootstrapPeer) -> None:
-        self._peer = peer
+        self.peer = peer
+        """The parts of the node, which are replaced when the run has been signed."""
         self._audience: Audience | None = None
         self._is_known = asyncio.Event()
         self._has_renewed = False
@@ -46,7 +47,7 @@ class InviteAddresses:
 
         Raises UserError if a relay refuses the run.
         """
-        options = self._peer.options
+        options = self.peer.options
         async with asyncio.TaskGroup() as tasks:
             for ticket in options.relays:
                 invite = await self._invite(RELAY_INVITE, ticket.addresses[:1])
@@ -70,7 +71,7 @@ class InviteAddresses:
 
     async def invites(self, audience: Audience) -> dict[str, str]:
         """Returns the invites to print, by name."""
-        names = self._peer.options.invitees
+        names = self.peer.options.invitees
         return {name: await self._invite(name, audience.addresses) for name in names}
 
     async def tell_of_changes(self, told: Audience) -> None:
@@ -83,14 +84,14 @@ class InviteAddresses:
             if is_outdated and was_outdated:
                 told = self._audience
                 is_outdated = False
-                words = messages.new_invite(self._peer.options, await self.invites(told), told)
+                words = messages.new_invite(self.peer.options, await self.invites(told), told)
                 with suppress(OSError):  # The terminal is gone; `p2pdiloco invite` still works.
-                    self._peer.options.say(words)
+                    self.peer.options.say(words)
             was_outdated = is_outdated
 
     async def renew_when_late(self, printed: Mapping[str, str]) -> None:
         """Renews the invites that are still unused `LATE_S` after the run has got a contact."""
-        files = self._peer.options.owner_files
+        files = self.peer.options.owner_files
         while self._to_renew(printed):
             await asyncio.sleep(STEADY_S)
             with suppress(UserError, StoreError):  # `renew_unused` reports these at the stop.
@@ -100,8 +101,8 @@ class InviteAddresses:
 
     async def renew_unused(self, printed: Mapping[str, str]) -> None:
         """Prints the unused invites once more, if the members file now has contacts for them."""
-        options = self._peer.options
-        addresses = self._peer.registry.run.addresses
+        options = self.peer.options
+        addresses = self.peer.registry.run.addresses
         names = self._to_renew(printed)
         if not names:
             return
@@ -120,15 +121,15 @@ class InviteAddresses:
 
     def _to_renew(self, printed: Mapping[str, str]) -> list[str]:
         """Returns the names of the unused invites that were only ever printed without contacts."""
-        if self._has_renewed or self._peer.registry.run.is_finished:
+        if self._has_renewed or self.peer.registry.run.is_finished:
             return []
         unused = self._unused(printed)
         return [name for name, invite in unused.items() if not read_invite(invite).contacts]
 
     def _unused(self, invites: Mapping[str, str]) -> dict[str, str]:
         """Returns the personal invites that nobody has joined with, and that are not revoked."""
-        used = {entry.invite for entry in self._peer.registry.entries.values()}
-        orders = self._peer.orders
+        used = {entry.invite for entry in self.peer.registry.entries.values()}
+        orders = self.peer.orders
         unused = {}
         for name, text in invites.items():
             grant = read_invite(text).grant
@@ -141,7 +142,7 @@ class InviteAddresses:
     def _record_audience(self, host: Host, audience: Audience) -> None:
         """Records the current addresses and connected relays in the registry."""
         self._audience = audience
-        registry = self._peer.registry
+        registry = self.peer.registry
         relays = host.connected_relays()
         narrow = None if audience.is_open else audience.words
         registry.update_run(addresses=audience.addresses, relays=relays, narrow_audience=narrow)
@@ -150,7 +151,7 @@ class InviteAddresses:
         self._is_known.set()
 
     async def _invite(self, name: str, addresses: tuple[str, ...]) -> str:
-        options = self._peer.options
+        options = self.peer.options
         expires_at = int(time.time()) + INVITE_DAYS * 86400
         make = options.owner_files.default_invite
         return await asyncio.to_thread(make, options.owner, addresses, expires_at, name)

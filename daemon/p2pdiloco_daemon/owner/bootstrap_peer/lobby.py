@@ -1,13 +1,10 @@
 """What the owner's node serves until the run is signed: the notice of the draft, and the base."""
 
 import asyncio
-import logging
-from collections.abc import Callable
 from pathlib import Path
 
 from aiohttp import web
 
-from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco_bootstrap.http.peer_api import MESSAGE_BYTES_MAX, add_files
@@ -15,36 +12,28 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
     Traffic,
     new_application,
     send_body,
-    sender,
 )
 from p2pdiloco_bootstrap.membership.draft_notice import NOTICE_PATH, POLL_S, DraftNotice
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 FAREWELL_S = 4 * POLL_S
 """How long the notice of a failed check is served, so that every member who waits gets it."""
-
-logger = logging.getLogger(__name__)
 
 
 class Lobby:
     """Serves the members who have joined early. It has no route to the run's data."""
 
-    def __init__(
-        self, owner: Identity, membership_id: str, directory: Path, label_of: Callable[[str], str]
-    ) -> None:
-        """`label_of` returns the words by which the owner knows a peer."""
+    def __init__(self, owner: Identity, membership_id: str, directory: Path) -> None:
         self._owner = owner
         self._membership_id = membership_id
         self._root = RunFiles.in_directory(directory).root
-        self._label_of = label_of
         self._notice = DraftNotice().signed(owner, membership_id)
         self._files: dict[str, Path] = {}
-        self._guests: set[str] = set()
+        self._was_asked = False
 
     def application(self, traffic: Traffic) -> web.Application:
         async def notice(request: web.Request) -> web.StreamResponse:
-            self._greet(sender())
+            self._was_asked = True
             return await send_body(request, self._notice, "draft", traffic)
 
         app = new_application(MESSAGE_BYTES_MAX)
@@ -60,11 +49,5 @@ class Lobby:
     async def tell_of_failure(self) -> None:
         """Tells the members that the check has failed, and gives them the time to ask."""
         self._notice = DraftNotice(has_failed=True).signed(self._owner, self._membership_id)
-        if self._guests:
+        if self._was_asked:
             await asyncio.sleep(FAREWELL_S)
-
-    def _greet(self, peer: str) -> None:
-        if peer not in self._guests and len(self._guests) < MEMBERS_MAX:
-            self._guests.add(peer)
-            label = self._label_of(peer)
-            logger.info("member %s has joined, and waits for the run", label, extra=ESSENTIAL)

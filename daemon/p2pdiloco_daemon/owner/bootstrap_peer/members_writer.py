@@ -98,7 +98,7 @@ class MembersWriter:
     def _expected(self, invites: Sequence[InviteEntry]) -> list[str]:
         """Returns one invite of each named person: the one that is in use, or else the newest."""
         options = self._peer.options
-        if not options.signed.spec.security.robust:  # The core cannot tell who has used which.
+        if not options.run.spec.security.robust:  # The core cannot tell who has used which.
             return []
         impersonal = {"", DEFAULT_INVITE, RELAY_INVITE}
         registry = self._peer.registry

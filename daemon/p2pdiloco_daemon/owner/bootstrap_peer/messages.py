@@ -36,21 +36,22 @@ _TO_RESUME = "Ctrl-C stops this machine's part; type the same command again to r
 
 def welcome(
     options: BootstrapPeerOptions,
-    invites: Mapping[str, str],
+    invites: Mapping[str, str] | None,
     audience: Audience,
     duties: Sequence[str],
 ) -> str:
-    """Returns the full start message. `duties` are the lines that say what this peer does."""
+    """Returns the full start message. `duties` are the lines that say what this peer does.
+
+    `invites` is None if they were printed before the run was signed.
+    """
     spec = options.signed.spec
     commands = f"{OWNERS_COMMANDS}, rollback" if spec.security.robust else OWNERS_COMMANDS
-    is_shared = spec.security.robust and DEFAULT_INVITE in invites
-    inviting = _inviting(options, invites, audience, "join", [SHARED_INVITE] if is_shared else [])
     lines = [
         f"run {spec.name}, id {options.signed.run_id}",
         f"reached at {', '.join(audience.addresses)}",
         f"data: {sharing_of(spec)}",
         *duties,
-        *inviting,
+        *([] if invites is None else [invitation(options, invites, audience)]),
         commands,
         _TO_RESUME if options.exports else _TO_STOP,
     ]
@@ -59,20 +60,37 @@ def welcome(
 
 def brief_welcome(
     options: BootstrapPeerOptions,
-    invites: Mapping[str, str],
+    invites: Mapping[str, str] | None,
     audience: Audience,
     duties: Sequence[str],
 ) -> str:
     """Returns the short start message of `train`, which begins with the invites."""
-    spec = options.signed.spec
-    may = "join and read the data" if row_files(spec) else "join"
     lines = [
-        *_inviting(options, invites, audience, may),
+        *([] if invites is None else [brief_invitation(options, invites, audience)]),
         *(line for line in duties if not isinstance(line, Detail)),
         *([f"the full log is in {log_file_path()}"] if log_file_path() else []),
         _TO_RESUME,
     ]
     return "\n".join(lines)
+
+
+def invitation(
+    options: BootstrapPeerOptions, invites: Mapping[str, str], audience: Audience
+) -> str:
+    """Returns the full message with the invites."""
+    is_shared = options.run.spec.security.robust and DEFAULT_INVITE in invites
+    notes = [SHARED_INVITE] if is_shared else []
+    return "\n".join(_inviting(options, invites, audience, "join", notes))
+
+
+def brief_invitation(
+    options: BootstrapPeerOptions, invites: Mapping[str, str], audience: Audience
+) -> str:
+    """Returns the short message with the invites, which says whether they give away any rows."""
+    spec = options.run.spec
+    has_rows = bool(row_files(spec)) if spec.genesis else spec.data.source != "own"
+    may = "join and read the data" if has_rows else "join"
+    return "\n".join(_inviting(options, invites, audience, may))
 
 
 def new_invite(
@@ -111,7 +129,7 @@ def _listed(
     options: BootstrapPeerOptions, invites: Mapping[str, str], after: str, before: str = ""
 ) -> Iterator[str]:
     """Yields each invite on a line of its own for easy copying, and how its holder installs."""
-    spec = options.signed.spec
+    spec = options.run.spec
     for name, invite in invites.items():
         whose = "" if name == DEFAULT_INVITE else f" for {name}"
         yield from (f"{before}invite{whose}{after}", f"\n{invite}\n")
@@ -178,7 +196,7 @@ def not_following(reason: str, page_url: str) -> list[str]:
 
 
 def _how_to_join(options: BootstrapPeerOptions) -> str:
-    spec = options.signed.spec
+    spec = options.run.spec
     if spec.model.module:
         return "call p2pdiloco.attach(model, optimizer, invite=INVITE) in each member's script"
     command = "p2pdiloco join INVITE"

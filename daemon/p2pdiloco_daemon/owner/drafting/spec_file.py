@@ -25,12 +25,17 @@ With this list, `train` can distinguish an option that is no longer given from a
 
 
 def write_draft(
-    path: Path, draft: RunSpec, options: Collection[str] = (), *, all_keys: bool = False
+    path: Path,
+    draft: RunSpec,
+    options: Collection[str] = (),
+    *,
+    all_keys: bool = False,
+    owner: Identity | None = None,
 ) -> None:
     """Writes the spec file and the owner's key. `options` lists the keys that options have set.
 
-    Neither file is overwritten, and neither is left behind if writing fails. Raises StoreError if
-    the disk is full, and UserError for other failures.
+    The key is new, unless `owner` is given. Neither file is overwritten, and neither is left behind
+    if writing fails. Raises StoreError if the disk is full, and UserError for other failures.
     """
     if not path.name:
         raise UserError(f"{path} is a directory; name a file, for example {path / 'run.toml'}")
@@ -50,7 +55,7 @@ def write_draft(
             path.touch(exist_ok=False)
             undo.callback(path.unlink)
             path.write_text(text, encoding="utf-8")
-            Identity.load_or_create(owner_key_path(path))
+            (owner or Identity.generate()).save(owner_key_path(path))
             undo.pop_all()
     except (OSError, UserError) as error:
         cause = error.__cause__ or error

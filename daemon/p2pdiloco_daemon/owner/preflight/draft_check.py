@@ -13,7 +13,7 @@ import gc
 import shutil
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from importlib.util import find_spec
@@ -44,6 +44,7 @@ from p2pdiloco.models.probes import require_same_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
@@ -108,7 +109,9 @@ _NOT_FINITE_IN_FP16 = (
 )
 
 
-def try_draft(request: CheckRequest) -> report.Checked:
+def try_draft(
+    request: CheckRequest, on_base: Callable[[BaseFiles], None] | None = None
+) -> report.Checked:
     """Builds and tests the run in the request's directory. Raises UserError if it cannot train.
 
     If the owner's node needs a shorter length and may choose one, the run is built again with it.
@@ -118,7 +121,7 @@ def try_draft(request: CheckRequest) -> report.Checked:
     attempt = request
     while True:  # The length falls with each try, and is restored at most once.
         try:
-            return _build_and_try(attempt, machine)
+            return _build_and_try(attempt, machine, on_base)
         except TooLong as shorter:
             draft = with_length(request.draft, shorter.length)
             attempt = request.model_copy(update={"draft": draft})
@@ -134,10 +137,13 @@ def try_draft(request: CheckRequest) -> report.Checked:
             attempt = request
 
 
-def _build_and_try(request: CheckRequest, machine: OwnMachine) -> report.Checked:
+def _build_and_try(
+    request: CheckRequest, machine: OwnMachine, on_base: Callable[[BaseFiles], None] | None
+) -> report.Checked:
     segments = _segments_folder(request)
     files = RunFiles.in_directory(request.directory)
     inputs = Inputs(request.draft, request.base, segments, machine)
+    inputs.on_base = on_base
     shutil.rmtree(files.root, ignore_errors=True)  # left by an attempt that was never signed
     with _as_user_errors(request.directory):
         record = begin_record(request.draft, request.base) if request.is_kept else None
@@ -371,4 +377,4 @@ if __name__ == "__main__":
     quiet_libraries()
     torch.set_num_threads(1)
     with redirect_stdout(sys.stderr):
-        serve(DRAFT_CHECK, lambda request, _: try_draft(request))
+        serve(DRAFT_CHECK, try_draft)

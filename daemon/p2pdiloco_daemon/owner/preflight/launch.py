@@ -3,9 +3,9 @@
 It declares the requests and replies of `draft_check`, `survey` and `gguf_check`.
 """
 
-import asyncio
 import signal
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from types import NoneType
@@ -17,6 +17,7 @@ from rich.console import Console
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.report import Checked, GgufFacts
@@ -30,7 +31,6 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
 )
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
-from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 
 OUT_OF_MEMORY = (
@@ -87,8 +87,11 @@ class CheckRequest(BaseModel):
     """The Unix time of the owner's command, from which that forecast counts."""
 
 
+OnBase = Callable[[BaseFiles], Awaitable[None]]
+"""Takes the files of the base, as soon as the check knows them."""
+
 DRAFT_CHECK = ChildFunction(
-    "p2pdiloco_daemon.owner.preflight.draft_check", CheckRequest, NoneType, Checked
+    "p2pdiloco_daemon.owner.preflight.draft_check", CheckRequest, BaseFiles, Checked
 )
 
 
@@ -136,23 +139,25 @@ SURVEY = ChildFunction("p2pdiloco_daemon.owner.preflight.survey", SurveyRequest,
 GGUF_CHECK = ChildFunction("p2pdiloco_daemon.owner.preflight.gguf_check", Path, NoneType, GgufFacts)
 
 
-def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> GgufFacts:
+async def require_gguf(directory: Path, forkserver: Forkserver | None = None) -> GgufFacts:
     """Returns what `export --gguf` needs for this peer's run. Raises UserError if it would fail."""
     timeouts = Timeouts(total_s=2 * START_S)
-    with interruptible():
-        facts = asyncio.run(call_in_child(GGUF_CHECK, directory, timeouts, forkserver=forkserver))
+    facts = await call_in_child(GGUF_CHECK, directory, timeouts, forkserver=forkserver)
     if facts.problem:
         raise UserError(facts.problem)
     return facts
 
 
-def check_draft(request: CheckRequest, forkserver: Forkserver | None = None) -> Checked:
+async def check_draft(
+    request: CheckRequest, forkserver: Forkserver | None = None, on_base: OnBase | None = None
+) -> Checked:
     """Builds and tests the run in a child process. Raises UserError if it cannot be trained."""
     request = request.model_copy(update={"began_at": psutil.Process().create_time()})
     try:
-        with interruptible(), queuing_children():
-            check = call_in_child(DRAFT_CHECK, request, forkserver=forkserver, shares_stderr=True)
-            return asyncio.run(check)
+        with queuing_children():
+            return await call_in_child(
+                DRAFT_CHECK, request, on_progress=on_base, forkserver=forkserver, shares_stderr=True
+            )
     except UserError as error:
         raise UserError(private(error)) from error
     except ChildFailed as error:

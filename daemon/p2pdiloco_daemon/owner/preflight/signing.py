@@ -4,6 +4,7 @@ The owner creates the first weights once, and everybody else fetches them. A sha
 do, because torch's random numbers differ between instruction sets.
 """
 
+import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
@@ -20,6 +21,7 @@ from p2pdiloco_daemon.owner.preflight.launch import (
     ANY_HARDWARE,
     CheckRequest,
     Hardware,
+    OnBase,
     check_draft,
 )
 from p2pdiloco_daemon.owner.preflight.report import Report
@@ -39,7 +41,7 @@ class AnyReport(Protocol):
     def model_dump_json(self) -> str: ...
 
 
-def prepare_run(
+async def prepare_run(
     draft: RunSpec,
     owner: Identity,
     directory: Path,
@@ -49,26 +51,29 @@ def prepare_run(
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
     on_shortened: Callable[[int], None] = lambda _: None,
+    membership_id: str | None = None,
+    on_base: OnBase | None = None,
 ) -> SignedSpec:
     """Returns the signed run in `directory`, after building it from the draft if there is none.
 
     If the check lowers the sequence length, `on_shortened` gets it before the run is signed.
     Raises UserError if the draft cannot be trained, or differs from the run that is there.
     """
-    existing = read_signed_spec(directory)
+    existing = await asyncio.to_thread(read_signed_spec, directory)
     if existing is not None:
-        _require_same_run(existing, draft, owner, directory)
+        require_same_run(existing, draft, owner, directory)
         return existing
     request = CheckRequest(
         draft=draft, directory=directory, base=base, num_members=num_members, hardware=hardware
     )
-    genesis, report = build_draft(request, forkserver)
+    genesis, report = await build_draft(request, forkserver, on_base)
+    genesis = genesis.model_copy(update={"membership_id": membership_id})
     if isinstance(report, Report) and report.length and report.length.chosen:
         draft = with_length(draft, report.length.chosen)
-        on_shortened(report.length.chosen)
+        await asyncio.to_thread(on_shortened, report.length.chosen)
     on_checked(report)
     signed = sign_spec(draft.with_genesis(genesis), owner)
-    write_whole(directory / SIGNED_SPEC_FILE, signed.pack(), ())
+    await asyncio.to_thread(write_whole, directory / SIGNED_SPEC_FILE, signed.pack(), ())
     return signed
 
 
@@ -77,16 +82,18 @@ def sign_spec(run: RunSpec, owner: Identity) -> SignedSpec:
     return SignedSpec(spec_bytes, owner.public_key, owner.sign(bytes_to_sign(spec_bytes)))
 
 
-def build_draft(
-    request: CheckRequest, forkserver: Forkserver | None = None
+async def build_draft(
+    request: CheckRequest, forkserver: Forkserver | None = None, on_base: OnBase | None = None
 ) -> tuple[GenesisSpec, AnyReport]:
     """Builds the run in the request's directory. Raises UserError if it cannot be trained."""
     if request.draft.model.module:
         # imported late: torch takes seconds
         from p2pdiloco_daemon.owner.preflight.module_run import build_module_run
 
-        return build_module_run(request.draft, request.base, request.directory)
-    checked = check_draft(request, forkserver)
+        return await asyncio.to_thread(
+            build_module_run, request.draft, request.base, request.directory
+        )
+    checked = await check_draft(request, forkserver, on_base)
     return checked.genesis, checked.report
 
 
@@ -119,7 +126,7 @@ def read_signed_spec(directory: Path) -> SignedSpec | None:
         ) from error
 
 
-def _require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
+def require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path: Path) -> None:
     """Raises UserError if the draft or the owner's key differs from the signed run's."""
     run = with_unsigned_keys(existing.spec, path)
     problems = changes_to_signed(run, draft)

@@ -134,8 +134,10 @@ class BootstrapPeer:
         if not (known and known.is_running and known.addresses and known.written_at > self._since):
             return None
         signed = read_signed_spec(self._directory)
+        if signed is None:  # The peer is still checking the run.
+            return None
         owner = Identity.load_or_create(self._key) if self._key.exists() else None
-        if signed is None or owner is None or owner.public_key != signed.owner:
+        if owner is None or owner.public_key != signed.owner:
             raise UserError(f"{self._key} is not the key of the run in {self._directory}")
         expires_at = int(time.time()) + INVITE_DAYS * 86400
         return OwnerFiles(self._directory, signed).default_invite(

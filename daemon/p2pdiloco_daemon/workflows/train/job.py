@@ -6,6 +6,7 @@ starts the learner and the other children, so torch and transformers are importe
 A repeated command resumes, because each step finds what an earlier start has left.
 """
 
+import asyncio
 import os
 import sys
 from collections.abc import Sequence
@@ -38,9 +39,17 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     RELAY_INVITE,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.owner.preflight.launch import Hardware, OwnNode, require_gguf
+from p2pdiloco_daemon.owner.earlier_invites import move_unsigned_run
+from p2pdiloco_daemon.owner.preflight.launch import Hardware, OnBase, OwnNode, require_gguf
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
-from p2pdiloco_daemon.owner.start import SpecFile, opened_run, serve, settled
+from p2pdiloco_daemon.owner.start import (
+    PEER_MODULE,
+    SpecFile,
+    opened_run,
+    serve,
+    settled,
+    signed_run,
+)
 from p2pdiloco_daemon.owner.tries import directory_for, owner_of
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import run_of
@@ -74,9 +83,6 @@ INVITES_MAX = 16
 `p2pdiloco invite` makes any number of further ones.
 """
 
-_PEER_MODULE = "p2pdiloco_daemon.owner.bootstrap_peer.app"
-"""The module that imports torch and hivemind, which this process and its children need."""
-
 
 def run_train(options: TrainOptions) -> int:
     """Runs `train`, and returns the exit code of the export, or 130 if it was stopped before."""
@@ -92,7 +98,7 @@ def run_train(options: TrainOptions) -> int:
         from p2pdiloco_daemon.workflows.export.push import require_account
 
         require_account(options.push)
-    with forkserver_on_demand(_PEER_MODULE, COMMANDS) as get_forkserver:
+    with forkserver_on_demand(PEER_MODULE, COMMANDS) as get_forkserver:
         return _train(options, get_forkserver)
 
 
@@ -111,6 +117,8 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
             f"{path} differs from the run that has started ({'; '.join(changes[:5])}), "
             "so this is a new run with new invites; the old one resumes with its file as it was"
         )
+    if options.peer.dir is None:
+        move_unsigned_run(directory, owner)
     if read_old_spec(directory):
         get_forkserver()  # It must be forked before the upgrade runs torch in this process.
     continue_run(path, draft, owner, directory, options.peer.continue_from)
@@ -146,7 +154,7 @@ def _serve(
     export: FinalExport,
     get_forkserver: GetForkserver,
 ) -> None:
-    """Checks and signs a new run, and then runs the owner's node.
+    """Runs the owner's node, which checks and signs a new run while its first friends join.
 
     The `OwnPart` calls `export.write` when the run has ended.
     """
@@ -158,51 +166,72 @@ def _serve(
     hardware = Hardware(device=_device_in(options.node), precision=precision, node=node)
     until = Until.wanted(export.directory, options.until, options.peer.forget, _num_exports(export))
     time_row = partial(until.time_row, trains_here=node is not None) if until.deadline else None
-    with opened_run(file, options.peer, num_members, hardware, get_forkserver, time_row) as peer:
-        time_limit = until.settle(peer)
-        forkserver = get_forkserver()
-        if export.ollama:
-            has_finished = _has_finished(peer.directory)
-            export.gguf = export.ollama.prepare(
-                peer.signed.spec, export.place, forkserver, has_finished=has_finished
-            )
-        elif export.gguf:
-            require_gguf(peer.directory, forkserver)
-        if export.repository:
-            from p2pdiloco_daemon.workflows.export.disclosure import what_an_export_reveals
-            from p2pdiloco_daemon.workflows.export.push import require_repository
+    forkserver = get_forkserver()
 
-            place = require_repository(export.repository)
-            revealed = what_an_export_reveals(peer.signed.spec, peer.directory)
-            say(f"--push will put into {place}: {revealed}")
-        spec = with_unsigned_keys(peer.signed.spec, peer.directory)
-        if node and time_limit:
-            until.warn_of_hours(peer.limits.record.limits.hours)
+    async def prepare(
+        peer: "BootstrapPeerOptions", on_base: OnBase | None
+    ) -> "BootstrapPeerOptions":
+        peer = await signed_run(file, peer, on_base, forkserver, num_members, hardware, time_row)
+        time_limit = await asyncio.to_thread(until.settle, peer)
+        await _require_exports(export, peer)
+        if peer.learner:
+            await asyncio.to_thread(_keep_learner, peer.learner, peer.signed.spec)
+            if time_limit:
+                until.warn_of_hours(peer.limits.record.limits.hours)
+        end = peer.signed.spec.end
+        if not (end.tokens or end.epochs or time_limit):
+            say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
+        return replace(peer, time_limit=time_limit)
+
+    with opened_run(file, options.peer) as peer:
+        spec = peer.run.spec
+        if peer.run.run_id:
+            spec = with_unsigned_keys(spec, peer.directory)
         flags = _learner_flags(options, file.path, spec, peer.directory)
-        learner = _learner(flags, peer.signed.spec, forkserver) if node else None
+        learner = _learner(flags, spec, forkserver) if node else None
         export.device = _device_in(flags)
         # Imported late, because hivemind takes seconds and mistakes should be reported at once.
         from p2pdiloco_daemon.workflows.train.own_part import OwnPart
 
         part = OwnPart(export.write_and_stay if options.stay else export.write, stays=options.stay)
         generates_text = learner is not None and bool(learner.compute.worker(spec))
-        if not (spec.end.tokens or spec.end.epochs or time_limit):
-            say("the run has no end; `p2pdiloco finish` ends it, and the model is then exported")
-        prints_invites = _prints_invites(options, peer.directory)
-        invitees = _invitees(options.invitees, peer, num_own) if prints_invites else ()
+        only_shows_result = not options.stay and _has_finished(peer)
+        # A friend may still join, or a program may be waiting for an invite.
+        prints_invites = not (only_shows_result and sys.stdout.isatty())
         peer = replace(
             peer,
             exports=True,
-            only_shows_result=_only_shows_result(options, peer.directory),
+            only_shows_result=only_shows_result,
             learner=learner,
             must_train=options.must_train_here,
             serves_final_model=options.stay and generates_text,
             device=export.device,
             forkserver=forkserver,
-            invitees=invitees,
-            time_limit=time_limit,
+            invitees=_invitees(options.invitees, peer, num_own) if prints_invites else (),
         )
-        serve(peer, part.run)
+        serve(peer, prepare, part.run)
+
+
+async def _require_exports(export: FinalExport, peer: "BootstrapPeerOptions") -> None:
+    """Raises UserError if the signed run's model could not be delivered as the options ask."""
+    spec = peer.signed.spec
+    if export.ollama:
+        has_finished = await asyncio.to_thread(_has_finished, peer)
+        export.gguf = await export.ollama.prepare(
+            spec, export.place, peer.forkserver, has_finished=has_finished
+        )
+    elif export.gguf:
+        await require_gguf(peer.directory, peer.forkserver)
+    if export.repository:
+        await asyncio.to_thread(_announce_push, export.repository, spec, peer.directory)
+
+
+def _announce_push(repository: str, spec: RunSpec, directory: Path) -> None:
+    from p2pdiloco_daemon.workflows.export.disclosure import what_an_export_reveals
+    from p2pdiloco_daemon.workflows.export.push import require_repository
+
+    place = require_repository(repository)
+    say(f"--push will put into {place}: {what_an_export_reveals(spec, directory)}")
 
 
 def _num_exports(export: FinalExport) -> int:
@@ -249,13 +278,18 @@ def _learner_flags(
 
 
 def _learner(flags: JoinOptions, spec: RunSpec, forkserver: Forkserver | None) -> NodeOptions:
-    """Chooses the devices, and remembers the options unless the run refuses them."""
+    """Chooses the devices. Raises UserError for options that the run, or its draft, refuses."""
     require_backend(flags.rollout_backend)
     require_compatible_devices(flags)
     learner = node_options(flags, forkserver, chosen_devices(flags))
     require_suitable(learner, spec)
-    remember_options(flags.directory, flags.to_saved(), LEARNER_OPTIONS_FILE)
     return learner
+
+
+def _keep_learner(learner: NodeOptions, spec: RunSpec) -> None:
+    """Remembers the learner's options, unless the signed run refuses them."""
+    require_suitable(learner, spec)
+    remember_options(learner.directory, learner.flags.to_saved(), LEARNER_OPTIONS_FILE)
 
 
 def _device_in(join: JoinOptions) -> str:
@@ -269,18 +303,11 @@ def _device_in(join: JoinOptions) -> str:
     return first_device(join.devices)
 
 
-def _prints_invites(options: TrainOptions, directory: Path) -> bool:
-    """Returns whether a friend can still join, or a program may be waiting for an invite."""
-    return not sys.stdout.isatty() or not _only_shows_result(options, directory)
-
-
-def _only_shows_result(options: TrainOptions, directory: Path) -> bool:
-    return not options.stay and _has_finished(directory)
-
-
-def _has_finished(directory: Path) -> bool:
+def _has_finished(peer: "BootstrapPeerOptions") -> bool:
     """Returns whether the bootstrap peer has finished its run, which was not extended since."""
-    run = run_of(directory)
+    if not peer.run.run_id:
+        return False
+    run = run_of(peer.directory)
     with suppress(UserError):  # The peer reports the damage in its directory when it starts.
         return saved_progress(run.peers[0], run).has_finished
     return False
@@ -304,7 +331,7 @@ def _invitees(names: Sequence[str], peer: "BootstrapPeerOptions", num_own: int) 
     `num_own` nodes of the owner.
     """
     names = names or list(peer.owner_files.invitees())
-    num_wanted = min(INVITES_MAX, max(1, peer.signed.spec.sync.wait_for - num_own))
+    num_wanted = min(INVITES_MAX, max(1, peer.run.spec.sync.wait_for - num_own))
     num_missing = max(0, num_wanted - len(names))
     placeholders = [f"{PLACEHOLDER_PREFIX}{number}" for number in range(1, num_wanted + 1)]
     unused = [name for name in placeholders if name not in names]

@@ -84,7 +84,7 @@ class OllamaDelivery:
         with self._checking(), interruptible():
             asyncio.run(ollama.require_ollama())
 
-    def prepare(
+    async def prepare(
         self, spec: RunSpec, place: Path, forkserver: Forkserver | None, *, has_finished: bool
     ) -> str:
         """Checks and notes the request for the signed run, and returns the GGUF type.
@@ -94,16 +94,18 @@ class OllamaDelivery:
         """
         uses_converter = False
         with self._checking():
-            uses_converter = require_gguf(self.directory, forkserver).uses_converter
+            uses_converter = (await require_gguf(self.directory, forkserver)).uses_converter
         with self._checking():
-            _require_architecture(spec)
-        needs = self._choose_type(spec, forkserver)
+            await _require_architecture(spec)
+        needs = self._choose_type(spec, await _card_bytes(forkserver))
         if not has_finished:
             with self._checking():
-                require_space(spec, place, needs.file_bytes, uses_converter=uses_converter)
-            self._tell_of_earlier_model()
+                await asyncio.to_thread(
+                    require_space, spec, place, needs.file_bytes, uses_converter=uses_converter
+                )
+            await self._tell_of_earlier_model()
         with logging_store_errors():
-            write_json(self.directory / OLLAMA_FILE, self.request)
+            await asyncio.to_thread(write_json, self.directory / OLLAMA_FILE, self.request)
         return needs.kind
 
     async def deliver(self, folder: Path) -> str:
@@ -122,15 +124,14 @@ class OllamaDelivery:
         self.is_done = True
         return f"it is in Ollama: {ollama.in_shell(ollama.run_command(name))}"
 
-    def _tell_of_earlier_model(self) -> None:
+    async def _tell_of_earlier_model(self) -> None:
         name = self.request.name
-        with suppress(ollama.OllamaFailed), interruptible():  # `require_ollama` has reported that.
-            if asyncio.run(ollama.model_id(name)):
+        with suppress(ollama.OllamaFailed):  # `require_ollama` has reported that.
+            if await ollama.model_id(name):
                 say(f"Ollama's present model {name} will be kept under another name")
 
-    def _choose_type(self, spec: RunSpec, forkserver: Forkserver | None) -> OllamaNeeds:
+    def _choose_type(self, spec: RunSpec, card_bytes: int | None) -> OllamaNeeds:
         """Returns the needs of the type that is given or fits best, and says which and why."""
-        card_bytes = _card_bytes(forkserver)
         given = self.request.gguf
         needs = needs_of(spec, given) if given else best_fit(spec, card_bytes)
         choice = describe_choice(needs, card_bytes, is_given=bool(given))
@@ -193,12 +194,12 @@ def require_space(spec: RunSpec, place: Path, file_bytes: int, *, uses_converter
         raise UserError(f"--ollama cannot tell how much disk space is free: {error}") from error
 
 
-def _require_architecture(spec: RunSpec) -> None:
+async def _require_architecture(spec: RunSpec) -> None:
     """Raises UserError if this Ollama is too old for the model, and warns if nobody can tell."""
     model_type = config_sizes(spec).model_type
     release = None
-    with suppress(ollama.OllamaFailed), interruptible():  # `require_ollama` has reported that.
-        release = asyncio.run(ollama.server_release())
+    with suppress(ollama.OllamaFailed):  # `require_ollama` has reported that.
+        release = await ollama.server_release()
     if release:
         ollama_rules.require_release(model_type, release)
     if model_type and not ollama_rules.is_tried(model_type):
@@ -208,12 +209,11 @@ def _require_architecture(spec: RunSpec) -> None:
         )
 
 
-def _card_bytes(forkserver: Forkserver | None) -> int | None:
+async def _card_bytes(forkserver: Forkserver | None) -> int | None:
     """Returns the memory of the card, or None if there is none or it does not answer."""
     finding = call_in_child(FIND_CARD, None, Timeouts(total_s=CARD_S), forkserver=forkserver)
     try:
-        with interruptible():
-            return asyncio.run(finding).total_bytes
+        return (await finding).total_bytes
     except ChildFailed as error:
         warn(f"the graphics card could not be asked for its size: {error}")
         return None

@@ -26,10 +26,12 @@ from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.drafting.options import END_KEYS, DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.drafting.settings import excluded_columns, shapes_with, with_settings
 from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options, write_draft
+from p2pdiloco_daemon.owner.earlier_invites import key_to_inherit
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.owner.run_file import owner_key_path, read_owner
@@ -80,7 +82,7 @@ def spec_file_for(options: TrainOptions, get_forkserver: GetForkserver = no_fork
             "say what to train: p2pdiloco train --model NAME --data FILE, or name a run's "
             "file, as in p2pdiloco train run.toml"
         )
-    return _tuned_file(options.file, options.draft)
+    return _tuned_file(options.file, options)
 
 
 def leaves_length_open(file: Path, options: DraftOptions) -> bool:
@@ -121,15 +123,16 @@ def _described_file(command: TrainOptions, get_forkserver: GetForkserver) -> Pat
     is_named_after_data = re.fullmatch(rf"{_stem(options)}(-\d+)*", path.stem)
     if options.own_data and is_named_after_data and "name" not in options.settings:
         draft = draft.model_copy(update={"name": OWN_DATA_NAME})
-    return _written(path, draft, notes, given)
+    return _written(path, draft, notes, given, command)
 
 
-def _tuned_file(file: Path, options: DraftOptions) -> Path:
+def _tuned_file(file: Path, command: TrainOptions) -> Path:
     """Returns the spec file for a FILE argument with options that only tune it, such as `--lr`.
 
     That is `file` itself if the options change nothing. Otherwise it is a numbered copy with the
     options' values, which is written unless it exists.
     """
+    options = command.draft
     given = read_run_file(file)
     settings = options.tuning
     if not settings:
@@ -150,15 +153,21 @@ def _tuned_file(file: Path, options: DraftOptions) -> Path:
     name = given.name if given.data.source == "own" else name_from(path)
     draft = wanted.model_copy(update={"name": settings.get("name", name)})
     note = f"the options change {file}, so this is a new run, and that file is left alone"
-    return _written(path, draft, [note], sorted({*settings, *keys_set_by_options(file)}))
+    return _written(path, draft, [note], sorted({*settings, *keys_set_by_options(file)}), command)
 
 
-def _written(path: Path, draft: RunSpec, notes: list[str], options: Collection[str]) -> Path:
+def _written(
+    path: Path, draft: RunSpec, notes: list[str], options: Collection[str], command: TrainOptions
+) -> Path:
     """Writes the draft and the owner's key, prints the notes, and returns `path`.
 
     `options` lists the spec keys that were set by options.
     """
-    write_draft(path, draft, options)
+    inherited = key_to_inherit(path, command.invitees, command.peer.dir)
+    owner = Identity.load_or_create(inherited) if inherited else None
+    write_draft(path, draft, options, owner=owner)
+    if inherited:
+        say(f"the run of {inherited.name} was never signed, so its invites now admit to this one")
     written = f"wrote {path}, the run's description, and {owner_key_path(path)}, the owner's key"
     for note in notes:
         say(Detail(private(note)) if isinstance(note, Detail) else private(note))

@@ -39,6 +39,7 @@ from p2pdiloco_daemon.member.provision import (
     provisioner,
     shards,
 )
+from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
@@ -128,8 +129,9 @@ class Swarm:
                 lambda: asyncio.sleep(0, list(urls)),
                 lambda peer: peer not in self.relayed,
             )
+            store = FileStore(self.files.root, self.report)
             yield provisioner.Provisioner(
-                self.spec, self.options, "me", exchange, found, self.report
+                self.spec, self.options, "me", exchange, found, self.report, store
             )
 
     async def join(self) -> None:

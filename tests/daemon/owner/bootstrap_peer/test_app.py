@@ -73,11 +73,20 @@ def options_of(
     spec = canonical_bytes(draft.with_genesis(genesis))
     signed = SignedSpec(spec, OWNER.public_key, OWNER.sign(bytes_to_sign(spec)))
     flags = BootstrapOptions(dir=directory, listen="127.0.0.1", port=0)
-    return BootstrapPeerOptions(flags=flags, signed=signed, owner=OWNER, say=print)
+    return BootstrapPeerOptions(flags=flags, run=signed, owner=OWNER, say=print)
 
 
 def with_flags(options: BootstrapPeerOptions, **flags: object) -> BootstrapPeerOptions:
     return replace(options, flags=replace(options.flags, **flags))
+
+
+async def serve(options: BootstrapPeerOptions) -> None:
+    """Runs the peer of a run that is signed already."""
+
+    async def prepare(prepared: BootstrapPeerOptions, on_base: object) -> BootstrapPeerOptions:
+        return prepared
+
+    await run_bootstrap_peer(options, prepare)
 
 
 @asynccontextmanager
@@ -85,7 +94,7 @@ async def running(options: BootstrapPeerOptions) -> AsyncIterator[str]:
     """Yields the welcome, and presses Ctrl-C afterwards."""
     said = asyncio.Queue[str]()
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(run_bootstrap_peer(replace(options, say=said.put_nowait)))
+        tasks.create_task(serve(replace(options, say=said.put_nowait)))
         yield await said.get()
         signal.raise_signal(signal.SIGINT)
 
@@ -235,7 +244,7 @@ def test_a_bootstrap_peer_whose_p2pd_does_not_stay_ends_with_the_reason(
 
     monkeypatch.setattr(network, "DEATHS_MAX", 1)
     with pytest.raises(NetworkError, match="times in a row"):
-        asyncio.run(run_bootstrap_peer(replace(options_of(FOLLOWED, tmp_path), say=kill_p2pd)))
+        asyncio.run(serve(replace(options_of(FOLLOWED, tmp_path), say=kill_p2pd)))
 
 
 def test_a_bootstrap_peer_that_does_not_come_up_says_so(
@@ -246,7 +255,7 @@ def test_a_bootstrap_peer_that_does_not_come_up_says_so(
 
     monkeypatch.setattr(network, "open_host", refuse)
     with pytest.raises(NetworkError, match=r"did not come up \(p2pd is gone\)"):
-        asyncio.run(run_bootstrap_peer(options_of(FOLLOWED, tmp_path)))
+        asyncio.run(serve(options_of(FOLLOWED, tmp_path)))
 
 
 def test_ctrl_c_is_heard_while_the_bootstrap_peer_opens(
@@ -258,7 +267,7 @@ def test_ctrl_c_is_heard_while_the_bootstrap_peer_opens(
         yield await asyncio.Event().wait()
 
     monkeypatch.setattr(network, "open_host", hanging)
-    asyncio.run(run_bootstrap_peer(options_of(FOLLOWED, tmp_path)))
+    asyncio.run(serve(options_of(FOLLOWED, tmp_path)))
 
 
 def test_output_that_nobody_reads_is_not_taken_for_the_network(tmp_path: Path) -> None:
@@ -266,7 +275,7 @@ def test_output_that_nobody_reads_is_not_taken_for_the_network(tmp_path: Path) -
         raise BrokenPipeError
 
     with pytest.raises(BrokenPipeError):
-        asyncio.run(run_bootstrap_peer(replace(options_of(FOLLOWED, tmp_path), say=closed)))
+        asyncio.run(serve(replace(options_of(FOLLOWED, tmp_path), say=closed)))
 
 
 def test_a_bootstrap_peer_that_does_not_follow_is_reached_by_name_and_passes_orders_on(

@@ -1,5 +1,6 @@
 """What the children of the preflight check receive from the command."""
 
+import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -30,7 +31,7 @@ def test_a_key_that_only_fits_with_the_recipe_reaches_the_survey(tmp_path: Path,
 def test_the_check_is_told_when_the_command_began(monkeypatch: pytest.MonkeyPatch) -> None:
     call_in_child = AsyncMock()
     monkeypatch.setattr(launch, "call_in_child", call_in_child)
-    launch.check_draft(CheckRequest(draft=RunSpec(name="run"), directory=Path()))
+    asyncio.run(launch.check_draft(CheckRequest(draft=RunSpec(name="run"), directory=Path())))
     _, request = call_in_child.call_args.args
 
     arrived = _decode(CheckRequest, _encode(CheckRequest, request, exclude_unset=True))

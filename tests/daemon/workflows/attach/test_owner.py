@@ -1,5 +1,6 @@
 """Any module can start a run."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,7 @@ def signed(model: nn.Module, folder: Path, edit: str = "") -> RunSpec:
     p2pdiloco.new_run(model, path)
     path.write_text(path.read_text().replace("[sync]\n", f"[sync]\n{edit}\n"))
     draft = with_defaults(p2pdiloco.read_spec_file(path))
-    return prepare_run(draft, Identity.generate(), folder / "peer", folder).spec
+    return asyncio.run(prepare_run(draft, Identity.generate(), folder / "peer", folder)).spec
 
 
 @pytest.mark.parametrize("name", MODELS)

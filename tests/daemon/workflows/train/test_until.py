@@ -37,7 +37,7 @@ def peer_of(run: SavedRun, directory: Path) -> BootstrapPeerOptions:
     (directory / "genesis").mkdir(exist_ok=True)
     keep_work_forecast(directory, WorkForecast.of_loading(100.0))
     flags = BootstrapOptions(dir=directory)
-    return BootstrapPeerOptions(flags=flags, signed=run.signed, owner=run.owner, say=print)
+    return BootstrapPeerOptions(flags=flags, run=run.signed, owner=run.owner, say=print)
 
 
 @pytest.fixture

@@ -37,6 +37,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MembersFile,
     read_members,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     lock_directory,
@@ -44,7 +45,12 @@ from p2pdiloco_daemon.storage.files import (
     read_json,
     write_json,
 )
-from p2pdiloco_daemon.storage.order_file import load_orders, read_orders, write_orders
+from p2pdiloco_daemon.storage.order_file import (
+    add_saved_orders,
+    empty_log,
+    read_orders,
+    write_orders,
+)
 from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
 RELAY_INVITE = "relay"
@@ -97,11 +103,15 @@ class OwnerFile(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class OwnerFiles:
-    """Reads and writes the owner's files of the run `signed`, in the bootstrap peer's
-    `directory`."""
+    """Reads and writes the owner's files of `run`, in the bootstrap peer's `directory`."""
 
     directory: Path
-    signed: SignedSpec
+    run: SignedSpec | UnsignedRun
+
+    @property
+    def signed(self) -> SignedSpec:
+        assert isinstance(self.run, SignedSpec)
+        return self.run
 
     def read(self) -> OwnerFile:
         return read_json(self.directory / OWNER_FILE, OwnerFile) or OwnerFile()
@@ -115,7 +125,8 @@ class OwnerFiles:
 
     def orders(self) -> OrderLog:
         """Returns the verified log of the orders that were issued here or saved by the peer."""
-        log = load_orders(self.directory, self.signed)
+        log = empty_log(self.run.membership_id, self.run.owner, self.run.run_id)
+        add_saved_orders(log, self.directory)
         try:
             for order in self.issued():
                 log.add(order)
@@ -234,7 +245,7 @@ class OwnerFiles:
         stored = self.read()
         names_invitee = stored.shares_names and name not in _RESERVED_NAMES
         invitee = valid_name(name) if names_invitee else None
-        membership_id = self.signed.membership_id
+        membership_id = self.run.membership_id
         # The bootstrap peer hands over the invite of its relays while it is running.
         contacts = () if name == RELAY_INVITE else self.contacts()
         return make_invite(

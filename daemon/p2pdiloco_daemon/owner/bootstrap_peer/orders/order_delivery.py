@@ -13,6 +13,7 @@ from contextlib import suppress
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.membership import FANOUT
 from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import open_host
@@ -40,9 +41,10 @@ logger = logging.getLogger(__name__)
 def bootstrap_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gate:
     """Returns the bootstrap peer's admission gate. Blocks."""
     identity = Identity.load_or_create(files.directory / PEER_KEY)
-    certificate = bootstrap_peer_certificate(owner, files.signed.membership_id, identity.peer_id)
-    gate = Gate(identity, files.signed.owner, certificate, orders)
-    gate.hold(HeldRun(files.signed.run_id, files.signed.generation))
+    certificate = bootstrap_peer_certificate(owner, files.run.membership_id, identity.peer_id)
+    gate = Gate(identity, files.run.owner, certificate, orders)
+    if isinstance(files.run, SignedSpec):
+        gate.hold(HeldRun(files.run.run_id, files.run.generation))
     return gate
 
 
