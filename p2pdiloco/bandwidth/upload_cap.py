@@ -4,13 +4,6 @@ One token bucket counts bytes as they are on the wire. Senders wait for it in fo
 which are served by start-time fair queueing (Goyal et al., 1996). The cost of each write is an
 estimate. If the operating system counts what has really left, the bucket also pays for the
 difference, such as retransmissions and what p2pd sends by itself.
-
-Two processes can share one cap. Each bucket then fills at half the rate, and lends what overflows
-to the other, as in a hierarchical token bucket. No token exists twice, so a late or lost loan
-cannot break the cap.
-
-`uplink.py` keeps bodies below what the link can carry, while this module keeps all traffic below
-what the user allows. The caller owns the clock and the sockets. Rates are in bytes per second.
 """
 
 from collections.abc import Hashable
@@ -113,10 +106,6 @@ class UploadCap(Generic[Waiter]):
     )
     """The virtual time at which the next waiter of each class starts."""
     _virtual_time: float = 0.0
-    _own_share: float = 1.0
-    """The share of the rate at which this bucket fills by itself."""
-    _spare_s: float = 0.0
-    """What has overflowed since the last `lend`, in seconds at the full rate."""
 
     @property
     def turn_bytes(self) -> int:
@@ -141,7 +130,7 @@ class UploadCap(Generic[Waiter]):
         lacking = -self._tokens
         if self._waiting[TrafficClass.MESSAGE]:
             lacking = min(lacking, -self._message_tokens / MESSAGE_SHARE)
-        return self._filled_at + max(0.0, lacking) / (self._own_share * self._rate)
+        return self._filled_at + max(0.0, lacking) / self._rate
 
     def add(self, waiter: Waiter, kind: TrafficClass, cost: float) -> None:
         if not self._waiting[kind]:
@@ -180,7 +169,7 @@ class UploadCap(Generic[Waiter]):
     def spend(self, cost: float, now: float) -> None:
         """Charges the bucket for bytes that have left, even if that puts it into debt."""
         self._fill(now)
-        debt_max = self._own_share * SHARE * self.cap * DEBT_MAX_S
+        debt_max = SHARE * self.cap * DEBT_MAX_S
         self._tokens = max(self._tokens - cost, -debt_max)
         self._unconfirmed += cost
         self._recent += cost
@@ -200,33 +189,14 @@ class UploadCap(Generic[Waiter]):
         self._backlog = backlog_bytes
         self._recent = sent_bytes
 
-    def set_shared(self, is_shared: bool, now: float) -> None:
-        """Sets whether another bucket has the other half of the cap."""
-        self._fill(now)
-        self._own_share = 0.5 if is_shared else 1.0
-
-    def lend(self, now: float) -> float:
-        """Gives up the tokens that have overflowed, and returns them as seconds of sending."""
-        self._fill(now)
-        spare_s = self._spare_s
-        self._spare_s = 0.0
-        return spare_s
-
-    def borrow(self, seconds: float, now: float) -> None:
-        """Adds what the other bucket has lent, as far as it fits."""
-        self._fill(now)
-        self._tokens = min(self._tokens + self._rate * seconds, self._rate * BURST_S)
-
     @property
     def _rate(self) -> float:
         rate = SHARE * self.cap
         return max(RATE_SHARE_MIN * rate, rate - FRAMING * self._backlog / WINDOW_S)
 
     def _fill(self, now: float) -> None:
-        gained = self._own_share * self._rate * (now - self._filled_at)
+        gained = self._rate * (now - self._filled_at)
         most = self._rate * BURST_S
-        overflow = max(0.0, self._tokens + gained - most)
-        self._spare_s = min(self._spare_s + overflow / self._rate, BURST_S)
         self._tokens = min(self._tokens + gained, most)
         message_tokens = self._message_tokens + MESSAGE_SHARE * gained
         self._message_tokens = min(message_tokens, MESSAGE_SHARE * most)

@@ -1,12 +1,10 @@
 """The owner's limits with real processes: they hold at the interface, and cut nobody off."""
 
-import json
 import os
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
-import psutil
 import pytest
 from required_lab import required_lab
 from tiny_checkpoint import write_chats, write_checkpoint
@@ -16,7 +14,6 @@ from benchmarks.harness.daemons import (
     BootstrapProcess,
     NodeProcess,
     PagedDaemon,
-    wait_until,
 )
 from benchmarks.harness.network.interface_watch import watching_interface
 from benchmarks.harness.network.stand_in_relay import running_stand_in
@@ -24,14 +21,12 @@ from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.limits.files import load_kept
-from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]
 
 
-def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
+def test_the_limits_of_train_hold_for_its_node(tmp_path: Path) -> None:
     model, data = write_checkpoint(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
     words = [
         *("train", str(tmp_path / "sums.toml"), f"--model={model}", f"--data={data}"),
@@ -45,22 +40,18 @@ def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
         owner = PagedDaemon(tmp_path / "owner", words, home)
         stack.callback(owner.end)
         invite = owner.line_starting(PREFIX)
-        owner.until("its node", lambda status: any(each["ready"] for each in status["members"]))
-        [node] = (tmp_path / "home").glob(".local/share/p2pdiloco/nodes/*")
+        ready = owner.until("its learner", lambda s: any(each["ready"] for each in s["members"]))
+        node = Path(ready["directory"])
 
         def limit(*flags: str) -> None:
             command = [*home.prefix, *cli_command("limit", *flags)]
             variables = {"HOME": str(tmp_path / "home"), "XDG_DATA_HOME": ""}
             subprocess.run(command, env=os.environ | variables, timeout=PATIENCE_S, check=True)
 
-        def node_status() -> JsonObject:
-            page = wait_until("the node's page", lambda: noted_page(node))
-            return json.loads(owner.ask(f"{page.url}api/status?token={page.token}"))
-
         def counted() -> int:
-            return sum(load_kept(node).total_usage.values())
+            return sum(load_kept(node).usage.values())
 
-        assert node_status()["checkpoint"]["budget_bytes_per_day"] == 10e9
+        assert ready["checkpoint"]["budget_bytes_per_day"] == 20e9
         friend = NodeProcess(tmp_path / "ann", invite, machine=lab.public("ann"))
         stack.callback(friend.end)
         friend.until("merges", lambda status: status["tokens"]["merged"] and counted() > 1e6)
@@ -74,10 +65,10 @@ def test_the_limits_of_train_hold_for_both_of_its_peers(tmp_path: Path) -> None:
         )
         assert counted() == pytest.approx(sum(watch.samples[-1][2:]), rel=0.2)
 
-        pid = (node / "lock").read_text()
-        psutil.Process(int(pid)).kill()
-        wait_until("a new node", lambda: (node / "lock").read_text() != pid)
-        assert node_status()["control"]["pause"]["cause"] == "traffic"
+        owner.kill()
+        owner = PagedDaemon(tmp_path / "again", [*words[:-3], "--upload=1mbit"], home)
+        stack.callback(owner.end)
+        owner.until("its pause", lambda status: status["control"]["pause"]["cause"] == "traffic")
 
         limit("--traffic=none")
         owner.until("its network", lambda status: status["network"]["connected"])

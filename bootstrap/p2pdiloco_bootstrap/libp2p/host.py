@@ -497,7 +497,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
         maintain(host._distances.follow_interfaces(), "interfaces")
         if options.throttle:
             meter = TcpMeter(daemon.pid)
-            metering = options.throttle.follow(meter, host.tunnel, control.remote_ports)
+            metering = options.throttle.follow(meter, host.tunnel)
             maintain(metering, "traffic meter")
         maintain(handshakes.run(), "handshakes")
         await host.answer(ADMISSION_PROTOCOL, handshakes.answer)

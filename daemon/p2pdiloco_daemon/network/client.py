@@ -371,9 +371,8 @@ class Exchange:
             raise PeerError(str(error)) from error
 
     def _note_round_trip(self, peer: str, took_s: float, is_answered: bool) -> None:
-        if not self.throttle.is_free(peer):  # The sibling is late only if this machine is busy.
-            now = asyncio.get_running_loop().time()
-            self._traffic.uplink.round_trip(peer, took_s, now, self.path_s(peer), is_answered)
+        now = asyncio.get_running_loop().time()
+        self._traffic.uplink.round_trip(peer, took_s, now, self.path_s(peer), is_answered)
 
     async def _get_with_retries(
         self, peer: str, path: str, max_bytes: int

@@ -274,7 +274,7 @@ def _members(status: Status) -> str:
 
 def _work(status: Status) -> Iterator[str]:
     """Yields the owner's pause, and the loads and evaluations. Work on bytes has its own bars."""
-    pause = status.control.pause if status.control else None
+    pause = status.own_control.pause if status.own_control else None
     if pause and status.state is not NodeState.PAUSED and not status.remaining:
         yield f"This machine: {pause.sentence.removesuffix('.')}"
     for each in status.progress:

@@ -13,7 +13,9 @@ BYTES_PER_DAY = WRITE_BYTES_PER_DAY_DEFAULT
 LINEAGE_SHARE = 0.6
 """The share for merges, snapshots and averages, which the fragments divide by their sizes."""
 CHECKPOINT_SHARE = 0.25
-"""The share for a member's inner checkpoint, or the bootstrap peer's best model and kept states."""
+"""The share for a learner's inner checkpoint, and for the owner's best model and kept states.
+
+An owner who trains has both, so all her shares are scaled down to fit the budget."""
 LEDGER_SHARE = 0.1
 """The share for the JSON files. The remaining 5 % are for logs, curves and the count of traffic."""
 

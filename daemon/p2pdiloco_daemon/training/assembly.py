@@ -35,6 +35,7 @@ from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.log import naming_members
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
@@ -106,12 +107,17 @@ class OpenNode:
             self.reporter.learner.note_sleep(self.reporter.now())
         tell_of_sleep(self.shell, self.rediscover, seconds)
 
-    def limit_writes(self, bytes_per_day: int | None) -> None:
-        """Sets the write budget of this process, and shows what a crash can then lose."""
+    def limit_writes(self, bytes_per_day: int | None, num_shares: float = 1.0) -> None:
+        """Sets the node's write budget, and shows what a crash can then lose.
+
+        `num_shares` is the sum of the shares of all the files that this node writes.
+        """
         disk = self.shell.storage.disk
-        disk.write_limit = bytes_per_day
+        budget = bytes_per_day or BYTES_PER_DAY
+        disk.write_limit = round(budget / num_shares)
+        self.reporter.write_budget = budget
         if disk.keeps_budget:
-            self.reporter.save_period_s = save_period_s(self._spec, bytes_per_day)
+            self.reporter.save_period_s = save_period_s(self._spec, disk.write_limit)
 
     def application(self, content: NodeContent) -> web.Application:
         """Returns the peer API that serves `content` and feeds the core."""

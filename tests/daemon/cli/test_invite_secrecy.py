@@ -20,19 +20,11 @@ from p2pdiloco_daemon.cli import service
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.member import process
-from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.service.job import NODE
 from p2pdiloco_daemon.system.processes.child_command import ChildCommand
 from p2pdiloco_daemon.workflows.attach.link import NodeLink
-from p2pdiloco_daemon.workflows.train import own_node
 
 INVITE = "p2pdiloco:secret"
-
-
-def by_train(directory: Path) -> None:
-    peer = Mock(options=Mock(flags=Mock(listen="127.0.0.1", port=0)))
-    peer.options.owner_files.default_invite.return_value = INVITE
-    asyncio.run(own_node.run_own_node(peer, JoinOptions(dir=directory), None))
 
 
 def by_the_demo(directory: Path) -> None:
@@ -46,7 +38,7 @@ def by_a_script(directory: Path) -> None:
         link.poll()
 
 
-@pytest.mark.parametrize("start", [by_train, by_the_demo, by_a_script])
+@pytest.mark.parametrize("start", [by_the_demo, by_a_script])
 def test_a_supervised_node_gets_its_invite_unseen_and_does_not_pass_it_on(
     start: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.files import BOOTSTRAP_TRAFFIC_FILE, load_record, save_usage
+from p2pdiloco_daemon.limits.files import load_record, save_usage
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories
@@ -162,7 +162,7 @@ def test_status_shows_how_far_a_stopped_run_is_and_exits_as_before(capsys: Outpu
 
 def test_status_says_that_a_bootstrap_peer_without_a_page_is_out_of_traffic(capsys: Output) -> None:
     bootstrap_peer = MONDAY.bootstrap_peer(4)
-    save_usage(bootstrap_peer, {date.today(): 2 * 10**9}, BOOTSTRAP_TRAFFIC_FILE)
+    save_usage(bootstrap_peer, {date.today(): 2 * 10**9})
     for limit, state in (("1GB/month", "paused"), ("3GB/month", "serving")):
         with lock_directory(bootstrap_peer):
             assert main(["limit", f"--traffic={limit}"]) == 0

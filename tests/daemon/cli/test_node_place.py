@@ -1,6 +1,5 @@
 """`train` and any number of `join`s share one home, and each finds its own node again."""
 
-import shutil
 import time
 from contextlib import ExitStack, closing
 from itertools import permutations
@@ -16,24 +15,18 @@ from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.member.options import JoinOptions
-from p2pdiloco_daemon.member.place import reserve_for_owner
 from p2pdiloco_daemon.storage.directories import node_directory
-from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 from p2pdiloco_daemon.system.sensors import this_machine
 
 RUN = SavedRun.named("chats")
 RUN_ID = RUN.signed.run_id
-KEYS = {name: Identity.generate() for name in ("owner", "anna", "bert")}
+KEYS = {name: Identity.generate() for name in ("anna", "bert", "cleo")}
 
 
 @pytest.fixture(autouse=True)
 def no_log(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_claim, "configure_logging", lambda: None)
-
-
-def reserve() -> Path:
-    return reserve_for_owner(RUN_ID, [KEYS[name].public_key for name in ("anna", "bert")])
 
 
 def start(running: ExitStack, name: str, *options: str, overtaken_by: str = "") -> Path:
@@ -55,8 +48,7 @@ def start(running: ExitStack, name: str, *options: str, overtaken_by: str = "") 
 
 
 def start_all(running: ExitStack, names: tuple[str, ...]) -> dict[str, Path]:
-    own = f"--dir={reserve()}"
-    return {name: start(running, name, *[own] * (name == "owner")) for name in names}
+    return {name: start(running, name) for name in names}
 
 
 def start_and_stop(name: str) -> Path:
@@ -90,29 +82,3 @@ def test_a_new_invite_is_for_the_node_that_still_serves_the_final_model() -> Non
         undelivered.touch()
         with pytest.raises(DirectoryInUseError):
             start(running, "bert")
-
-
-def test_beside_train_a_stopped_node_stays_its_members() -> None:
-    own, annas, berts = reserve(), start_and_stop("anna"), start_and_stop("bert")
-    assert len({own, annas, berts}) == 3
-    shutil.rmtree(annas)
-    assert start_and_stop("bert") == berts
-
-
-@pytest.mark.parametrize("name", ["owner", "anna"])
-def test_the_directory_of_an_earlier_release_stays_with_whoever_had_it(name: str) -> None:
-    assert start_and_stop(name) == node_directory(RUN_ID)
-    with ExitStack() as running:
-        assert start_all(running, tuple(KEYS))[name] == node_directory(RUN_ID)
-
-
-def test_a_command_means_the_member_and_names_the_other(capsys: pytest.CaptureFixture[str]) -> None:
-    own = reserve()
-    with ExitStack() as training:
-        with ExitStack() as joined:
-            annas = start(joined, "anna")
-            start(training, "owner", f"--dir={own}")
-            assert take_directory(None, Need.NODE) == annas
-            assert f"--dir chooses another: {own}" in capsys.readouterr().err
-        assert take_directory(None, Need.NODE) == own
-        assert take_directory(None, Need.NODE, Purpose.START) == annas

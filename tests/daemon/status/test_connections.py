@@ -2,26 +2,19 @@
 
 import asyncio
 from collections import Counter
-from functools import partial
 
 import aiohttp
-import pytest
 from aiohttp import web
-from cases import exhaustive
 
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.connections import CONNECTIONS_MAX, REQUESTS_MAX
-from p2pdiloco_daemon.training.rl.openai.routes import forward
 from tests.daemon.status.test_view import status as any_status
 
 NUM_CLIENTS = CONNECTIONS_MAX + 40
 
 
-@pytest.mark.parametrize("through_train", [exhaustive(False), True])
-def test_each_of_a_burst_gets_its_answer_or_a_429_and_the_page_stays_open(
-    through_train: bool,
-) -> None:
+def test_each_of_a_burst_gets_its_answer_or_a_429_and_the_page_stays_open() -> None:
     may_answer, all_refused = asyncio.Event(), asyncio.Event()
     statuses: Counter[int] = Counter()
 
@@ -44,12 +37,7 @@ def test_each_of_a_burst_gets_its_answer_or_a_429_and_the_page_stays_open(
         async with (
             asyncio.timeout(300),
             serving_page(build_app(any_status, "token", complete=complete), 0) as node,
-            serving_page(
-                build_app(any_status, "token", complete=partial(forward, lambda: node)), 0
-            ) as train,
-            aiohttp.ClientSession(
-                train if through_train else node, connector=aiohttp.TCPConnector(limit=0)
-            ) as session,
+            aiohttp.ClientSession(node, connector=aiohttp.TCPConnector(limit=0)) as session,
             asyncio.TaskGroup() as clients,
         ):
             for _ in range(NUM_CLIENTS):

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -26,16 +26,15 @@ from p2pdiloco_daemon.limits.files import ControlState, load_record
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
-from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.system.processes.death import Death
-from p2pdiloco_daemon.training.rl.openai.routes import Completions, forward
+from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.worker.messages import Finished
 from tests.daemon.status.test_diagnosis import facts_of
 from tests.daemon.status.test_figures import EXTENDED, MARKUP, rows
 from tests.daemon.status.test_view import status
 from tests.daemon.training.reporting.test_run_status import Reported, bootstrap_peer
-from tests.daemon.training.rl.openai.test_routes import Worker, node_page, part
+from tests.daemon.training.rl.openai.test_routes import Worker, part
 
 TOKEN = "0123456789abcdef" * 2
 PHONE = {"viewport": {"width": 360, "height": 740}, "has_touch": True}
@@ -49,7 +48,6 @@ class Served:
         self.num_reads = 0
         self.goes_on = False
         self.completions = Completions()
-        self._node_url: str | None = None
         self.control = Controller(directory, ControlState(), Machine(16 << 30, 8))
         self.loop = asyncio.new_event_loop()
         self._port = 0
@@ -65,7 +63,7 @@ class Served:
             self.read,
             TOKEN,
             act=self.control.act,
-            complete=self._complete,
+            complete=self.completions.handle,
             goes_on=lambda: self.goes_on,
             event_interval_s=0.3,
         )
@@ -75,15 +73,6 @@ class Served:
 
     def stop(self) -> None:
         self._run(self._page.aclose())
-
-    def forward_to(self, worker: Worker) -> None:
-        """As the bootstrap peer of `train` does, to a node with this worker."""
-        self._node_url = self._run(self._page.enter_async_context(node_page(worker)))
-
-    async def _complete(self, request):
-        if self._node_url:
-            return await forward(lambda: self._node_url, request)
-        return await self.completions.handle(request)
 
     def ask(self, action: str, **fields: str) -> None:
         """As a command in a terminal would."""
@@ -489,21 +478,16 @@ def test_the_owner_sees_a_member_under_its_invites_name(
     assert ("bob" in page.locator("#events").inner_text()) == (invite == "bob")
 
 
-def test_the_page_of_train_shows_the_training_while_its_node_trains(
+def test_an_owner_who_trains_sees_her_training_and_one_held_out_loss(
     page: Page, node: Served
 ) -> None:
-    reporter = bootstrap_peer().reporter
-    own = reporter.owner_view.own
-    for tokens, loss in [(0, 5), (0, 4), (500, 2), (500, float("nan")), (1000, 1.5)]:
-        own.take(NodeNews("", True, loss), tokens)
-    assert own.curve.points() == ((0, 5), (500, 3), (1000, 1.5))
+    reporter = bootstrap_peer(losses=((0, 5), (500, 3), (1000, 1.5))).reporter
     html = shows(page, node, reporter.status())
     expect(page.locator("#state")).to_have_text("Training")
-    assert "Training on this machine, with 1 other member." in html
     assert "held out 2.500, training, on this machine 1.500" in html
+    assert html.count("<dt>Held-out loss</dt>") == 1
     assert page.locator("#chart path.training").get_attribute("d").count("L") == 2
-    own.take(NodeNews("paused", False, 1.5), 1000)
-    shows(page, node, reporter.status())
+    shows(page, node, bootstrap_peer().reporter.status())
     expect(page.locator("#state")).to_have_text("Following")
 
 
@@ -557,28 +541,22 @@ def test_the_chat_box_keeps_answers_as_text_with_their_versions(page: Page, node
 
 
 @pytest.mark.exhaustive
-def test_the_page_of_train_chats_while_its_node_serves(page: Page, node: Served) -> None:
-    reporter = bootstrap_peer().reporter
+def test_the_owners_chat_box_says_why_it_is_off(page: Page, node: Served) -> None:
+    def show(owner: view.Status, **fields: object) -> None:
+        shows(page, node, replace(owner, run=replace(owner.run, generates_text=True), **fields))
 
-    def tell(news: NodeNews) -> None:
-        reporter.owner_view.own.take(news, 0)
-        shown = reporter.status()
-        shows(page, node, replace(shown, run=replace(shown.run, generates_text=True)))
-
-    node.forward_to(worker := Worker(part("Hello", 1), Finished(1, "stop", 2)))
-    tell(NodeNews(is_training=True))
+    following = bootstrap_peer().reporter.status()
+    training = bootstrap_peer(losses=((0, 5.0),)).reporter.status()
+    show(following)
     expect(page.locator("#chat-card")).to_be_hidden()
-    tell(NodeNews(rollouts=asdict(view.Rollouts())))
+    show(training)
+    expect(page.locator("#chat-off")).to_contain_text("p2pdiloco train --rollouts")
+    show(training, rollouts=view.Rollouts())
     expect(page.locator("#chat-why")).to_contain_text("is starting")
-    tell(NodeNews(rollouts={"state": "serving", "policy_version": 4}))
-    expect(page.locator("#chat-sum")).to_have_text("version 4")
-    say(page, "Hi")
-    expect(page.locator("#chat-log small")).to_have_text("v4")
-    say(page, "Again")
-    expect(page.locator("#chat-log dd")).to_have_text(["Hi", "Hello", "Again", "Hello"])
-    assert "Hello" in repr(worker.questions[1])
-    tell(NodeNews())
-    expect(page.locator("#chat-card")).to_be_hidden()
+    node.ask("pause")
+    show(following, control=node.control.status)
+    expect(page.locator("#chat-why")).to_contain_text("while this machine is paused")
+    expect(page.locator("#chat-send")).to_be_disabled()
 
 
 @pytest.mark.exhaustive

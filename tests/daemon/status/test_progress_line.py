@@ -1,7 +1,6 @@
 """The line that a member and the bootstrap peer keep in their terminal or log."""
 
 import asyncio
-import json
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,11 +12,10 @@ from rich.console import Console
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_daemon.cli.status import brief
-from p2pdiloco_daemon.status import progress_line, view, whole_run
+from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.figures import render
 from p2pdiloco_daemon.status.findings import Cause, Finding
-from p2pdiloco_daemon.status.own_training import NodeNews
 from p2pdiloco_daemon.status.progress_line import (
     PROBLEM_POLLS,
     REPEAT_POLLS,
@@ -25,7 +23,7 @@ from p2pdiloco_daemon.status.progress_line import (
     bar_of,
     drawing_of,
     line_of,
-    send_losses,
+    log_problems,
     show_progress,
 )
 from p2pdiloco_daemon.system.private_text import private, redacted, unmarked
@@ -109,12 +107,10 @@ def test_a_small_curve_shows_its_change_in_place_of_its_level() -> None:
     assert "-0.400" in texts and "2.500" not in texts
 
 
-def test_the_bootstrap_peer_of_train_shows_the_loss_of_its_own_node_too() -> None:
-    reporter = bootstrap_peer().reporter
-    reporter.owner_view.own.take(NodeNews(is_training=True), 0)
-    line = line_of(reporter.status(), "training loss 1.500 at step 3")
+def test_an_owner_who_trains_sees_her_loss_beside_the_evaluation() -> None:
+    line = line_of(bootstrap_peer(losses=((0, 5.0), (1000, 1.5))).reporter.status())
     assert line.startswith("Training: 25 %, ")
-    assert " tokens/s, training loss 1.500 at step 3, held-out loss 2.500, " in line
+    assert " tokens/s, training loss 1.500, held-out loss 2.500, 3 members: you, " in line
 
 
 def test_the_line_makes_no_estimate_of_its_own() -> None:
@@ -210,19 +206,7 @@ def test_a_log_gets_no_line_twice(caplog: pytest.LogCaptureFixture) -> None:
     assert logged(caplog, lambda _: waiting()) == ["Waiting for bob."]
 
 
-def test_a_supervisor_hears_what_a_node_serves_until_that_stops(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sent: list[str] = []
-    monkeypatch.setattr(progress_line, "send_event", lambda _, text: sent.append(text))
-    served = view.Rollouts(policy_version=3, last_error="long" * 5000)
-    logged(caplog, lambda _: member(rollouts=served, page_url="page"), send_losses)
-    news, last = (NodeNews(*json.loads(each)) for each in sent)
-    assert view.Rollouts(**news.rollouts) == replace(served, last_error=None)
-    assert news.page_url == "page" and last == NodeNews()
-
-
-@pytest.mark.parametrize("tell", [show_progress, send_losses])
+@pytest.mark.parametrize("tell", [show_progress, log_problems])
 @pytest.mark.parametrize("cause", [*(c for c in Cause if c.is_problem), Cause.SCRIPT_RESTS])
 def test_each_problem_of_the_page_is_one_warning(
     caplog: pytest.LogCaptureFixture, cause: Cause, tell: Callable

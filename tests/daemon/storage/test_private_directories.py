@@ -14,7 +14,6 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.options.directory import directory_path
-from p2pdiloco_daemon.member.place import reserve_for_owner
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 
@@ -34,7 +33,7 @@ def mode_of(path: Path) -> int:
 def test_new_directories_are_private_up_to_the_data_directory(data: Path) -> None:
     lock_directory(directories.bootstrap_directory("run")).close()
     lock_directory(directories.relay_directory()).close()
-    reserve_for_owner("ab" * 16, ())
+    lock_directory(directories.node_directory("ab" * 16)).close()
     assert {mode_of(path) for path in (data, *data.rglob("*")) if path.is_dir()} == {0o700}
     assert mode_of(data.parent) == 0o755
 

@@ -78,13 +78,10 @@ def test_a_greedy_writer_gets_its_share_of_a_week(num_bytes: int, limit: int | N
     assert 0.95 < written / (3.5 * (limit or BYTES_PER_DAY)) < 1.01
 
 
-def test_two_peers_that_share_a_changing_limit_keep_it_together() -> None:
+def test_buckets_keep_a_changing_limit_together() -> None:
     now, limit = 0.0, None
 
-    def budget() -> int:
-        return write_budget.own_budget(limit, is_shared=True)
-
-    buckets = [TokenBucket(1.0, 10**7, lambda: now, budget) for _ in range(2)]
+    buckets = [TokenBucket(0.5, 10**7, lambda: now, lambda: limit) for _ in range(2)]
     for limit in (None, 5 * 10**9, 10**11):
         written = 0
         for _ in range(DAY_S // 60):

@@ -1,6 +1,5 @@
 """The bucket of an upload cap, in virtual time."""
 
-import random
 from collections import Counter
 from collections.abc import Callable, Collection
 
@@ -104,39 +103,3 @@ def test_a_cap_is_quiet_only_without_bodies_unpaid_traffic_or_a_backlog(
     assert not bucket.is_quiet
     bucket.measured(1000, 0, 2.0)
     assert bucket.is_quiet
-
-
-def shared(
-    is_busy: Callable[[int, float], bool], loss: float = 0.0
-) -> list[list[tuple[float, TrafficClass, float]]]:
-    """Returns the turns of two buckets that share the cap, and lose some of their loans."""
-    rng = random.Random(0)
-    buckets = [UploadCap[str](CAP, 0.0) for _ in range(2)]
-    turns: list[list[tuple[float, TrafficClass, float]]] = [[], []]
-    for tick in range(3000):
-        now = tick / 50
-        for side, bucket in enumerate(buckets):
-            bucket.set_shared(True, now)
-            if tick % 5 == 0:
-                seconds = bucket.lend(now)
-                buckets[1 - side].borrow(0.0 if rng.random() < loss else seconds, now)
-            bucket.add("body", TrafficClass.BULK, bucket.turn_bytes)
-            while is_busy(side, now) and bucket.take_due(now):
-                turns[side].append((now, TrafficClass.BULK, bucket.turn_bytes))
-                bucket.add("body", TrafficClass.BULK, bucket.turn_bytes)
-    return turns
-
-
-def test_a_shared_cap_is_halved_only_while_both_are_busy() -> None:
-    for turns in shared(lambda side, now: True):
-        assert peak(turns) == pytest.approx(SHARE * CAP / 2, rel=0.03)
-    alone, _ = shared(lambda side, now: side == 0)
-    assert peak(alone) == pytest.approx(SHARE * CAP, rel=0.03)
-
-
-@pytest.mark.parametrize("loss", [0.0, 0.5])
-@pytest.mark.parametrize("shift", [0, 1], ids=["together", "in turns"])
-@pytest.mark.parametrize("burst_s", [0.1, 0.5, 7.0])
-def test_a_shared_cap_holds_for_any_bursts(burst_s: float, shift: int, loss: float) -> None:
-    first, second = shared(lambda side, now: (now // burst_s + side * shift) % 2 == 0, loss)
-    assert peak(first + second) < 0.9 * CAP

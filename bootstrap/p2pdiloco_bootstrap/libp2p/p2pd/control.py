@@ -44,11 +44,6 @@ class P2pdClient:
             found[peer] = (*found.get(peer, ()), *_texts(connection.addrs))
         return found
 
-    async def remote_ports(self, peer: str) -> set[int]:
-        """Returns the ports at the peer's end of our direct TCP connections to it."""
-        addresses = (await self.connections()).get(peer, ())
-        return {int(each.split("/")[4]) for each in addresses if multiaddrs.is_plain_tcp(each)}
-
     async def connect(self, peer: str, addresses: Sequence[bytes]) -> None:
         """Dials the peer at `addresses`, which are encoded multiaddrs.
 

@@ -3,14 +3,11 @@
 This module runs `p2pdiloco.bandwidth.upload_cap` on the event loop. Streams pass through it by way
 of `ThrottledStream`, DHT calls by `send`, and downloads that bypass p2pd by `download`. A node
 keeps the same `Throttle` when its host is restarted.
-
-The traffic between the bootstrap peer and its sibling, the owner's node on the same machine, is
-neither capped nor counted. The two may share one cap.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 from p2pdiloco.bandwidth.upload_cap import (
@@ -29,9 +26,6 @@ METER_CAPPED_S = 0.2
 
 Turn = Callable[[], None]
 """A callback that is called when it is a writer's turn."""
-
-PortsOf = Callable[[str], Awaitable[Collection[int]]]
-"""Returns the remote ports of p2pd's connections to a peer, or raises OSError."""
 
 log = logging.getLogger(__name__)
 
@@ -60,9 +54,6 @@ class Throttle:
         self.bucket: UploadCap[Turn] | None = None
         self.on_change: set[Turn] = set()
         """Callbacks for a change of the cap."""
-        self.sibling: str | None = None
-        """The peer id of the sibling, while that runs."""
-        self._is_shared = False
         self._timer: asyncio.TimerHandle | None = None
         self._is_serving = False
 
@@ -76,28 +67,8 @@ class Throttle:
             return
         waiting = self.bucket.take_all() if self.bucket else []
         self.bucket = None if bytes_per_s is None else UploadCap(bytes_per_s, _now())
-        self.set_shared(self._is_shared)
         for call in (*self.on_change, *waiting):
             call()
-
-    def is_free(self, peer: str) -> bool:
-        """Returns whether the traffic with a peer is exempt from limits and pacing."""
-        return peer == self.sibling
-
-    def set_shared(self, is_shared: bool) -> None:
-        """Sets whether half of the cap belongs to the sibling."""
-        self._is_shared = is_shared
-        if self.bucket:
-            self.bucket.set_shared(is_shared, _now())
-
-    def lend(self) -> float:
-        """Returns the seconds of sending that have gone unused, for the sibling to `borrow`."""
-        return self.bucket.lend(_now()) if self.bucket else 0.0
-
-    def borrow(self, seconds: float) -> None:
-        if self.bucket:
-            self.bucket.borrow(seconds, _now())
-            self._serve()
 
     def wait(self, turn: Turn, kind: TrafficClass, cost: float) -> None:
         """Calls `turn` once `cost` bytes may leave, which may be at once."""
@@ -146,14 +117,13 @@ class Throttle:
                 self.bucket.confirm(cost_of_reading(piece))
             num_bytes -= piece
 
-    async def follow(self, meter: TcpMeter, tunnel: TunnelMeter | None, ports_of: PortsOf) -> None:
+    async def follow(self, meter: TcpMeter, tunnel: TunnelMeter | None) -> None:
         """Keeps reading the counters of a p2pd and its tunnel, until cancelled."""
         is_first = True
         bucket = self.bucket
         while True:
             try:
-                free_ports = await ports_of(self.sibling) if self.sibling else ()
-                reading = await _read(meter, tunnel, free_ports)
+                reading = await _read(meter, tunnel)
             except OSError as error:
                 if is_first:
                     log.info("the traffic is estimated, not measured: %s", error)
@@ -208,13 +178,11 @@ class Throttle:
                 self._timer = asyncio.get_running_loop().call_at(deadline, self._serve)
 
 
-async def _read(
-    meter: TcpMeter, tunnel: TunnelMeter | None, free_ports: Collection[int]
-) -> Reading:
+async def _read(meter: TcpMeter, tunnel: TunnelMeter | None) -> Reading:
     if tunnel is None:
-        return await asyncio.to_thread(meter.read, free_ports)
+        return await asyncio.to_thread(meter.read, ())
     sent_bytes, received_bytes = await tunnel.take_traffic()
-    tcp = await asyncio.to_thread(meter.read, {*free_ports, *tunnel.local_ports()})
+    tcp = await asyncio.to_thread(meter.read, tunnel.local_ports())
     return Reading(
         tcp.sent_bytes + sent_bytes, tcp.received_bytes + received_bytes, tcp.backlog_bytes
     )

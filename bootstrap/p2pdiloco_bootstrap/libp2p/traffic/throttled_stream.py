@@ -2,7 +2,7 @@
 
 Under a cap, writes wait here and leave in turns. Receiving also uses the uplink, for TCP's
 acknowledgements, so reading pauses until the cap allows those. aiohttp sees only the usual
-back-pressure. Without a cap, or to the sibling, bytes pass straight through.
+back-pressure. Without a cap, bytes pass straight through.
 
 On a packed stream the bytes are compressed first, so the cap and the counts match the wire.
 """
@@ -39,14 +39,13 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
     """Acts as the protocol of the socket's transport, and as the transport of `inner`."""
 
     def __init__(
-        self, inner: asyncio.Protocol, throttle: Throttle, packing: Packing | None, peer: str
+        self, inner: asyncio.Protocol, throttle: Throttle, packing: Packing | None
     ) -> None:
         super().__init__()
         self.is_bulk = False
         """Whether no round waits for the response that is being sent."""
         self._inner = inner
         self._throttle = throttle
-        self._peer = peer
         self._packing = packing
         self._socket: Any = None
         self._unsent = bytearray()
@@ -72,8 +71,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         self._inner.connection_made(self)
 
     def data_received(self, data: bytes) -> None:
-        if not self._is_free:
-            self._pay_for_reading(len(data))
+        self._pay_for_reading(len(data))
         try:
             unpacked = self._packing.unpack(data) if self._packing else data
         except PeerError as error:
@@ -107,9 +105,6 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         self._read_bytes = 0
         if self._packing:
             data = self._packing.pack(data)
-        if self._is_free and not self._unsent:
-            self._socket.write(data)
-            return
         if self._throttle.bucket is None and not self._unsent:
             self._throttle.count_written(len(data))
             self._socket.write(data)
@@ -154,11 +149,6 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         self._socket.abort()
 
     # ---------------------------------------------------------------- turns
-
-    @property
-    def _is_free(self) -> bool:
-        """Whether the peer is the sibling, which may become known after the stream has opened."""
-        return self._throttle.is_free(self._peer)
 
     def _pay_for_reading(self, num_bytes: int) -> None:
         self._throttle.count_read(num_bytes)
@@ -226,7 +216,7 @@ class ThrottledStream(asyncio.Transport, asyncio.Protocol):
         """Fits the sizes of the socket's reads and buffers to the current cap."""
         if self._socket.is_closing():
             return
-        bucket = None if self._is_free else self._throttle.bucket
+        bucket = self._throttle.bucket
         self._socket.max_size = min(READ_BYTES_MAX, bucket.read_bytes if bucket else READ_BYTES_MAX)
         self._socket.set_write_buffer_limits(0 if bucket else None)
         size = min(SOCKET_BUFFER_BYTES, bucket.turn_bytes if bucket else SOCKET_BUFFER_BYTES)

@@ -162,8 +162,7 @@ async def send_body(
             size = min(CHUNK_BYTES, stop - start)
             if isinstance(source, GrowingBody):  # The uplink is charged only for what is there.
                 size = len(await source.read(start, start + size))
-            if not traffic.throttle.is_free(sender()):
-                size = await _wait_for_uplink(traffic, size, is_bulk)
+            size = await _wait_for_uplink(traffic, size, is_bulk)
             chunk = await source.read(start, start + size)
             async with asyncio.timeout(WRITE_TIMEOUT_S):
                 await response.write(chunk)

@@ -123,7 +123,7 @@ def attach(
     transport: Any = writer.transport
     packing = Packing() if isinstance(stream, PackedStream) else None
     if throttle or packing:
-        inner = ThrottledStream(inner, throttle or Throttle(), packing, peer)
+        inner = ThrottledStream(inner, throttle or Throttle(), packing)
     attached = AttachedStream(inner, writer)
     transport.set_protocol(attached)
     transport.resume_reading()  # The reader pauses the transport when its buffer is full.

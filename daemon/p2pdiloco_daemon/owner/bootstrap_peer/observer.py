@@ -35,6 +35,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
 from p2pdiloco_daemon.status.view import CurvePoint
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation
+from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.waiting import all_in_background, in_background
 from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
@@ -160,10 +161,16 @@ class Observer:
 
     async def _follow_write_limit(self) -> None:
         control = self._peer.control
-        disk = self.shell.storage.disk
+        num_shares = 1 + CHECKPOINT_SHARE if self._peer.learning else 1
+        limits = None
+
+        def have_changed() -> bool:
+            return control.limits != limits
+
         while True:
-            await control.until(lambda: control.limits.write_bytes_per_day != disk.write_limit)
-            self.node.limit_writes(control.limits.write_bytes_per_day)
+            limits = control.limits
+            self.node.limit_writes(limits.write_bytes_per_day, num_shares)
+            await control.until(have_changed)
 
     async def _write_curves(self) -> None:
         """Adds the swarm's figures to the TensorBoard curves whenever the merged tokens change."""

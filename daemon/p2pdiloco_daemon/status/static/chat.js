@@ -10,6 +10,8 @@ export const chat = {
   model: null,
   isLooking: false,
   isServing: false,
+  isPaused: false,
+  hasHadWorker: false,
   messages: [],
   running: null,
 
@@ -29,13 +31,18 @@ export const chat = {
 
   show(status) {
     const { rollouts, learning, run, overview } = status;
-    const cannotGenerate = Boolean(overview && !rollouts) || onlyServes(status);
+    // The owner's node has no learner during a pause, but a chat that was open stays so.
+    this.isPaused = Boolean(status.control?.pause);
+    this.hasHadWorker ||= Boolean(rollouts);
+    const waits = this.isPaused && this.hasHadWorker;
+    const cannotGenerate = (Boolean(overview && !overview.has_learner) && !waits) || onlyServes(status);
     byId("chat-card").hidden = cannotGenerate || !run.generates_text;
     this.isServing = rollouts?.state === "serving";
     setText("chat-sum", this.isServing ? `version ${whole.format(rollouts.policy_version)}` : "");
     if (!rollouts) this.model = null;
     if (this.isServing && !this.model) this.look();
-    const hasWorker = Boolean(rollouts || learning);
+    const hasWorker = Boolean(rollouts || learning || waits);
+    setText("chat-command", `p2pdiloco ${overview ? "train" : "join"} --rollouts`);
     byId("chat-off").hidden = hasWorker;
     for (const id of ["chat-why", "chat-log", "chat-form"]) byId(id).hidden = !hasWorker;
     this.draw();
@@ -59,7 +66,8 @@ export const chat = {
     const isReady = this.isServing && this.model;
     const chats = this.model?.chats;
     const why = chats ? "Chat with the model as it is trained so far." : "Begin a text, and the model continues it, as it is trained so far.";
-    setText("chat-why", isReady ? why : "The worker that generates text is starting.");
+    const whyNot = this.isPaused ? "The model does not answer while this machine is paused." : "The worker that generates text is starting.";
+    setText("chat-why", isReady ? why : whyNot);
     setText("chat-send", this.running ? "Stop" : chats ? "Send" : "Continue");
     byId("chat-text").placeholder = chats ? "Your message" : "The start of a text";
     byId("chat-send").disabled = !isReady && !this.running;

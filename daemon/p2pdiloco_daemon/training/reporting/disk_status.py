@@ -2,7 +2,6 @@
 
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 
 OVER_BUDGET = "memory is short, so every merge is written"
 
@@ -14,6 +13,7 @@ def checkpoint(
     save_period_s: float | None,
     unmerged_s: float,
     written_last_day_bytes: int | None,
+    budget_bytes_per_day: int,
 ) -> view.Checkpoint:
     """Builds the section. The writes include those of child processes."""
     disk = storage.disk
@@ -27,7 +27,7 @@ def checkpoint(
         error=disk.error,
         bytes_on_disk=storage.bytes_on_disk,
         written_last_day_bytes=written_last_day_bytes,
-        budget_bytes_per_day=disk.write_limit or BYTES_PER_DAY,
+        budget_bytes_per_day=budget_bytes_per_day,
         at_risk_s=at_risk_s or None,
         save_period_s=unsaved_s,
         why_over_budget=None if disk.keeps_budget else OVER_BUDGET,

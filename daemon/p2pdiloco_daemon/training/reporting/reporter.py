@@ -23,6 +23,7 @@ from p2pdiloco.views import FragmentView
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.merge_watch import MergeWatch
+from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.disk_writes import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
@@ -76,6 +77,8 @@ class Reporter:
     owner_view: OwnerView | None = None
     """None except on the bootstrap peer."""
     workload: WorkloadReport = field(default_factory=WorkloadReport)
+    write_budget: int = BYTES_PER_DAY
+    """The bytes that this node may write in a day."""
     save_period_s: float | None = None
     processed_per_target: float | None = None
     """The number of processed tokens, prompts included, for each token that the run counts. It
@@ -218,6 +221,7 @@ class Reporter:
                 save_period_s=self.save_period_s,
                 unmerged_s=round_status.unmerged_s(self.node, self._period_s()),
                 written_last_day_bytes=self.writes.num_bytes,
+                budget_bytes_per_day=self.write_budget,
             ),
             events=[
                 view.Event(seconds_ago=self.now() - at, text=self.insert_names(text))

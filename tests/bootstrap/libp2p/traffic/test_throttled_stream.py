@@ -91,16 +91,3 @@ def test_a_stream_that_is_aborted_gives_up_its_turn() -> None:
             assert throttle.bucket.deadline is None
 
     asyncio.run(main())
-
-
-def test_the_sibling_is_neither_capped_nor_counted() -> None:
-    async def main() -> None:
-        async with capped_pair() as (throttle, ours, (reader, writer)):
-            throttle.sibling = "bert"
-            ours.transport.write(BODY)
-            assert await reader.readexactly(len(BODY)) == BODY
-            writer.write(BODY)
-        assert ours.received == BODY
-        assert throttle.sent_bytes == throttle.received_bytes == 0
-
-    asyncio.run(main())

@@ -34,12 +34,12 @@ from p2pdiloco_daemon.cli.status import brief, summary
 from p2pdiloco_daemon.member.stage_reports import report_of
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.metrics import metrics_text
-from p2pdiloco_daemon.status.own_training import OwnTraining
 from p2pdiloco_daemon.status.progress_line import bar_of
 from p2pdiloco_daemon.status.stages import MemberStage
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
+from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
 from tests.daemon.status.test_merge_watch import watched as merged_for
 from tests.daemon.status.test_view import samples
 from tests.daemon.training.reporting.test_status import FakeNetwork, Shown
@@ -92,9 +92,9 @@ class Reported(Script):
         return samples(metrics_text(self.reporter.status()))
 
 
-def bootstrap_peer(name: str = "someone") -> Reported:
-    """Every text that others choose is `name`."""
-    run = Reported(is_owner=True, has_learner=False, end_tokens=4000)
+def bootstrap_peer(name: str = "someone", losses: tuple[view.CurvePoint, ...] = ()) -> Reported:
+    """Every text that others choose is `name`. With `losses`, the node trains too."""
+    run = Reported(is_owner=True, has_learner=bool(losses), end_tokens=4000)
     run.beat(B, C, name=name)
     curve = [(0, 4.0), (600, 2.0), (1000, 2.5)]
     account = whole_run.Account(peer=B, name=name, invite_name=name, tokens_merged=500)
@@ -104,7 +104,8 @@ def bootstrap_peer(name: str = "someone") -> Reported:
         ),
         accounts=lambda: [account],
         refused_newcomers=tuple,
-        own=OwnTraining(),
+        training_curve=lambda: losses,
+        workload=WorkloadReport(),
         invite_name_of=lambda _: name,
     )
     run.network.refusals, run.network.addresses = lambda: {name: 3}, lambda: [name]

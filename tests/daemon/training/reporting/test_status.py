@@ -89,7 +89,7 @@ class Shown(Reporter):
             NodeDirectory(Path("/node"), config.run_id, "", ()),
             config.me,
             config.name,
-            is_observer=config.is_owner,
+            is_owner=config.is_owner,
             spec=self.spec,
             now=lambda: 0.0,
             network=network,

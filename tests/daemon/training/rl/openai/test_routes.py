@@ -4,8 +4,7 @@ import asyncio
 import json
 from array import array
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from functools import partial
+from contextlib import asynccontextmanager, contextmanager
 from typing import cast
 from unittest.mock import Mock
 
@@ -26,7 +25,7 @@ from p2pdiloco_daemon.training.rl.openai.requests import (
     CompletionRequest,
     GenerationRequest,
 )
-from p2pdiloco_daemon.training.rl.openai.routes import Completions, forward
+from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsFull
 from p2pdiloco_daemon.training.rl.worker.messages import Finished, Progressed, RequestRefused
 from p2pdiloco_daemon.training.rl.worker.worker import Answer, AnswerEvent, Died, Question, Rollouts
@@ -96,14 +95,6 @@ async def node_page(worker: Worker) -> AsyncIterator[str]:
     dialect.rollouts, dialect.model = cast("Rollouts", worker), "kjv"
     async with serving_page(build_app(any_status, "token", complete=dialect.handle), 0) as url:
         yield url
-
-
-@asynccontextmanager
-async def asking_train(node_url: str | None) -> AsyncIterator[aiohttp.ClientSession]:
-    """Asks the page of a bootstrap peer whose own node has this one."""
-    app = build_app(any_status, "token", complete=partial(forward, lambda: node_url))
-    async with serving_page(app, 0) as url, aiohttp.ClientSession(url) as session:
-        yield session
 
 
 def ask(worker: Worker | None, **body: object) -> tuple[int, dict[str, object]]:
@@ -423,72 +414,6 @@ def test_a_node_without_a_worker_says_how_to_get_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("worker", "prompt", "status", "text"),
-    [
-        (Worker(*ANSWER), "In", 200, '"text": "In the beginning"'),
-        (Worker(*ANSWER), None, 400, '"param": "prompt"'),
-        (Worker(*ANSWER), "x" * BODY_BYTES_MAX, 413, '"code": 413'),
-        (Worker(is_busy=True), "In", 429, "64 requests"),
-    ],
-    ids=["answer", "invalid", "large", "busy"],
-)
-def test_the_page_of_train_answers_as_its_node_does(
-    worker: Worker, prompt: str | None, status: int, text: str
-) -> None:
-    async def run() -> None:
-        async with (
-            node_page(worker) as url,
-            asking_train(url) as session,
-            session.post(COMPLETIONS_PATH, json={"prompt": prompt}) as response,
-        ):
-            assert (response.status, response.content_type) == (status, "application/json")
-            assert text in await response.text()
-            assert ("Retry-After" in response.headers) == (status == 429)
-
-    asyncio.run(run())
-
-
-@pytest.mark.parametrize("streams", [False, True])
-def test_a_client_that_leaves_the_page_of_train_cancels_the_answer(streams: bool) -> None:
-    async def run() -> None:
-        worker = Worker(part("In", 1))
-        async with node_page(worker) as url, asking_train(url) as session, asyncio.timeout(300):
-            body = {"prompt": "In", "stream": streams}
-            posting = asyncio.ensure_future(session.post(COMPLETIONS_PATH, json=body))
-            await worker.asked.wait()
-            if streams:
-                response = await posting
-                assert b'"text":"In"' in await response.content.readline()
-                response.close()
-            posting.cancel()
-            await worker.left.wait()
-
-    asyncio.run(run())
-
-
-def test_a_node_that_ends_breaks_off_its_stream_and_is_then_missed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("p2pdiloco_daemon.status.app.SHUTDOWN_TIMEOUT_S", 0.01)
-
-    async def run() -> None:
-        node = AsyncExitStack()
-        url = await node.enter_async_context(node_page(Worker(part("In", 1))))
-        async with asking_train(url) as session, asking_train(None) as without_node:
-            body = {"prompt": "In", "stream": True}
-            async with node:
-                begun = await session.post(COMPLETIONS_PATH, json=body)
-            with pytest.raises(aiohttp.ClientPayloadError):
-                await begun.read()
-            for each in (session, without_node):
-                async with each.get(MODELS_PATH) as response:
-                    assert response.status == 503 and "has ended" in await response.text()
-
-    asyncio.run(run())
-
-
-@pytest.mark.parametrize("through_train", [False, True])
-@pytest.mark.parametrize(
     ("headers", "status"),
     [
         ({"Origin": "https://other.example"}, 403),
@@ -501,11 +426,11 @@ def test_a_node_that_ends_breaks_off_its_stream_and_is_then_missed(
         ({"Origin": "app://desktop"}, 200),
     ],
 )
-def test_no_other_site_can_ask(headers: dict[str, str], status: int, through_train: bool) -> None:
+def test_no_other_site_can_ask(headers: dict[str, str], status: int) -> None:
     async def run() -> None:
         async with (
             node_page(worker := Worker(*ANSWER)) as url,
-            asking_train(url) if through_train else aiohttp.ClientSession(url) as session,
+            aiohttp.ClientSession(url) as session,
             session.post(COMPLETIONS_PATH, json={"prompt": "In"}, headers=headers) as response,
         ):
             assert (response.status, bool(worker.questions)) == (status, status == 200)
