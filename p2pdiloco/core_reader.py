@@ -26,6 +26,7 @@ from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import Roster, RosterEntry, targets_of
 from p2pdiloco.protocol.state import Lease
+from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import Head, Heartbeat, Seal, Speed
 from p2pdiloco.strategies.base import Strategy
 
@@ -277,6 +278,10 @@ class CoreReader:
         """Returns the heartbeats of `heard` whose senders can contribute."""
         heard = self._state.membership.ready(self._state.now, at_most)
         return {member.peer: heartbeat for member, heartbeat in heard}
+
+    def unchecked_work(self) -> list[UncheckedWork]:
+        """Returns the unwitnessed work that this node has kept without comparing the losses."""
+        return list(self._state.trial.kept_unchecked.values())
 
     def count_training(self) -> int:
         """Returns the number of other members that train now."""

@@ -11,7 +11,6 @@ has ended with a model that is clearly worse than the best, the best is the defa
 
 import argparse
 import asyncio
-import re
 import shlex
 import sys
 import time
@@ -29,7 +28,6 @@ from p2pdiloco_daemon.cli.ollama import give_to_ollama
 from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.rollback import kept_version
-from p2pdiloco_daemon.cli.sample import classifies_images, has_learnt_pictures
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.files import (
@@ -51,8 +49,6 @@ from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.succession import earlier_folders, enter_staged_run, has_staged_run
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.progress import STATUS_FILE_FLAG, publish_counts
-from p2pdiloco_daemon.system.terminal import TERSE_FLAG, Detail, is_brief, say
 from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.export.freshness import (
     is_beaten,
@@ -60,6 +56,7 @@ from p2pdiloco_daemon.workflows.export.freshness import (
     saved_progress,
     why_not_final,
 )
+from p2pdiloco_daemon.workflows.export.hints import hints_for, how_far
 from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
 from p2pdiloco_daemon.workflows.export.ollama import in_shell
 from p2pdiloco_daemon.workflows.export.unchecked_work import solo_work_in
@@ -88,8 +85,6 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "the average of recent merged models.",
     )
     parser.add_argument("directory", type=Path, metavar="DIR", help="must not exist, or be empty")
-    parser.add_argument(TERSE_FLAG, dest="verbose", action="store_false", help=argparse.SUPPRESS)
-    parser.add_argument(STATUS_FILE_FLAG, type=Path, help=argparse.SUPPRESS)
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--from",
@@ -176,8 +171,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise UserError(f"there is no node in {arguments.node}; name its directory with --from")
     local = run_of(arguments.node) if arguments.node else _default_run(arguments)
     local = _with_saved_models(local)
-    if not is_brief():
-        local.announce()
+    local.announce()
     for folder in remove_killed_exports(arguments.directory):
         print(f"removed {folder}, which an interrupted export had left")
     require_free_directory(arguments.directory)
@@ -195,7 +189,6 @@ def run(arguments: argparse.Namespace) -> int:
     from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
     quiet_libraries()
-    publish_counts(arguments.status_file)
     not_final = why_not_final(source, local)  # Ask first: the peer may finish during the export.
     solo_warning = _check_solo_work(source, local, arguments)
     exported = export_checkpoint(
@@ -212,34 +205,27 @@ def run(arguments: argparse.Namespace) -> int:
         tell=lambda line: print(line, file=sys.stderr),
     )
     num_merges = sum(exported.versions)
-    merges = _how_far(exported)
-    say(
-        f"{arguments.directory}: written from {node}, {merges}",
-        brief=f"the model is in {arguments.directory}, {merges}",
-    )
-    say(Detail(f"fragment versions: {', '.join(map(str, exported.versions))}"))
+    print(f"{arguments.directory}: written from {node}, {how_far(num_merges, exported.tokens)}")
+    print(f"fragment versions: {', '.join(map(str, exported.versions))}")
     if arguments.kept is None:
         _tell_evaluation(exported, source, local, is_final=not_final is None)
         _print_warnings(exported.warnings, not_final)
     else:
         print(f"it is the kept version {arguments.kept}, and not the run's newest model")
         _print_warnings(exported.warnings, None)
-    _tell_what_it_needs(arguments.directory)
-    _tell_how_to_use(arguments, exported.is_state_dict)
+    hints = hints_for(
+        arguments.directory, is_adapter=arguments.adapter, is_state_dict=exported.is_state_dict
+    )
+    print("\n".join(hints))
+    if arguments.gguf and arguments.ollama is None:
+        _tell_how_to_import(next(arguments.directory.absolute().glob("*.gguf")), arguments.gguf)
     if arguments.ollama is not None:
         give_to_ollama(arguments.ollama, arguments.directory / ollama.MODELFILE)
     if repository:
         _push(arguments.directory, repository, num_merges)
-    if solo_warning and not is_brief():  # `train` says it in its own last lines.
+    if solo_warning:
         print(f"warning: {solo_warning}", file=sys.stderr)
     return 0
-
-
-def _how_far(exported: "Exported") -> str:
-    num_merges = sum(exported.versions)
-    if num_merges:
-        return f"after {num_merges} merges"
-    return "as it was before the update" if exported.tokens else "but nothing has been merged yet"
 
 
 def _require_usable_flags(arguments: argparse.Namespace, repository: Repository | None) -> None:
@@ -289,76 +275,12 @@ def _tell_evaluation(
         print(f"{scale.title}: {result}{evaluation.sample_words}, {when}")
         if evaluation.is_average:
             print("it is an average of the merged models up to then")
-    elif not is_brief():  # With brief output, `train` has just shown this model's result.
+    else:
         _tell_how_recent(source.directory)
         print(_which_model(exported.averages))
         if is_final:
             print("the run is finished, so no newer one will come")
         print(f"{scale.title}: {exported.held_out}")
-
-
-def _tell_what_it_needs(directory: Path) -> None:
-    """Points out the system message and the base model, if the export contains them."""
-    from p2pdiloco.export.conventions import SYSTEM_FILE
-    from p2pdiloco.models.earlier import BASE_FOLDER
-
-    system = directory / SYSTEM_FILE
-    if system.exists():
-        print(
-            f"it was trained with the system message in {system}; its chat template gives that "
-            "to every chat without one"
-        )
-    base = directory / BASE_FOLDER
-    if base.exists():
-        print(
-            f"its base is not on the hub, so it is in {base}, where `sample` finds it. On another "
-            "machine, peft needs that path as base_model_name_or_path in adapter_config.json"
-        )
-
-
-def _tell_how_to_use(arguments: argparse.Namespace, is_state_dict: bool) -> None:
-    """Prints a command or a line of Python with which to try this kind of export.
-
-    `is_state_dict` means that only a member's own script can build the model.
-    """
-    directory: Path = arguments.directory
-    if arguments.gguf:
-        weights = next(directory.absolute().glob("*.gguf"))
-        _tell_how_to_serve(weights)
-        # `train` ends with a command of its own for Ollama.
-        if arguments.ollama is None and not is_brief():
-            _tell_how_to_import(weights, arguments.gguf)
-    elif is_state_dict and arguments.adapter:
-        print(f"load it: peft.PeftModel.from_pretrained(base_model, {str(directory)!r})")
-    elif is_state_dict:
-        path = str(directory / "model.safetensors")
-        print(f"load it: model.load_state_dict(safetensors.torch.load_file({path!r}))")
-    elif classifies_images(directory):
-        _tell_how_to_classify(directory, arguments.adapter)
-    elif has_learnt_pictures(directory):
-        _tell_how_to_show_a_picture(directory)
-    else:
-        print(f"try it: {_sample_command(directory)}")
-
-
-def _tell_how_to_show_a_picture(directory: Path) -> None:
-    print(f"to try it, add --image and a picture's path to: {_sample_command(directory)}")
-
-
-def _sample_command(directory: Path) -> str:
-    path = str(directory.absolute() if str(directory).startswith("-") else directory)
-    return shlex.join(["p2pdiloco", "sample", path])
-
-
-def _tell_how_to_serve(weights: Path) -> None:
-    """Prints the command with which llama.cpp runs a GGUF file, in its Modelfile's context.
-
-    Without that, llama.cpp would make room for the longest context that the model has.
-    """
-    modelfile = weights.with_name(ollama.MODELFILE).read_text(encoding="utf-8")
-    contexts = re.findall(r"^PARAMETER num_ctx (\d+)$", modelfile, re.MULTILINE)
-    flags = ["-c", contexts[-1]] if contexts else []
-    print(f"try it: {shlex.join(['llama-cli', '-m', str(weights), *flags])}")
 
 
 def _tell_how_to_import(weights: Path, kind: str) -> None:
@@ -401,16 +323,6 @@ def _which_model(averages: Sequence[Average]) -> str:
             "longer, such as the bootstrap peer, may hold a better model"
         )
     return words
-
-
-def _tell_how_to_classify(directory: Path, is_adapter: bool) -> None:
-    if is_adapter:
-        print(
-            "load it with peft, on the base with this config.json; docs/how-to/vision.md shows how"
-        )
-        return
-    _tell_how_to_show_a_picture(directory)
-    print(f'or in Python: transformers.pipeline("image-classification", model={str(directory)!r})')
 
 
 def _ask_to_save(node: Path) -> None:

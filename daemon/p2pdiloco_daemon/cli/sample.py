@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec.files import PICTURE_RECORD_FILE
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.number_arguments import count_of
+from p2pdiloco_daemon.workflows.export.hints import classifies_images
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.workflows.export.generate import Sampler
@@ -136,23 +136,6 @@ def _show(text: str, cut: str | None) -> None:
     print(text, flush=True)
     if cut:
         print(f"[cut off by {cut}]", file=sys.stderr)
-
-
-def classifies_images(directory: Path) -> bool:
-    """Returns whether the export is an image classifier.
-
-    A classifier has an image processor, and either a classifier's config or no tokenizer.
-    """
-    if not (directory / "preprocessor_config.json").exists():
-        return False
-    config = directory / "config.json"
-    is_classifier = config.is_file() and b"ForImageClassification" in config.read_bytes()
-    return is_classifier or not (directory / "tokenizer_config.json").exists()
-
-
-def has_learnt_pictures(directory: Path) -> bool:
-    """Returns whether the export comes from a run that learnt from chats with pictures."""
-    return (directory / PICTURE_RECORD_FILE).exists()
 
 
 def _takes_pictures(directory: Path) -> bool:

@@ -8,7 +8,6 @@ another process arrives as a `Count`, from which a `CountFollower` keeps a meter
 line share the process's one display.
 """
 
-import json
 import os
 import sys
 import time
@@ -33,11 +32,6 @@ from p2pdiloco_daemon.system.output import is_output_behind
 
 LINE_EVERY_S = 10.0
 """The interval between lines where there is no terminal. Work that ends sooner leaves no line."""
-
-STATUS_FILE_FLAG = "--status-file"
-"""A hidden flag with which `train` has its `export` child call `publish_counts`."""
-PUBLISH_EVERY_S = 1.0
-"""The interval at which a count is passed to another process, which is that of the status page."""
 
 SPEED_SAMPLES = 30
 """The speed is measured over this many samples, which are at least a second apart."""
@@ -259,31 +253,13 @@ def progress_bar(what: str, unit: str = BYTE) -> Iterator[Progress]:
 def showing(meter: Meter) -> Iterator[Progress]:
     """Like `progress_bar`, but with a meter that the caller supplies, and so can read too."""
     show = _bar if sys.stderr.isatty() else _lines
-    with show(meter) as update, _published(meter) as publish:
-
-        def progress(done: int, total: int | None) -> None:
-            update(done, total)
-            publish()
-
+    with show(meter) as progress:
         yield progress
 
 
 def timer(what: str) -> AbstractContextManager[object]:
     """Shows the time so far during the block, for work that has nothing to count."""
     return progress_bar(what, unit="")
-
-
-def publish_counts(path: Path | None) -> None:
-    """Makes this process keep the count of its newest bar in a file, for `read_count`."""
-    global _count_file
-    _count_file = path
-
-
-def read_count(path: Path) -> Count | None:
-    """Returns the count that another process publishes, or None if it has none. This blocks."""
-    with suppress(OSError):
-        return Count(*json.loads(path.read_bytes()))
-    return None
 
 
 @contextmanager
@@ -326,33 +302,6 @@ def _is_foreground(console: Console) -> bool:
         return os.tcgetpgrp(console.file.fileno()) == os.getpgrp()
     except OSError:  # It is not our controlling terminal, so job control does not apply.
         return True
-
-
-@contextmanager
-def _published(meter: Meter) -> Iterator[Callable[[], None]]:
-    """Yields a function that writes the meter's count to the file of `publish_counts`, if due."""
-    path = _count_file
-    due_at = -inf
-
-    def publish() -> None:
-        nonlocal due_at
-        if path is None or (time.monotonic() < due_at and meter.done != meter.total):
-            return
-        due_at = time.monotonic() + PUBLISH_EVERY_S
-        unfinished = path.with_suffix(".new")
-        with suppress(OSError):  # A full disk must not end the work.
-            unfinished.write_text(
-                json.dumps(Count(meter.what, meter.unit, meter.done, meter.total))
-            )
-            unfinished.replace(path)
-
-    publish()
-    try:
-        yield publish
-    finally:
-        if path:
-            with suppress(OSError):
-                path.unlink()
 
 
 @contextmanager

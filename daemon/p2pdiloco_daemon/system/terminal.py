@@ -21,9 +21,6 @@ REPORTED_CAUSE = "reported_cause"
 """A key for a warning's `extra`. Its value names the status `Cause` that the warning reports in
 full, so that `ProblemLog` does not report it again."""
 
-TERSE_FLAG = "--terse"
-"""A hidden flag with which `train` tells its `export` child to keep the output brief."""
-
 _is_brief = False
 
 

@@ -1,6 +1,5 @@
 """Work that a member did alone is exported only after a check, or with a word that it had none."""
 
-import asyncio
 import json
 from pathlib import Path
 
@@ -18,7 +17,6 @@ from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.workflows.export.unchecked_work import SoloWork, solo_work_in
-from p2pdiloco_daemon.workflows.train.export import FinalExport
 
 NUM_MERGES = 5
 
@@ -77,16 +75,3 @@ def test_a_node_on_this_machine_adds_what_it_could_not_check_but_not_its_own_wor
     assert work_in(directory) is None
     remember(node)
     assert work_in(directory)
-
-
-def test_train_ends_with_the_word_that_the_work_is_unchecked(
-    run: SavedRun, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    directory = remember(run.bootstrap_peer(NUM_MERGES))
-    final = FinalExport(file=tmp_path / "chats.toml", directory=directory, out=None)
-    model, _ = final._prepare()
-    model.folder.mkdir()
-    (model.folder / "README.md").touch()  # The command is repeated after the export.
-    asyncio.run(final.write())
-    assert final.exit_code == 0
-    assert "Anna did alone is in the model unchecked" in capsys.readouterr().err

@@ -202,22 +202,3 @@ def test_each_daemon_queues_from_its_first_word(held: Held, command: str) -> Non
     words = cli_command(command, "--help")
     subprocess.run(words, stdout=held.writing, timeout=PATIENCE_S, check=True)
     assert f"p2pdiloco {command}" in held.release()
-
-
-@pytest.mark.exhaustive
-@on_terminal
-def test_the_child_that_exports_for_train_does_not_wait_for_the_terminal(held: Held) -> None:
-    program = """
-import asyncio, pathlib
-from p2pdiloco_daemon.workflows.train.export import FinalExport, _Model
-from p2pdiloco_daemon.system.processes import forked_command
-from p2pdiloco_daemon.system.processes.command import cli_command
-forked_command.cli_command = lambda command, *_: cli_command(command, "--help")
-model = _Model(pathlib.Path(), pathlib.Path("no-such-model"), 0)
-FinalExport._prepare, FinalExport._absent = lambda _: (model, "closing"), lambda *_: []
-export = FinalExport(file=pathlib.Path(), directory=pathlib.Path(), out=None)
-asyncio.run(export.write())
-sys.exit(export.exit_code)
-"""
-    assert held.run(program) == 0
-    assert re.search("p2pdiloco export.*closing", held.release(), re.DOTALL)

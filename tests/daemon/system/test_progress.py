@@ -6,7 +6,6 @@ import random
 import subprocess
 import sys
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
@@ -66,18 +65,6 @@ def test_the_known_units_of_a_later_part_do_not_count_as_speed() -> None:
     assert str(work.meter) == "7 of 8 examples, 10 s left, 41 s so far"
     work.take(progress.Count("Writing"))
     assert str(work.meter) == "0 s so far"
-
-
-def test_another_process_can_read_the_count_of_a_bar_while_that_lasts(
-    tmp_path: Path, request: pytest.FixtureRequest
-) -> None:
-    path = tmp_path / "count.json"
-    progress.publish_counts(path)
-    request.addfinalizer(lambda: progress.publish_counts(None))
-    with progress.progress_bar("writing") as update:
-        update(9, 9)
-        assert progress.read_count(path) == progress.Count("writing", "byte", 9, 9)
-    assert progress.read_count(path) is None
 
 
 def test_a_log_file_gets_plain_lines(

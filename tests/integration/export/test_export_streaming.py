@@ -5,6 +5,7 @@ import errno
 import re
 import shlex
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,10 +27,11 @@ from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
 from p2pdiloco_daemon.system import progress
-from p2pdiloco_daemon.system.processes import forked_command
 from p2pdiloco_daemon.workflows.export import checkpoint
-from p2pdiloco_daemon.workflows.train import export as train_export
+from p2pdiloco_daemon.workflows.train.model_folder import Writer
 
 ROWS = 2 * BLOCK_ROWS + 32
 ENDS = AdapterSpec(targets=("embed_tokens", "lm_head", "q_proj", "up_proj"))
@@ -168,17 +170,32 @@ def test_the_export_is_whole_before_it_is_scored(
     assert others == [first, first]
 
 
-@pytest.mark.parametrize(("left", "code"), [("README.md", 0), ("unfinished-export-a", 1)])
-def test_train_has_its_model_if_only_the_score_was_killed(
-    tmp_path: Path, left: str, code: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.slow
+def test_a_model_from_memory_equals_that_of_export_and_gets_its_scores_later(
+    member: Member, tmp_path: Path
 ) -> None:
-    killed = ["sh", "-c", 'touch "$0"; kill -KILL $$', str(tmp_path / left)]
-    monkeypatch.setattr(forked_command, "cli_command", lambda *_: killed)
-    model = train_export._Model(tmp_path, tmp_path, 1)
-    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: (model, ""))
-    final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
-    asyncio.run(final.write())
-    assert final.exit_code == code
+    anchors = checkpoint.current_model(member.spec, member.directory)[1]
+    result = RunResult(anchors=member.anchors, end=(0, 7), end_tokens=700)
+    scored = ScoredModel(versions=(7,), digests=("0",), tokens=700, loss=1.2345)
+    out = tmp_path / "out"
+
+    async def write() -> None:
+        writer = Writer(member.directory)
+        await writer.write(result, out)
+        await writer.write(replace(result, anchors=anchors), out)
+        assert "** not measured" in (out / "README.md").read_text()
+        await writer.write_card(replace(result, scored=scored), out)
+
+    asyncio.run(write())
+    assert export(member, tmp_path / "stored", "--no-evaluate") == 0
+    files, expected = (
+        {path.name: path.read_bytes() for path in folder.iterdir()}
+        for folder in (out, tmp_path / "stored")
+    )
+    card = files.pop("README.md").decode()
+    del expected["README.md"]
+    assert files == expected
+    assert "1.2345 nats per token" in card and "700, in 7 merges" in card
 
 
 def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(
@@ -193,17 +210,3 @@ def test_the_command_for_4_bits_writes_the_file_that_its_modelfile_names(
         *("p2pdiloco", "ollama", "a-q4_k_m", str(modelfile)),
     ]
     assert modelfile.read_text() == (out / "Modelfile").read_text().replace("-f16.", "-q4_k_m.")
-
-
-def test_train_exports_without_a_score_after_its_scorer_has_failed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def call(command: list[str], _forkserver: None) -> int:
-        return 0 if "--no-evaluate" in command else 1
-
-    monkeypatch.setattr(train_export, "_call", call)
-    model = train_export._Model(tmp_path, tmp_path, 1)
-    monkeypatch.setattr(train_export.FinalExport, "_prepare", lambda _: (model, ""))
-    final = train_export.FinalExport(file=tmp_path / "run.toml", directory=tmp_path, out=None)
-    asyncio.run(final.write(may_evaluate=False))
-    assert final.exit_code == 0

@@ -13,7 +13,7 @@ These functions block for a long time, so they must not run on the daemon's even
 import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -62,6 +62,7 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     showing_load,
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.whole_run import GeneralResult
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.genesis_states import base_anchors
@@ -74,7 +75,7 @@ from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.succession import earlier_folders, run_files_of
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
+from p2pdiloco_daemon.system.progress import EXAMPLE, Progress, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.upgrade.old_files import in_todays_form
@@ -86,7 +87,11 @@ SCORED_PARAMETERS_MAX = 500_000_000
 """The largest model that an export evaluates. A CPU takes minutes for a larger model: one thread
 needs about six for 1.7 B parameters."""
 
-_NOT_EVALUATED = "not measured"
+NOT_EVALUATED = "not measured"
+NO_SHARED_DATA = "none, since the run has no held-out data that its members share"
+
+ShowProgress = Callable[[str], AbstractContextManager[Progress]]
+"""Shows the progress of some work in bytes, as `progress_bar` does."""
 
 logger = logging.getLogger(__name__)
 
@@ -106,7 +111,7 @@ class Exported:
     tokens: int | None = None
     """The tokens merged into every fragment. It is None in gossip, which has no merge records."""
     warnings: tuple[str, ...] = ()
-    held_out: str = _NOT_EVALUATED
+    held_out: str = NOT_EVALUATED
     """The held-out loss in words, or the reason why there is none."""
     scale: Scale = field(default_factory=Scale)
     """What the run is measured by, such as a loss or a reward, and how to word it."""
@@ -140,12 +145,12 @@ def export_checkpoint(
     Raises UserError if the node has no model yet, or if `directory` exists and is not empty.
     """
     require_free_directory(directory)
-    with _run_in(node_directory) as (spec, files):
+    with run_in(node_directory) as (spec, files):
         if adapter_only and spec.adapter is None and not spec.model.module:
             raise UserError(
                 "this run trains the whole model and has no adapter; leave out --adapter"
             )
-        _require_model_files(spec, files)
+        require_model_files(spec, files)
         if best:
             exported, anchors = _best_model(spec, node_directory)
         elif kept is not None:
@@ -156,32 +161,61 @@ def export_checkpoint(
         exported = replace(exported, scale=Scale.of_run(spec))
         # This is a stored result, or the reason for having none, or None if it can be measured.
         held_out = _stored_evaluation(node_directory, exported, anchors) or _why_not_evaluated(task)
-        system, system_warnings = _system_message(task)
-        with _writing(task, directory) as folder:
-            # The size of a merged base is checked when its writer reports it.
-            if adapter_only or not spec.adapter:
-                num_bytes = sum(map(len, anchors)) * _bytes_per_value(precision, gguf)
-                _require_space(folder, directory, round(num_bytes))
-            if gguf:
-                stem = run_of(node_directory).local_name if spec.name == OWN_DATA_NAME else None
-                warnings = export_gguf(task, anchors, folder, gguf, system, stem)
-            else:
-                warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
-            if system:
-                (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
-            outcome = _outcome(node_directory, exported, anchors, held_out)
-            write_card(folder, spec, Origin(spec, files), outcome, system)
+        outcome = _outcome(node_directory, exported, anchors, held_out)
+        warnings = write_export(
+            node_directory,
+            task,
+            anchors,
+            directory,
+            outcome,
+            precision,
+            adapter_only=adapter_only,
+            gguf=gguf,
+        )
         if held_out is None and evaluates:
             tell(f"{directory} is written; evaluating it for its card, which --no-evaluate skips")
             held_out = _evaluate_for_card(task, anchors, directory / CARD_FILE, device)
-        all_warnings = (*(warnings or ()), *system_warnings, *_thinking_warnings(task))
-        return replace(exported, warnings=all_warnings, held_out=held_out or _NOT_EVALUATED)
+        return replace(exported, warnings=tuple(warnings), held_out=held_out or NOT_EVALUATED)
+
+
+def write_export(
+    node_directory: Path,
+    task: Task,
+    anchors: Sequence[Vector],
+    directory: Path,
+    outcome: Outcome,
+    precision: Precision = "float32",
+    *,
+    adapter_only: bool = False,
+    gguf: str | None = None,
+    show: ShowProgress = progress_bar,
+) -> list[str]:
+    """Writes these weights and their card to `directory`, and returns warnings for the user.
+
+    An export of the same run that is there already stays whole until the new one is complete.
+    """
+    spec = task.spec
+    system, system_warnings = _system_message(task)
+    with _writing(task, directory, show) as folder:
+        # The size of a merged base is checked when its writer reports it.
+        if adapter_only or not spec.adapter:
+            num_bytes = sum(map(len, anchors)) * _bytes_per_value(precision, gguf)
+            _require_space(folder, directory, round(num_bytes))
+        if gguf:
+            stem = run_of(node_directory).local_name if spec.name == OWN_DATA_NAME else None
+            warnings = export_gguf(task, anchors, folder, gguf, system, stem)
+        else:
+            warnings = task.export(anchors, folder, precision, adapter_only=adapter_only)
+        if system:
+            (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
+        write_card(folder, spec, Origin(spec, task.files), outcome, system)
+    return [*(warnings or ()), *system_warnings, *_thinking_warnings(task)]
 
 
 @contextmanager
-def _writing(task: Task, directory: Path) -> Iterator[Path]:
+def _writing(task: Task, directory: Path, showing: ShowProgress) -> Iterator[Path]:
     """Yields the folder that becomes `directory`, and shows the progress of the task's writers."""
-    with _atomic_directory(directory) as folder, progress_bar("writing the model") as show:
+    with _atomic_directory(directory) as folder, showing("writing the model") as show:
 
         def progress(done_bytes: int, total_bytes: int | None) -> None:
             # A writer reports its total before the first byte, in time to check the space.
@@ -305,7 +339,7 @@ def _outcome(
     return Outcome(
         num_merges=sum(exported.versions),
         tokens=tokens,
-        held_out=held_out or _NOT_EVALUATED,
+        held_out=held_out or NOT_EVALUATED,
         members=credited_members(node_directory),
         general=_general_chats(node_directory, exported, anchors),
     )
@@ -321,13 +355,17 @@ def _general_chats(
     else:
         known = _evaluated_model(directory, exported, anchors)
         general = read_scores(directory).general_of(known) if known else None
+    return general_chats_of(general)
+
+
+def general_chats_of(general: GeneralResult | None) -> GeneralChats | None:
     if general is None:
         return None
     return GeneralChats(losses=general.words, has_forgotten=general.warning is not None)
 
 
 @contextmanager
-def _run_in(directory: Path) -> Iterator[tuple[RunSpec, RunFiles]]:
+def run_in(directory: Path) -> Iterator[tuple[RunSpec, RunFiles]]:
     """Yields the spec and the files of the run in the directory of a node or a bootstrap peer."""
     refuse_relay(directory)
     old = read_old_spec(directory)
@@ -368,7 +406,7 @@ def _thinking_warnings(task: Task) -> Iterator[str]:
         )
 
 
-def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
+def require_model_files(spec: RunSpec, files: RunFiles, show: ShowProgress = progress_bar) -> None:
     """Raises UserError unless all of the run's files except the data match their digests.
 
     The base may be linked to a folder that has changed since the node checked it.
@@ -384,7 +422,7 @@ def _require_model_files(spec: RunSpec, files: RunFiles) -> None:
         done_bytes += num_bytes
         progress(done_bytes, total_bytes)
 
-    with progress_bar("checking the run's files") as progress:
+    with show("checking the run's files") as progress:
         for file in wanted:
             path = files.root / file.name
             if not (path.is_file() and sha256_of(path, on_read) == file.sha256):
@@ -427,6 +465,9 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
                     # The folder's mode follows the umask, and the mask drops its execute bits.
                     weights.chmod(unfinished.stat().st_mode & 0o666)
             if parent == directory:
+                # Old weights go first, so that no interruption leaves a mix of two models.
+                for weights in unfinished.glob("*.safetensors"):
+                    (directory / weights.name).unlink(missing_ok=True)
                 for path in sorted(unfinished.iterdir(), key=lambda each: each.stat().st_size):
                     # The largest file moves last, so that an interrupted export is visibly
                     # incomplete.
@@ -516,9 +557,12 @@ def _stored_evaluation(
     known = _evaluated_model(directory, exported, anchors)
     if known is None:
         return None
-    known = read_scores(directory).fullest_score(known)
-    words = _describe_evaluation(exported.scale, known.loss, known.accuracy, known.sample_words)
-    return words if known.precision == "float32" else f"{words}, in {known.precision}"
+    return describe_scored(exported.scale, read_scores(directory).fullest_score(known))
+
+
+def describe_scored(scale: Scale, scored: ScoredModel) -> str:
+    words = _describe_evaluation(scale, scored.loss, scored.accuracy, scored.sample_words)
+    return words if scored.precision == "float32" else f"{words}, in {scored.precision}"
 
 
 def _evaluated_model(
@@ -539,7 +583,7 @@ def _why_not_evaluated(task: Task) -> str | None:
     if spec.traits.rolls_out:
         return "not measured; `export --best` has the bootstrap peer's"
     if not spec.shares_data:
-        return "none, since the run has no held-out data that its members share"
+        return NO_SHARED_DATA
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
     if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:
         return "not measured: too slow at this size; `export --best` has the bootstrap peer's"
@@ -555,11 +599,11 @@ def _evaluate_for_card(task: Task, anchors: Sequence[Vector], card: Path, device
     try:
         held_out = describe_held_out(task, anchors, device)
         # The card's line is "- **NAME:** VALUE", and its value is replaced.
-        placeholder = f"** {_NOT_EVALUATED}\n".encode()
+        placeholder = f"** {NOT_EVALUATED}\n".encode()
         text = card.read_bytes().replace(placeholder, f"** {held_out}\n".encode())
         write_whole(card, text, [])
     except (P2PDilocoError, OSError, RuntimeError) as error:
-        return f"{_NOT_EVALUATED}, since that has failed: {one_line(error)}"
+        return f"{NOT_EVALUATED}, since that has failed: {one_line(error)}"
     return held_out
 
 
@@ -569,7 +613,7 @@ def compare_with_base(directory: Path, device: str) -> tuple[float, float] | Non
     They are those of the standard sample, as in a trial. Returns None if they cannot be measured.
     """
     try:
-        with _run_in(directory) as (spec, files):
+        with run_in(directory) as (spec, files):
             task = open_task(spec, files)
             if _why_not_evaluated(task):
                 return None

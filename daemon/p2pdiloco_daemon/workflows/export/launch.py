@@ -1,11 +1,18 @@
-"""Declares `push` as a child process, because an event loop could not cancel it in a thread."""
+"""Declares the child processes that write and upload an export.
+
+An event loop could not cancel that work in a thread.
+"""
 
 from dataclasses import dataclass
 from pathlib import Path
 from types import NoneType
+from typing import NamedTuple
 
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
+from p2pdiloco_daemon.status.whole_run import GeneralResult
 from p2pdiloco_daemon.system.processes.call import ChildFunction
+from p2pdiloco_daemon.system.progress import Count
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +30,29 @@ def repository_of(push: str | None, allow_public: bool) -> Repository | None:
     return None if push is None else Repository(push, allow_public)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WriteRequest:
+    """Asks for an export of the run in `directory` to `folder`, with these facts on its card."""
+
+    directory: Path
+    folder: Path
+    has_weights: bool
+    """Whether the child's stdin is a `weights_file`. Otherwise, only the card is written anew."""
+    gguf: str | None
+    num_merges: int
+    tokens: int
+    scored: ScoredModel | None
+    general: GeneralResult | None
+
+
+class Written(NamedTuple):
+    """What the user is told of an export."""
+
+    warnings: tuple[str, ...] = ()
+    hints: tuple[str, ...] = ()
+
+
+WRITE = ChildFunction("p2pdiloco_daemon.workflows.export.from_memory", WriteRequest, Count, Written)
 PUSH = ChildFunction(
     "p2pdiloco_daemon.workflows.export.push", tuple[Path, Repository, int], NoneType, str
 )

@@ -1,30 +1,27 @@
-"""Exports the model at the end of `train`, while the bootstrap peer's status page is still up.
+"""Exports the model at the end of `train`, while the node and its status page are still up.
 
-Each export runs `p2pdiloco export` as a child process. A note in the bootstrap peer's directory
-records the last export, so that repeating the command does not export the same model again.
-
-The model is written to `--out`, or else to NAME-model beside the spec file. An earlier model is
-never overwritten: the new one goes to a numbered folder, such as NAME-model-2. `--gguf` adds a
-second export, `--ollama` gives that one to Ollama, and `--push` uploads the folders.
+The model is written to `--out`, or else to NAME-model beside the spec file, as soon as the training
+has ended. Once it is evaluated, its card gets the scores; see `model_folder.py`. `--gguf` then adds
+a second export, `--ollama` gives that one to Ollama, and `--push` uploads the folders.
 """
 
 import asyncio
+import logging
 import os
-import re
 import shlex
 import sys
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.export.architectures import why_no_gguf
 from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.member.saved_progress import SavedProgress
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORT_COUNT_FILE, EXPORTED_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     ID_CHARS,
@@ -33,47 +30,40 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.files import (
-    logging_store_errors,
     read_json,
     remove_killed_exports,
     require_free_directory,
-    write_json,
 )
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, run_of
+from p2pdiloco_daemon.storage.node_directory import export_command
 from p2pdiloco_daemon.storage.run_names import name_from
-from p2pdiloco_daemon.system.output import queuing_children
+from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import call_in_child
-from p2pdiloco_daemon.system.processes.forked_command import start_command
-from p2pdiloco_daemon.system.processes.forkserver import Forkserver, GetForkserver, no_forkserver
-from p2pdiloco_daemon.system.processes.watchdog import POLL_S, Watchdog
-from p2pdiloco_daemon.system.progress import (
-    PUBLISH_EVERY_S,
-    STATUS_FILE_FLAG,
-    CountFollower,
-    clear_live_line,
-    read_count,
-)
-from p2pdiloco_daemon.system.terminal import TERSE_FLAG, is_brief, say, warn
-from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.workflows.export.freshness import is_beaten, newest_peer, saved_progress
-from p2pdiloco_daemon.workflows.export.launch import PUSH, Repository
+from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
+from p2pdiloco_daemon.system.terminal import say, warn
+from p2pdiloco_daemon.workflows.export.freshness import why_not_final
+from p2pdiloco_daemon.workflows.export.hints import how_far
+from p2pdiloco_daemon.workflows.export.launch import PUSH, Repository, Written
 from p2pdiloco_daemon.workflows.export.ollama import import_command, in_shell
-from p2pdiloco_daemon.workflows.export.unchecked_work import SoloWork, solo_work_in
+from p2pdiloco_daemon.workflows.export.unchecked_work import SoloWork
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote
+from p2pdiloco_daemon.workflows.train.model_folder import (
+    ModelFolder,
+    Writer,
+    export_bytes,
+    first_free,
+    is_an_export,
+    is_free,
+    is_numbered,
+    nearest_existing,
+    place_after,
+)
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
-from p2pdiloco_daemon.workflows.train.spec import numbered
 
-CARD_EVALUATION_S = 600.0
-"""The longest wait for the loss in the model card. The model is complete without it."""
+if TYPE_CHECKING:  # It imports torch, and mistakes should be reported before that.
+    from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_evaluation import RunEvaluation
 
-
-@dataclass(frozen=True, slots=True)
-class _Model:
-    """The model to export: its peer's directory (`source`) and the export's `folder`."""
-
-    source: Path
-    folder: Path
-    num_merges: int
+logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -90,13 +80,18 @@ class FinalExport:
     gguf: str | None = None
     ollama: OllamaDelivery | None = None
     repository: Repository | None = None
-    device: str = "auto"
-    """The device on which the export evaluates a model that has no stored held-out loss."""
     get_forkserver: GetForkserver = no_forkserver
     exit_code: int | None = None
     """The exit code for `train`, or None until `write` has ended."""
     last_words: str = ""
     """The command that runs the model in Ollama or gets it there, if there is a GGUF file."""
+    unevaluated: Path | None = None
+    """The folder to which `write_early` has written a model, if it has."""
+    _folder: ModelFolder = field(init=False)
+
+    def __post_init__(self) -> None:
+        wanted = self.out or self.file.with_name(f"{self.file.stem}-model")
+        self._folder = ModelFolder(self.directory, wanted, is_named=self.out is not None)
 
     @property
     def place(self) -> Path:
@@ -106,22 +101,18 @@ class FinalExport:
     def require_place(self) -> None:
         """Raises UserError before the training if the export's folder would be refused after it.
 
-        If `out` holds an earlier run's model, it is changed to a numbered folder beside that one.
-        If this run was exported to such a folder before, `out` is changed to that folder.
+        If `out` holds an earlier run's model, the owner is told of the folder beside that one.
         """
-        note = read_json(self._note_path, ExportNote)
+        note = read_json(self.directory / EXPORTED_FILE, ExportNote)
         if note:  # What a killed export has left there must not be taken for the model.
             remove_killed_exports(Path(note.path))
-        if self.out and note and _is_numbered(Path(note.path), self.out.absolute()):
-            self.out = Path(note.path)
-        elif self.out and _is_an_export(self.out):
-            taken = self.out
-            self.out = _first_free(taken.absolute())
-            say(f"{taken} holds an earlier model, so this one will be in {self.out}")
-        elif self.out:
-            require_free_directory(self.out)
-        # The nearest existing parent is tested by making a folder in it.
-        parent = next(each for each in (self.place, *self.place.parents) if os.path.lexists(each))
+        if self.out and not (note and is_numbered(Path(note.path), self.out.absolute())):
+            if is_an_export(self.out):
+                beside = first_free(self.out.absolute())
+                say(f"{self.out} holds an earlier model, so this one will be in {beside}")
+            else:
+                require_free_directory(self.out)
+        parent = nearest_existing(self.place)  # It is tested by making a folder in it.
         try:
             TemporaryDirectory(dir=parent).cleanup()
         except OSError as error:
@@ -130,81 +121,127 @@ class FinalExport:
                 "place with --out"
             ) from error
 
-    async def write(self, may_evaluate: bool = True, work: CountFollower | None = None) -> None:
-        """Exports the model, converts and uploads it if asked to, and sets `exit_code`.
+    async def write_early(self, evaluating: "RunEvaluation") -> None:
+        """Writes the likeliest model while each end of the run is evaluated, until the result.
 
-        With `may_evaluate`, the export evaluates a model that has no stored held-out loss. `work`
-        gets the counts of the exports, for the status page.
+        The model waits for `write` if it has yet to pass its check, or needs the learner's memory.
         """
-        path = self.directory.absolute() / EXPORT_COUNT_FILE
-        following = asyncio.create_task(_follow(path, work or CountFollower()), name="counts")
+        while await evaluating.conclusion.until_evaluating():
+            try:
+                result = await evaluating.result()
+                if await asyncio.to_thread(self._must_wait, result):
+                    continue
+                if not await evaluating.workload.why_no_result():
+                    await self._folder.keep(result, self._writer(evaluating))
+                    self.unevaluated = self._folder.path
+                    say(f"the model is saved in {self.unevaluated}; its scores follow")
+            except P2PDilocoError as error:
+                logger.info("the model is exported after its evaluation instead: %s", error)
+
+    def _must_wait(self, result: RunResult) -> bool:
+        lacks_memory = free_host_bytes() < 2 * export_bytes(result)
+        return bool(result.unchecked) or lacks_memory or self._folder.was_delivered(result)
+
+    async def write(self, evaluating: "RunEvaluation") -> None:
+        """Exports the result, converts and uploads it if asked to, and sets `exit_code`."""
+        signed = await asyncio.to_thread(read_signed_spec, self.directory)
+        assert signed, "the node is running"
+        self.exit_code = await self._deliver(evaluating, signed.spec)
+
+    async def _deliver(self, evaluating: "RunEvaluation", spec: RunSpec) -> int:
+        """Does the work of `write`, says how it has ended, and returns the exit code."""
+        writer = self._writer(evaluating)
         try:
-            await self._write(may_evaluate, path)
-        finally:
-            following.cancel()
-
-    async def _write(self, may_evaluate: bool, count_file: Path) -> None:
-        model, closing = await asyncio.to_thread(self._prepare)
-        options = [f"--from={model.source}", f"{STATUS_FILE_FLAG}={count_file}"]
-        if not may_evaluate:
-            options.append("--no-evaluate")
-        if self.device != "auto":
-            options.append(f"--device={self.device}")
-        if is_brief():
-            options.append(TERSE_FLAG)
-        failed = "the model is not exported, but kept"
-        is_exported = await _export(model.folder, options, self.get_forkserver())
-        if is_exported:
-            failed = await self._pass_on(model, options)
-        lacks_import = self.ollama is not None and not self.ollama.is_done
-        self.exit_code = 1 if failed or lacks_import else 0
-        if not self.exit_code:
-            await asyncio.to_thread(self._note_done)
-        solo = await asyncio.to_thread(_solo_work_in, model.source)
-        if solo and solo.failure and not is_exported:
-            closing = f"{failed}: {solo.failure}"
-        elif failed:
-            closing = f"{failed}; type the same command again to retry"
-        absent = await asyncio.to_thread(self._absent)
-        say("\n".join([closing, *absent]))
-        if solo and solo.caveat and is_exported:
+            result = await evaluating.result()
+            solo = _solo_work_in(result, spec)
+            if solo and solo.failure:
+                command = f"{export_command(self.directory)} --newest"
+                say(f"the model is not exported, but kept: {solo.failure}")
+                say(f"to get that model all the same: {command}")
+                return 1
+            is_repeated = await asyncio.to_thread(self._is_repeated, result)
+            written = await self._folder.keep(result, writer)
+        except P2PDilocoError as error:
+            say(f"p2pdiloco: {error}", file=sys.stderr)
+            failed = "the model is not exported, but kept"
+            if self.unevaluated and self._folder.path:
+                failed = f"the model in {self.unevaluated} is as it was saved before its evaluation"
+            say(f"{failed}; type the same command again to retry")
+            return 1
+        folder = self._folder.path
+        assert folder
+        if not is_repeated:
+            await asyncio.to_thread(self._tell, result, folder, written)
+        failed = await self._pass_on(result, folder, writer)
+        is_done = not failed and (self.ollama is None or self.ollama.is_done)
+        if is_done:
+            await asyncio.to_thread(self._folder.note_done)
+        if failed:
+            say(f"{failed}; type the same command again to retry")
+        elif is_repeated:
+            say(f"this run had ended before, and its model is in {folder.absolute()}")
+            say("for a new run, change an option, such as --lr or --seed")
+        else:
+            run = await asyncio.to_thread(run_of, self.directory)
+            say(await asyncio.to_thread(self._further_exports, run.id, folder, spec))
+        for line in await asyncio.to_thread(self._absent):
+            say(line)
+        if solo and solo.caveat:
             warn(solo.caveat)
+        return 0 if is_done else 1
 
-    async def write_and_stay(
-        self, may_evaluate: bool = True, work: CountFollower | None = None
-    ) -> None:
-        """Does `write` for a command that goes on running, whose last words cannot wait."""
-        await self.write(may_evaluate, work)
-        self.say_last_words()
+    def _writer(self, evaluating: "RunEvaluation") -> Writer:
+        return Writer(self.directory.absolute(), self.get_forkserver(), evaluating.export)
+
+    def _is_repeated(self, result: RunResult) -> bool:
+        """Returns whether an earlier command has exported this very model."""
+        return self.unevaluated is None and self._folder.holds(result)
+
+    def _tell(self, result: RunResult, folder: Path, written: Written) -> None:
+        """Says where the model is, and how to try it. This blocks."""
+        say(f"the model is in {folder}, {how_far(result.num_merges, result.tokens)}")
+        for warning in written.warnings:
+            warn(warning)
+        run = run_of(self.directory)
+        not_final = None if result.is_confirmed else why_not_final(run.peers[0], run)
+        if not_final:
+            warn(not_final)
+        for hint in written.hints:
+            say(hint)
 
     def say_last_words(self) -> None:
         if self.last_words:
             say(self.last_words)
 
-    async def _pass_on(self, model: _Model, options: list[str]) -> str:
+    async def _pass_on(self, result: RunResult, model: Path, writer: Writer) -> str:
         """Converts the exported model, gives it to Ollama and uploads it, as the options ask.
 
         Returns a message if the conversion or the upload has failed, or else an empty string.
         """
-        folders = [model.folder]
+        folders = [model]
         failed = []
         if self.gguf:
-            folder = await asyncio.to_thread(_place_after, model.folder, f"gguf-{self.gguf}")
-            if await _export(folder, [*options, f"--gguf={self.gguf}"], self.get_forkserver()):
+            folder = await asyncio.to_thread(place_after, model, f"gguf-{self.gguf}")
+            try:
+                if await asyncio.to_thread(is_free, folder):
+                    written = await writer.write(result, folder, self.gguf)
+                    await asyncio.to_thread(self._tell, result, folder, written)
+            except P2PDilocoError as error:
+                say(f"p2pdiloco: {error}", file=sys.stderr)
+                failed.append("converted to GGUF")
+            else:
                 folders.insert(0, folder)  # The hub keeps the model card that is uploaded last.
                 self.last_words = await self._give_to_ollama(folder)
-            else:
-                failed.append("converted to GGUF")
         if self.repository:
             try:
                 for folder in folders:
                     say(f"uploading {folder} to {self.repository.name}")
-                    answer = await call_in_child(PUSH, (folder, self.repository, model.num_merges))
+                    answer = await call_in_child(PUSH, (folder, self.repository, result.num_merges))
                     say(answer)
             except P2PDilocoError as error:
                 say(f"p2pdiloco: {error}", file=sys.stderr)
                 failed.append("uploaded")
-        return f"the model is in {model.folder}, but not {' or '.join(failed)}" if failed else ""
+        return f"the model is in {model}, but not {' or '.join(failed)}" if failed else ""
 
     async def _give_to_ollama(self, folder: Path) -> str:
         """Imports the GGUF export if that is asked for, and returns the command to type next."""
@@ -212,44 +249,11 @@ class FinalExport:
             return await self.ollama.deliver(folder)
         return f"for Ollama: {in_shell(import_command(name_from(self.file), folder))}"
 
-    def _prepare(self) -> tuple[_Model, str]:
-        """Chooses the model and its folder, and returns them with the command's closing message.
-
-        If this model was exported before, the folder is that of the earlier export. Otherwise a
-        free folder is chosen and recorded in the note.
-        """
-        run = run_of(self.directory)
-        source = newest_peer(run)
-        model = saved_progress(source, run)
-        note = read_json(self._note_path, ExportNote)
-        if note and self._is_exported(model, note):
-            closing = (
-                f"this run had ended before, and its model is in {note.path}\n"
-                "for a new run, change an option, such as --lr or --seed"
-            )
-            return _Model(source.directory, Path(note.path), model.num_merges), closing
-        out = _first_free(self.out or self.file.with_name(f"{self.file.stem}-model"))
-        merges = (model.epoch, model.num_merges)  # This epoch counts rollbacks, not data passes.
-        with logging_store_errors():
-            new_note = ExportNote(
-                path=str(out.absolute()), merges=merges, tokens=model.tokens, is_done=False
-            )
-            write_json(self._note_path, new_note)
-        signed = read_signed_spec(self.directory)
-        closing = self._further_exports(run.id, out, signed.spec if signed else None)
-        return _Model(source.directory, out, model.num_merges), closing
-
-    def _note_done(self) -> None:
-        note = read_json(self._note_path, ExportNote)
-        if note and not note.is_done:
-            with logging_store_errors():
-                write_json(self._note_path, note.model_copy(update={"is_done": True}))
-
     def _further_exports(self, run_id: str, model: Path, spec: RunSpec | None) -> str:
         """Gives the commands that export the folder `model` in the other forms that its run has."""
 
         def command(ending: str, *flags: str) -> str:
-            folder = _first_free(Path(f"{os.path.abspath(model)}-{ending}"))
+            folder = first_free(Path(f"{os.path.abspath(model)}-{ending}"))
             words = ["p2pdiloco", "export", str(folder), "--run", run_id[:ID_DIGITS], *flags]
             return shlex.join(words)
 
@@ -261,16 +265,6 @@ class FinalExport:
             flags = ["--gguf", smallest, "--ollama", name_from(self.file)]
             lines.append(f"for Ollama: {command(f'gguf-{smallest}', *flags)}")
         return "\n".join(lines) or f"to export it again: {command('again')}"
-
-    def _is_exported(self, model: SavedProgress, note: ExportNote) -> bool:
-        """Returns whether the noted export is of this model, still exists, and is where wanted."""
-        if note.merges != (model.epoch, model.num_merges):
-            return False
-        if note.tokens != model.tokens:
-            return False
-        if _is_free(Path(note.path)):
-            return False
-        return self.out is None or note.path == str(self.out.absolute())
 
     def _absent(self) -> list[str]:
         """Returns a warning line that other members may hold the final model, or no line.
@@ -294,101 +288,12 @@ class FinalExport:
         )
         return [line] if names else []
 
-    @property
-    def _note_path(self) -> Path:
-        return self.directory / EXPORTED_FILE
 
-
-def _solo_work_in(directory: Path) -> SoloWork | None:
-    """Returns the unchecked work in the model that `export` takes from the peer's directory."""
-    run = run_of(directory)
-    source = run.peers[0]
-    return solo_work_in(source, run, is_best=is_beaten(source, run))
-
-
-async def _follow(path: Path, work: CountFollower) -> None:
-    """Passes the counts in the file to `work`, until cancelled."""
-    try:
-        while True:
-            await asyncio.sleep(PUBLISH_EVERY_S)
-            count = await asyncio.to_thread(read_count, path)
-            work.take(count and count._replace(what=count.what.capitalize()))
-    finally:
-        work.take(None)
-
-
-async def _export(folder: Path, options: list[str], forkserver: Forkserver | None) -> bool:
-    """Exports into `folder` unless it is filled already, and returns whether the model is there.
-
-    An export that fails during its evaluation has written all files, and so counts as a success.
-    """
-    if not await asyncio.to_thread(_is_free, folder):
-        return True
-    clear_live_line()
-    with queuing_children():
-        code = await _call(["export", *options, "--", str(folder)], forkserver)
-    return not code or await asyncio.to_thread(_is_written, str(folder))
-
-
-async def _call(arguments: list[str], forkserver: Forkserver | None) -> int:
-    """Runs `export` in a child and returns its exit code. The last argument is the folder."""
-    child = await start_command(arguments, forkserver)
-    try:
-        await first_of(child.wait(), _until_evaluation_hangs(child.pid, arguments[-1]))
-    finally:
-        if child.returncode is None:
-            child.kill()  # The next export removes the child's leftover files.
-            await child.wait()
-    return await child.wait()
-
-
-async def _until_evaluation_hangs(pid: int, directory: str) -> None:
-    """Returns only if the export process `pid` hangs or takes too long after writing the model.
-
-    At that point, an export that has found no stored held-out loss evaluates the model.
-    """
-    while not await asyncio.to_thread(_is_written, directory):  # noqa: ASYNC110 (another process)
-        await asyncio.sleep(POLL_S)
-    await first_of(Watchdog().until_hung(pid), asyncio.sleep(CARD_EVALUATION_S))
-    say(f"the model is in {directory}; its model card has no loss: evaluation took too long")
-
-
-def _is_written(directory: str) -> bool:
-    """Returns whether the export has its model card, which it gets before any evaluation."""
-    return Path(directory, "README.md").exists()
-
-
-def _is_an_export(directory: Path) -> bool:
-    """Returns whether the directory holds a model that p2pdiloco has exported."""
-    with suppress(OSError):
-        return b"\n- p2pdiloco\n" in (directory / "README.md").read_bytes()  # the model card's tag
-    return False
-
-
-def _is_numbered(path: Path, first: Path) -> bool:
-    """Returns whether `path` is `first`, or a numbered variant of it such as NAME-2."""
-    stem_without_number = re.sub(r"(?<=.)-\d+$", "", path.stem)
-    return first in (path, path.with_stem(stem_without_number))
-
-
-def _place_after(model: Path, ending: str) -> Path:
-    """Returns the folder for a further export of the folder `model`, such as MODEL-gguf-f16.
-
-    It is the first numbered folder that is free, or that holds an export newer than `model`.
-    """
-    written_at = min(path.stat().st_mtime for path in model.iterdir())
-
-    def is_newer_export(place: Path) -> bool:
-        return _is_an_export(place) and (place / "README.md").stat().st_mtime > written_at
-
-    places = numbered(Path(f"{os.path.abspath(model)}-{ending}"))
-    return next(place for place in places if _is_free(place) or is_newer_export(place))
-
-
-def _first_free(directory: Path) -> Path:
-    """Returns the first of DIR, DIR-2, DIR-3 and so on that is missing or empty."""
-    return next(place for place in numbered(directory) if _is_free(place))
-
-
-def _is_free(directory: Path) -> bool:
-    return not os.path.lexists(directory) or (directory.is_dir() and not any(directory.iterdir()))
+def _solo_work_in(result: RunResult, spec: RunSpec) -> SoloWork | None:
+    if not result.unchecked:
+        return None
+    has_held_out = spec.traits.has_held_out and spec.shares_data
+    losses = None
+    if has_held_out and result.scored and result.base_loss is not None:
+        losses = (result.base_loss, result.scored.loss)
+    return SoloWork(result.unchecked, has_held_out, losses)

@@ -1,4 +1,4 @@
-"""The note in the bootstrap peer's directory that records the last export of `train`."""
+"""The note in the owner's directory that records the last export of `train`."""
 
 from pydantic import BaseModel
 
@@ -6,15 +6,20 @@ from pydantic import BaseModel
 class ExportNote(BaseModel, frozen=True):
     """A record of which model was exported last, and to which folder.
 
-    The note is written before the export starts, because the export's process may go on and finish
-    after `train` has been killed.
+    It is written before the export starts too, so that the leftovers of a kill can be found.
     """
 
     path: str
     """The absolute path of the export's folder."""
     merges: tuple[int, int]
-    """The number of the last rollback that the model follows, and the model's number of merges."""
+    """The number of the run's last rollback, and the number of merges of its final model."""
     tokens: int
-    """The model's merged tokens, which tell apart two lineages with the same number of merges."""
+    """The final model's tokens, which tell apart two lineages with the same number of merges."""
+    is_earlier: bool | None = None
+    """Whether the folder has an earlier model that was better, or None if that is not known."""
+    is_written: bool = True
+    """False until the folder has the whole of this model."""
     is_done: bool = True
-    """False until the model is written, and has also reached Ollama and the hub if it was to."""
+    """False until the model is chosen for good, and has reached Ollama and the hub if it was to."""
+    card_written_ns: int | None = None
+    """The modification time of the folder's card. While it holds, the folder is as we left it."""

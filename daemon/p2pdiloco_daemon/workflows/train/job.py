@@ -141,7 +141,10 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
         options = replace(options, peer=settled(_following(options.peer, directory)))
         _serve(options, SpecFile(path, draft, owner), node, export, get_forkserver)
     if export.exit_code is None:
-        say("stopped before the export; type the same command again to resume", file=sys.stderr)
+        stopped = "stopped before the export"
+        if export.unevaluated:
+            stopped = f"stopped with the model in {export.unevaluated}, before its card has scores"
+        say(f"{stopped}; type the same command again to resume", file=sys.stderr)
         return 130
     export.say_last_words()
     return export.exit_code
@@ -189,11 +192,10 @@ def _serve(
             spec = with_unsigned_keys(spec, peer.directory)
         flags = _learner_flags(options, file.path, spec, peer.directory)
         learner = _learner(flags, spec, forkserver) if node else None
-        export.device = _device_in(flags)
         # Imported late, because hivemind takes seconds and mistakes should be reported at once.
         from p2pdiloco_daemon.workflows.train.own_part import OwnPart
 
-        part = OwnPart(export.write_and_stay if options.stay else export.write, stays=options.stay)
+        part = OwnPart(export, stays=options.stay)
         generates_text = learner is not None and bool(learner.compute.worker(spec))
         only_shows_result = not options.stay and _has_finished(peer)
         # A friend may still join, or a program may be waiting for an invite.
@@ -205,7 +207,7 @@ def _serve(
             learner=learner,
             must_train=options.must_train_here,
             serves_final_model=options.stay and generates_text,
-            device=export.device,
+            device=_device_in(flags),
             forkserver=forkserver,
             invitees=_invitees(options.invitees, peer, num_own) if prints_invites else (),
         )

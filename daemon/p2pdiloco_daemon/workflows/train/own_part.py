@@ -3,7 +3,7 @@
 import asyncio
 import os
 import termios
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -15,9 +15,9 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.system.progress import CountFollower
 from p2pdiloco_daemon.system.waiting import Changes, first_of, in_background
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+from p2pdiloco_daemon.workflows.train.export import FinalExport
 
 FAREWELL_S = 20.0
 """The longest wait, after the export, for members that still lack the final model."""
@@ -28,11 +28,7 @@ _STDIN = 0
 class OwnPart:
     """The `Companion` that `train` runs beside the owner's node."""
 
-    export: Callable[[bool, CountFollower | None], Awaitable[None]]
-    """Exports the model, given whether it may evaluate it, and where its progress goes.
-
-    If the node's evaluation has failed, one during the export might hang.
-    """
+    export: FinalExport
     stays: bool
     """Whether the node keeps running after the export, until Ctrl-C."""
 
@@ -40,16 +36,18 @@ class OwnPart:
         """Waits for the result and exports it. Raises UserError if the run gives no result."""
         conclusion = observer.conclusion
         async with in_background(_go_on_at_enter(peer, observer), "Enter"):
-            await first_of(conclusion.concluded.wait(), observer.workload.raise_on_failure())
+            saving = self.export.write_early(observer.evaluating)
+            await first_of(saving, observer.workload.raise_on_failure())
         if not peer.options.serves_final_model:  # The export may need the learner's memory.
             await observer.model_work.is_unloaded.wait()
-        await members.write()  # The export learns from this file that the run has ended.
+        await members.write()  # The model card credits the members in this file.
         if problem := await observer.workload.why_no_result():
             raise UserError(f"no model is exported: {problem}")
-        may_evaluate = not (observer.evaluation().problem or conclusion.is_skipping)
-        await self.export(may_evaluate, observer.evaluating.export)
+        await self.export.write(observer.evaluating)
         conclusion.is_exported = True
+        await conclusion.until_stored()
         if self.stays:
+            self.export.say_last_words()
             model = "" if observer.model_work.is_unloaded.is_set() else " with the final model"
             peer.options.say(f"the page stays up{model}, and late members are served, until Ctrl-C")
             await asyncio.Event().wait()

@@ -57,6 +57,7 @@ class Conclusion:
         self._evaluations = evaluations
         self._is_evaluated_here = is_evaluated_here
         self._own_general: StoredGeneral | None = None
+        self._announced_model: int | None = None
         self._told_at_tokens: int | None = None
         """The merged tokens of the last result that the owner was told."""
 
@@ -83,6 +84,25 @@ class Conclusion:
 
     async def until_skipping(self) -> None:
         await self._evaluations.skipping.wait()
+
+    async def until_evaluating(self) -> bool:
+        """Waits until the run has a new final model to evaluate, or until it is concluded.
+
+        Returns True in the first case, which waits for the end of a pause.
+        """
+
+        def has_new_end() -> bool:
+            is_new = self._final_model_tag() not in (None, self._announced_model)
+            return is_new and self.remaining() not in (Remaining.RESUME, Remaining.CHECK)
+
+        await first_of(self.concluded.wait(), self._shell.changes.until(has_new_end))
+        self._announced_model = self._final_model_tag()
+        return not self.concluded.is_set()
+
+    async def until_stored(self) -> None:
+        """Waits until the directory has the final model, and says if an earlier one is better."""
+        await final_model_saved(self._shell)
+        await self._evaluator.save_choice()
 
     def remaining(self) -> Remaining | None:
         """Returns what is left to do once the training is over, or None."""
@@ -177,10 +197,10 @@ class Conclusion:
             self._evaluations.wake_up()
             await self._evaluations.changes.until(lambda: self._is_evaluated)
         if tokens != self._told_at_tokens:
-            await final_model_saved(self._shell)
             if self.results:
                 await self._until_members_evaluated(self.results)
-            await self._evaluator.save_choice()
+            if not self._peer.options.exports:  # `export` will read the model from the disk.
+                await self.until_stored()
             self._tell_result(tokens)
         self.concluded.set()
         await self._shell.changes.until(lambda: not self._is_evaluated)

@@ -43,6 +43,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import
     EvaluationOptions,
     Findings,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel, on_sample
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
@@ -177,6 +178,48 @@ class Evaluator:
         is_concluded = self._is_finished and not self._is_concluding
         return is_concluded and self._is_evaluated(self._held_states())
 
+    async def result(self) -> RunResult:
+        """Returns the model that a finished run is to export. Raises P2PDilocoError.
+
+        Until the final model is evaluated, the curve tells whether an earlier one is likely to win.
+        """
+        replica = self._storage.replica
+        states = list(filter(None, (replica.state(p.index) for p in replica.fragments)))
+        if len(states) < len(replica.fragments):
+            raise UserError("this node does not hold the whole model")
+        scored = self._scores.newest if self._is_evaluated(states) else None
+        is_earlier = self._is_beaten if self.is_up_to_date else self._is_beaten_on_curve
+        if is_earlier:
+            scored, anchors = await self._keeper.read()
+            if scored is None:
+                raise UserError("the best model's file is damaged; `export --newest` has the last")
+        else:
+            anchors, _ = await self._anchors_of(states)
+        scored = scored and self._scores.fullest_score(scored)
+        base = scored and self._scores.base_for(scored)
+        return RunResult(
+            anchors=anchors,
+            end=self._position_of(states),
+            end_tokens=self._node.read.progress().tokens_merged,
+            is_earlier=is_earlier,
+            scored=scored,
+            base_loss=base.loss if base else None,
+            general=scored and self._scores.general_of(scored),
+        )
+
+    @property
+    def _is_beaten(self) -> bool:
+        """Whether the run's result is that an earlier model is clearly better than the last."""
+        if not (self.best and self._is_finished) or self._is_concluding:
+            return False
+        # `beaten` names the model that lost to the best one, which may not be the final model.
+        return self._scores.beaten == self._position_of(self._held_states())
+
+    @property
+    def _is_beaten_on_curve(self) -> bool:
+        newest = self._scores.newest
+        return bool(newest and self._is_clearly_better(self.best, newest))
+
     async def save_choice(self) -> None:
         """Waits until the scores file says that an earlier model is to be exported, if one is.
 
@@ -194,10 +237,7 @@ class Evaluator:
         """Returns the sentence that says that an earlier model beats the final one, if one does."""
         best = self.best
         scale = self._scale
-        if not (best and self._is_finished) or self._is_concluding:
-            return None
-        # `beaten` names the model that lost to the best one, which may not be the final model.
-        if self._scores.beaten != self._position_of(self._held_states()):
+        if not (best and self._is_beaten):
             return None
         best = self._scores.fullest_score(best)
         score = scale.words(best.loss) + scale.and_accuracy(best.accuracy)
@@ -212,18 +252,19 @@ class Evaluator:
     def _compare_with_best(
         self, states: Sequence[FragmentState], best: ScoredModel | None, last: Evaluated
     ) -> None:
-        """Records for `export` if the best model is clearly better than the model in `states`.
-
-        Rewards are too noisy for this comparison. A best model from before a rollback is ignored,
-        since it may be what the owner has undone.
-        """
-        epoch = self._node.read.progress().epoch
-        if not (best and best.epoch == epoch):
-            return
-        num_candidates = len(self._scores.curve) - 1
-        if not self._scale.is_reward and is_clearly_better(best, last, num_candidates):
+        """Records for `export` if the best model is clearly better than the model in `states`."""
+        if self._is_clearly_better(best, last):
             self._scores = self._scores.model_copy(update={"beaten": self._position_of(states)})
             self._storage.disk.save("scores", write_json, self._path, self._scores)
+
+    def _is_clearly_better(self, best: ScoredModel | None, last: Evaluated) -> bool:
+        """Compares two models by their losses. Rewards are too noisy for this.
+
+        A best model from before a rollback is ignored, since it may be what the owner has undone.
+        """
+        if not best or best.epoch != self._node.read.progress().epoch or self._scale.is_reward:
+            return False
+        return is_clearly_better(best, last, len(self._scores.curve) - 1)
 
     def _jump(self) -> LossJump | None:
         """Describes the rise of the loss above the best kept state's, if it counts as a jump."""

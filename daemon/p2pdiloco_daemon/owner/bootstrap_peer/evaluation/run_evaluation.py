@@ -27,6 +27,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     NoLearner,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles, obstacles_of
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import with_changes
@@ -151,6 +152,19 @@ class RunEvaluation:
         is_pretrained = self._options.signed.spec.model.checkpoint is not None
         shows_changes = is_pretrained and self._evaluations.has_small_curve
         return with_changes(evaluation) if shows_changes else evaluation
+
+    async def result(self) -> RunResult:
+        """Returns the result of the finished run, as far as it is known. Raises P2PDilocoError."""
+        result = await self._evaluator.result()
+        read = self._shell.node.read
+        unchecked = read.unchecked_work()
+        names = {each.name for each in unchecked if each.num_merges_before < result.num_merges}
+        return replace(
+            result,
+            general=self.conclusion.own_general() or result.general,
+            unchecked=tuple(sorted(names)),
+            is_confirmed=read.progress().is_final,
+        )
 
     def expected_result_s(self) -> float:
         """Estimates the time from the final model until its export, in a run with a deadline."""

@@ -9,7 +9,6 @@ DIR/first-peer/issued.log     the orders that the owner's commands have signed
 DIR/first-peer/tally.json     the tokens of each member in the merges so far
 DIR/first-peer/scores.json    the held-out curve, and the answers to held-out prompts
 DIR/first-peer/exported.json  where `train` has exported the final model
-DIR/first-peer/exporting.json the progress of that export, while it runs
 DIR/first-peer/skip-evaluation    the request of `finish --skip-evaluation`, until the peer takes it
 DIR/first-peer/ollama.json    the request of `train --ollama`, until the model is in Ollama
 DIR/first-peer/deadline.json  the deadline of `train --until`, and the amendments made for it
@@ -27,7 +26,6 @@ from p2pdiloco.errors import P2PDilocoError
 FOLDER = "first-peer"
 SCORES_FILE = f"{FOLDER}/scores.json"
 EXPORTED_FILE = f"{FOLDER}/exported.json"
-EXPORT_COUNT_FILE = f"{FOLDER}/exporting.json"
 LEARNER_OPTIONS_FILE = f"{FOLDER}/learner-options.json"
 SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"
