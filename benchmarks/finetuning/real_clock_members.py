@@ -1,6 +1,5 @@
 """The arms of `benchmarks.finetuning.real_clock` in which `train` and `join` do the job."""
 
-import re
 import subprocess
 import time
 from collections.abc import Sequence
@@ -23,14 +22,6 @@ UPLINK_MBIT = 20
 HELD_OUT_STRIDE = 4
 POLL_S = 3.0
 """A status takes CPU time from the member that gives it, so it is not asked for more often."""
-
-
-class Owner(PagedDaemon):
-    """`train`, whose page is taken to be that of its node."""
-
-    def _find_page(self) -> str | None:
-        told = re.search(r"node: the status page is at (\S+)/\n", self.words())
-        return told[1] if told else None
 
 
 @dataclass(slots=True)
@@ -77,10 +68,10 @@ def run_members(workload: Workload, seed: int, cores: Sequence[int], work: Path)
         lab = stack.enter_context(open_lab())
         homes = [_Home(lab, work, core) for core in cores]
         began_at = time.monotonic()
-        members = [homes[0].start(Owner, words, stack)]
+        members = [homes[0].start(words, stack)]
         for home in homes[1:]:
             invite = members[0].line_starting(PREFIX)
-            members.append(home.start(PagedDaemon, ["join", invite], stack))
+            members.append(home.start(["join", invite], stack))
         progress = _follow(members)
         saved_at = time.monotonic()
     facts = [each.facts() for each in progress]
@@ -101,9 +92,9 @@ class _Home:
         self._directory = work / name / name
         self._directory.parent.mkdir()
 
-    def start(self, kind: type[PagedDaemon], words: list[str], stack: ExitStack) -> PagedDaemon:
+    def start(self, words: list[str], stack: ExitStack) -> PagedDaemon:
         """Starts a command, which ends with `stack`. It is verbose, so that it names its page."""
-        daemon = kind(
+        daemon = PagedDaemon(
             self._directory, [*words, "--no-upnp", "--verbose"], self._host, self._launcher
         )
         stack.callback(daemon.end)

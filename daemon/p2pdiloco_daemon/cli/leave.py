@@ -28,6 +28,12 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 def run(arguments: argparse.Namespace) -> int:
     target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
     target, control = send_request(target, "leave", {})
+    if target.is_owners:
+        print(
+            f"Left: {target} does not train until the next `p2pdiloco train`. As the owner's, it "
+            "serves the members for as long as it runs."
+        )
+        return exit_code(control)
     if target.page:
         _wait_until_closed(target.page.port)
     print(f"Left: {target} keeps its files, and `p2pdiloco join` brings it back.")

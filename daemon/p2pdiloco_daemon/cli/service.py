@@ -181,7 +181,7 @@ def _chosen_peer(role: Role | None, chosen: Path) -> tuple[Role, Path]:
     role = role or next(iter(found), NODE)
     if role not in found or (role == NODE and RELAY in found):
         raise UserError(_start_once(role, directory))
-    ended = why_ended(directory)
+    ended = why_ended(directory) if role == NODE else None
     if ended:
         raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
     return role, directory
@@ -255,7 +255,7 @@ def _why_stopped(job: Job) -> str:
     """Returns the end of a sentence that says why the service is not running, and what to do."""
     if not os.path.exists(job.python):
         return f"cannot start, because {job.python} is gone; install it again"
-    ended = why_ended(job.directory)
+    ended = why_ended(job.directory) if job.role == NODE else None
     if ended:
         return f"has stopped, because {_ENDS[ended]}; {_rejoin(job.directory)}"
     return f"is not running; `p2pdiloco service install{job.role.flag}` starts it again"

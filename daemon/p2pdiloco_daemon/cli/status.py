@@ -23,14 +23,13 @@ from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco_daemon.cli.runs.node_client import (
     Target,
     add_target_options,
-    default_target,
     in_directory,
     on_port,
     read_status,
 )
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
-from p2pdiloco_daemon.storage.local_runs import LocalRun, Need, Purpose, run_of
+from p2pdiloco_daemon.storage.local_runs import LocalRun, Need, Purpose, choose_run, run_of
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import Page, running_page
@@ -68,7 +67,7 @@ def run(arguments: argparse.Namespace) -> int:
     if status and bootstrap_peer and bootstrap_peer["remaining"]:
         main = status | {"remaining": bootstrap_peer["remaining"]}  # This machine is not done.
     if arguments.json:
-        document = main | {"first_peer": bootstrap_peer} if status and bootstrap_peer else main
+        document = main | {"first_peer": bootstrap_peer} if bootstrap_peer else main
         print(json.dumps(document))
     elif not arguments.all:
         print(*brief(main, bootstrap_peer or main), sep="\n")
@@ -91,7 +90,10 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
     if directory is None:
         if arguments.port is not None:
             return on_port(arguments.port), None
-        return default_target(arguments.wanted_run, Need.ANY, Purpose.READ)
+        local = choose_run(arguments.wanted_run, Need.ANY, Purpose.READ)
+        member = local.peer(Need.NODE)
+        local.announce(member)
+        return in_directory(member.directory) if member else None, local
     refuse_relay(directory)
     local = run_of(directory)
     # A directory with a spec, but without the file that `join` writes, is a bootstrap peer's.

@@ -22,9 +22,6 @@ from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE, SPEC_FI
 STATUS_PORT = 8700
 """The default port of the status page, which is always on loopback."""
 
-OWNERS_MARKER = ".p2pdiloco-train"
-"""An empty file that marks the directory of the owner's own node, which `train` runs."""
-
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _LAST_NODE_FILE = "last-node.json"
 _LAST_BOOTSTRAP_PEER_FILE = "last-first-peer"
@@ -97,23 +94,6 @@ def used_node_directories(membership_id: str) -> list[Path]:
     with suppress(OSError):
         return sorted([*first.parent.glob(first.name), *first.parent.glob(f"{first.name}-[0-9]*")])
     return []
-
-
-def is_owners(directory: Path) -> bool:
-    """Returns whether `train` has reserved the directory for the owner's node."""
-    return os.path.exists(directory / OWNERS_MARKER)
-
-
-def owners_node(membership_id: str) -> Path | None:
-    """Returns the directory that `train` has reserved for this run, if it has run here."""
-    return next(filter(is_owners, used_node_directories(membership_id)), None)
-
-
-def limits_directory(peer_directory: Path, membership_id: str) -> Path:
-    """Returns the directory that has a bootstrap peer's limits and its traffic count."""
-    with suppress(UserError):  # The user has no home directory.
-        return owners_node(membership_id) or peer_directory
-    return peer_directory
 
 
 def bootstrap_directory(name: str) -> Path:

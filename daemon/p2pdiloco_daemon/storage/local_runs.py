@@ -11,6 +11,7 @@ code that opens a directory does the verifying.
 """
 
 import json
+import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,12 +27,16 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.run_id import named_membership_id
 from p2pdiloco.run_id import run_id as id_of_run
 from p2pdiloco_daemon.storage.directories import (
-    is_owners,
     keep_private,
     known_directories,
     last_node,
 )
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
+from p2pdiloco_daemon.storage.lock_probe import (
+    JOIN_FILE,
+    LEARNER_OPTIONS_FILE,
+    SPEC_FILE,
+    is_in_use,
+)
 from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_of_spec_file
 
 ID_DIGITS = 8
@@ -49,7 +54,9 @@ DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError, msgpack.Unpa
 class Need(Enum):
     """The peer that a command needs on this machine."""
 
-    NODE = "node"
+    NODE = "member's node"
+    LEARNER = "node"
+    """A node that trains, which is a member's, or the owner's after `train`."""
     BOOTSTRAP_PEER = "bootstrap peer"
     ANY = "node or bootstrap peer"
 
@@ -95,8 +102,13 @@ class LocalPeer:
     started_at: float
 
     def __str__(self) -> str:
-        suffix = " (of `train`)" if is_owners(self.directory) else ""
+        suffix = "" if self.is_node else " (of `train`)"
         return printable(str(self.directory)) + suffix
+
+    def meets(self, need: Need) -> bool:
+        if need is Need.LEARNER:
+            return self.is_node or os.path.exists(self.directory / LEARNER_OPTIONS_FILE)
+        return need is Need.ANY or self.is_node == (need is Need.NODE)
 
     @classmethod
     def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
@@ -172,12 +184,11 @@ class LocalRun:
     def peer(self, need: Need) -> LocalPeer | None:
         """Returns the run's peer of the needed kind, or None if it has none here.
 
-        Among several, a running peer is preferred, then any other than the node of `train`, and
-        then the one started last.
+        Among several, a running peer is preferred, then a member's, and then the one started last.
         """
-        found = [p for p in self.peers if need is Need.ANY or p.is_node == (need is Need.NODE)]
+        found = [peer for peer in self.peers if peer.meets(need)]
         if len(found) > 1:
-            found.sort(key=lambda peer: (not peer.is_running, is_owners(peer.directory)))
+            found.sort(key=lambda peer: (not peer.is_running, not peer.is_node))
         return found[0] if found else None
 
     def is_running(self, need: Need) -> bool:
@@ -188,8 +199,8 @@ class LocalRun:
         """Says on stderr that this run was chosen, and which node was `taken` if it has several."""
         if self.id or self.note:
             print(f"run {self}{self.note}", file=sys.stderr, flush=True)
-        others = [str(peer) for peer in self.peers if peer.is_node and peer != taken]
-        if taken and taken.is_node and others:
+        others = [str(peer) for peer in self.peers if peer.meets(Need.LEARNER) and peer != taken]
+        if taken and taken.meets(Need.LEARNER) and others:
             print(f"node {taken}; --dir chooses another: {', '.join(others)}", file=sys.stderr)
 
 
@@ -200,8 +211,7 @@ def take_directory(wanted: str | None, need: Need, purpose: Purpose = Purpose.CH
     assert peer
     nodes = [each for each in run.peers if each.is_node]
     if purpose is Purpose.START and len(nodes) > 1:
-        # A stopped node is preferred, and then one that `train` has not reserved for the owner.
-        peer = min(nodes, key=lambda node: (node.is_running, is_owners(node.directory)))
+        peer = min(nodes, key=lambda node: node.is_running)  # Only a stopped one can start.
     run.announce(peer)
     return peer.directory
 
@@ -225,7 +235,7 @@ def choose_run(wanted: str | None, need: Need, purpose: Purpose) -> LocalRun:
     elif _can_ask(purpose):
         return _ask(running, need)
     elif purpose is Purpose.READ:
-        chosen = next((run for run in running if run.is_running(Need.NODE)), running[0])
+        chosen = next((run for run in running if run.is_running(Need.LEARNER)), running[0])
         why = ", one of several that are running"
     else:
         raise UserError(f"several runs are running; choose with --run:{_listing(running, need)}")
@@ -267,7 +277,7 @@ def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
     The run whose needed peer was started last comes first.
     """
     peers = local_peers()
-    needed = [peer for peer in peers if LocalRun((peer,)).peer(need)]
+    needed = [peer for peer in peers if peer.meets(need)]
     # This removes repeated runs and keeps their order.
     keys = dict.fromkeys(_run_key(peer) for peer in needed)
     runs = [LocalRun(tuple(peer for peer in peers if _run_key(peer) == key)) for key in keys]

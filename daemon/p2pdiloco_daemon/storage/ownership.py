@@ -32,11 +32,8 @@ _FILES = (
 )
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)
 _FOLDERS = ("fragments", "genesis", "run-files", "first-peer", "compiled-kernels")
-_BOOTSTRAP_TRAFFIC = ("bootstrap-traffic.json", "bootstrap-traffic.json.tmp")
-"""A bootstrap peer may write these without the lock, so the lock's holder must not clean up."""
 RESERVED_NAMES = (
     "lock",
-    *_BOOTSTRAP_TRAFFIC,
     LOG_FILE,
     OLDER_LOG_FILE,
     *_FOLDERS,

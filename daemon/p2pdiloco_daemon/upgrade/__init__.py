@@ -10,6 +10,7 @@ same members, whose version 0 is the earlier run's newest model.
 - `successor.py` signs the successor. `origin.py` chooses its model, and `labels.py` keeps the
   owner's results.
 - `run_files.py`, `local_files.py` and `input_record.py` convert the directory's other files.
+- `second_peer.py` folds the separate node that `train` used to run into the owner's one node.
 - `lead.py` finds a member's model that was ahead of the owner's.
 - `tilde.py` finds a directory whose name 0.1.0 took literally.
 

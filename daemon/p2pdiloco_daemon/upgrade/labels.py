@@ -20,7 +20,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     write_best,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, SCORES_FILE
-from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members, write_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, write_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import begin_tally
 from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json, write_whole
@@ -46,11 +46,12 @@ class Relabelling:
     digests: tuple[str, ...]
     """The earlier digests of the model from which the successor goes on."""
 
-    def write(self, directory: Path, staged: Path) -> None:
+    def write(self, directory: Path, members: MembersFile | None, staged: Path) -> None:
         """Writes the directory's results, relabelled, into the successor's staged files."""
         write_json(staged / SCORES_FILE, self._scores(read_scores(directory)))
         self._write_best(directory, staged)
-        self._write_members(directory, staged)
+        if members:
+            self._write_members(members, staged)
         note = read_json(directory / EXPORTED_FILE, _ExportNote)
         if note:
             write_json(staged / EXPORTED_FILE, note.model_copy(update={"merges": _START}))
@@ -90,11 +91,8 @@ class Relabelling:
             scored, anchors = best
             write_best(staged, self._model(scored), anchors)
 
-    def _write_members(self, directory: Path, staged: Path) -> None:
+    def _write_members(self, known: MembersFile, staged: Path) -> None:
         """Keeps each member's credit. A run stays finished only if it keeps its model."""
-        known = read_members(directory)
-        if known is None:
-            return
         num_fragments = self.spec.sync.num_fragments
         credits = {each.peer: each.tokens_merged * num_fragments for each in known.members}
         begin_tally(staged, credits)

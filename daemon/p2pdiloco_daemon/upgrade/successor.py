@@ -9,7 +9,6 @@ All calls block.
 
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from p2pdiloco.optim.averaging import Average, Position
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.vector_pieces import check_finite
-from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderLog, Rollback
+from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderLog, Rollback, Roster
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -30,7 +29,6 @@ from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, sign_spec
 from p2pdiloco_daemon.owner.tries import changes_to
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.average_files import AverageFiles, Label, digest_of, with_newest
-from p2pdiloco_daemon.storage.directories import owners_node
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.storage.genesis_states import genesis_state, write_base, write_genesis
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
@@ -45,6 +43,7 @@ from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
 from p2pdiloco_daemon.upgrade.old_log import OldLog, Standing
 from p2pdiloco_daemon.upgrade.old_spec import OldSpec, read_old_spec, todays_form
 from p2pdiloco_daemon.upgrade.origin import Origin, members_origin, owners_origin
+from p2pdiloco_daemon.upgrade.second_peer import SecondPeer
 
 _TUNED_TABLES = ("inner", "outer", "sync", "security")
 """The tables that a successor takes from the run file and today's recipe. The others describe the
@@ -71,7 +70,8 @@ def continue_run(
             return
         _require_same_run(draft, owner, directory)
         orders = OwnerFiles(directory, signed).orders()
-        origin = _origin(directory, signed, orders, members_model)
+        second = SecondPeer.find(directory, signed)
+        origin = _origin(directory, signed, orders, members_model, second)
         if origin is None:
             say(f"the run has gone on from {members_model} already", file=sys.stderr)
             return
@@ -81,15 +81,22 @@ def continue_run(
         with staging(directory) as staged:
             if isinstance(signed, OldSpec):
                 spec, base_digests = _upgraded(OldLog(directory, signed), draft, staged)
+                second.stage(staged)
             else:
                 assert signed.spec.predecessor
                 spec, base_digests = signed.spec, signed.spec.predecessor.base_digests
             spec, earlier_digests = _with_genesis(spec, signed, origin, base_digests, staged)
             successor = sign_spec(spec, owner)
-            write_orders(staged / ORDERS_FILE, _signed_again(orders, successor, owner))
-            Relabelling(spec, orders.epoch, earlier_digests).write(directory, staged)
+            write_orders(staged / ORDERS_FILE, _signed_again(orders, successor, owner, second))
+            relabelling = Relabelling(spec, orders.epoch, earlier_digests)
+            relabelling.write(directory, second.members(), staged)
             write_whole(staged / SPEC_FILE, successor.pack(), ())
         _enter(directory)
+    if isinstance(signed, OldSpec) and second.directory:
+        say(
+            f"`train` is now one node; you may delete its second directory, {second.directory}",
+            file=sys.stderr,
+        )
     if not origin.log.has_model:
         warn(
             "this peer has kept no merged model, so the run begins untrained. A member who has one "
@@ -120,14 +127,15 @@ def _require_same_run(draft: RunSpec, owner: Identity, directory: Path) -> None:
 
 
 def _origin(
-    directory: Path, signed: SignedSpec, orders: OrderLog, members_model: Path | None
+    directory: Path,
+    signed: SignedSpec,
+    orders: OrderLog,
+    members_model: Path | None,
+    second: SecondPeer,
 ) -> Origin | None:
     """Returns the model to go on from, or None if the run has gone on from that one already."""
     if isinstance(signed, OldSpec):
-        node = None
-        with suppress(UserError):  # The user has no home directory.
-            node = owners_node(signed.membership_id)
-        nodes_log = OldLog.open(node) if node else None
+        nodes_log = OldLog.open(second.directory) if second.directory else None
         own = owners_origin(OldLog(directory, signed), nodes_log, orders)
         if members_model is None:
             return own
@@ -222,7 +230,9 @@ def _stage_average(
     )
 
 
-def _signed_again(orders: OrderLog, successor: SignedSpec, owner: Identity) -> Iterator[Order]:
+def _signed_again(
+    orders: OrderLog, successor: SignedSpec, owner: Identity, second: SecondPeer
+) -> Iterator[Order]:
     """Yields the orders that hold in the successor, under their numbers.
 
     A rollback has done its work, and each amendment applies from the successor's first merge.
@@ -233,4 +243,6 @@ def _signed_again(orders: OrderLog, successor: SignedSpec, owner: Identity) -> I
         elif not isinstance(order.body, Rollback):
             if isinstance(order.body, Amendment):
                 order = replace(order, body=replace(order.body, from_version=0))
+            elif isinstance(order.body, Roster):
+                order = replace(order, body=second.relabelled(order.body))
             yield replace(order, signature=owner.sign(order.bytes_to_sign(successor.run_id)))

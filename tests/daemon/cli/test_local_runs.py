@@ -7,7 +7,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from datetime import date
 from pathlib import Path
 
 import pytest
@@ -16,13 +15,14 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.files import load_record, save_usage
+from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, local_peers, take_directory
-from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE, UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE, OPTIONS_FILE, UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.page_file import note_page
 from tests.daemon.status.test_view import status as page_status
 
@@ -71,6 +71,21 @@ def test_the_owner_finds_a_run_on_own_data_by_the_name_of_its_file() -> None:
     assert take_directory("own-data", Need.NODE) == node
     files.remember_key(Path("tickets-2.key"))
     assert take_directory("tickets-2", Need.NODE) == take_directory("own-data", Need.NODE) == node
+
+
+@pytest.mark.parametrize("words", [["pause"], ["pause", "--run=tuesday"]])
+def test_the_owners_node_is_paused_like_a_members_once_it_trains(words: list[str]) -> None:
+    members, owners = MONDAY.node(), TUESDAY.bootstrap_peer()
+    (owners / LEARNER_OPTIONS_FILE).parent.mkdir(exist_ok=True)
+    remember_options(owners, [], LEARNER_OPTIONS_FILE)
+    assert main(words) == 0
+    assert load_record(owners).standing.is_paused and not load_record(members).standing.is_paused
+
+
+def test_leaving_does_not_promise_the_owner_that_join_brings_her_back(capsys: Output) -> None:
+    owners = MONDAY.bootstrap_peer()
+    assert main(["leave"]) == 0 and load_record(owners).ended == "left"
+    assert "until the next `p2pdiloco train`" in capsys.readouterr().out
 
 
 def test_only_the_needed_peer_counts() -> None:
@@ -157,18 +172,7 @@ def test_status_shows_how_far_a_stopped_run_is_and_exits_as_before(capsys: Outpu
         assert "40 %, 400 of 1,000 tokens" in out and f"{bootstrap_peer} is not running" in err
     with lock_directory(bootstrap_peer):
         assert main(["status"]) == 0
-    assert "runs without a page" in capsys.readouterr().out
-
-
-def test_status_says_that_a_bootstrap_peer_without_a_page_is_out_of_traffic(capsys: Output) -> None:
-    bootstrap_peer = MONDAY.bootstrap_peer(4)
-    save_usage(bootstrap_peer, {date.today(): 2 * 10**9})
-    for limit, state in (("1GB/month", "paused"), ("3GB/month", "serving")):
-        with lock_directory(bootstrap_peer):
-            assert main(["limit", f"--traffic={limit}"]) == 0
-            capsys.readouterr()
-            assert main(["status", "--json"]) == 0
-        assert json.loads(capsys.readouterr().out)["state"] == state
+    assert "is starting" in capsys.readouterr().out
 
 
 def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
@@ -194,6 +198,7 @@ def test_status_shows_a_bootstrap_peer_alone_and_beside_its_node(
     with lock_directory(bootstrap_peer):
         token = note_page(bootstrap_peer, 1).token
         assert shown().startswith("Following.") and f"/?token={token}\n" in shown()
+        assert json.loads(shown("--json"))["first_peer"]["sentence"] == "Following."
         with lock_directory(node):
             own_token = note_page(node, 2).token
             assert token in shown() and own_token in shown()

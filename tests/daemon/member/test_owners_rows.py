@@ -2,12 +2,9 @@
 
 from pathlib import Path
 
-import pytest
-
 from p2pdiloco.spec import DataSpec, GenesisSpec, Manifest, RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, row_files
 from p2pdiloco_daemon.member.owners_rows import OwnersRows
-from p2pdiloco_daemon.storage.directories import OWNERS_MARKER
 
 ROWS = (
     "data/held-out.shard",
@@ -48,8 +45,5 @@ def test_the_shards_of_the_built_in_text_are_kept() -> None:
     assert not any(file.name.startswith("data/") for file in row_files(spec_with("kjv")))
 
 
-@pytest.mark.parametrize("why", ["own data", "the owner's node"])
-def test_own_data_and_the_owners_node_have_nothing_to_delete(why: str, tmp_path: Path) -> None:
-    if why == "the owner's node":
-        (tmp_path / OWNERS_MARKER).touch()
-    assert OwnersRows.held_in(tmp_path, spec_with("own" if why == "own data" else "files")) is None
+def test_own_data_has_nothing_to_delete(tmp_path: Path) -> None:
+    assert OwnersRows.held_in(tmp_path, spec_with("own")) is None

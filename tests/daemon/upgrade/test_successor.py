@@ -23,6 +23,7 @@ from p2pdiloco.protocol.signed.orders import Rollback
 from p2pdiloco.spec.files import listed
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.cli.runs.saved_status import show_saved
+from p2pdiloco_daemon.limits.files import load_kept, load_record, load_usage, save_record
 from p2pdiloco_daemon.member.next_run import enter_next_run, lead_to_report, take_spec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
@@ -34,8 +35,10 @@ from p2pdiloco_daemon.owner.run_file import read_owner
 from p2pdiloco_daemon.owner.tries import changes_to
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.genesis_states import base_anchors, genesis_anchors
+from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.local_runs import run_of
+from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.succession import earlier_folders
@@ -165,6 +168,50 @@ def test_the_orders_the_best_model_and_the_credits_go_on(run: Run) -> None:
     assert all(map(np.array_equal, weights, best_weights))
     credits = {peer: tokens // len(sizes) for peer, tokens in Tally(run.directory).tokens.items()}
     assert credits == {each.peer: each.tokens_merged for each in members if each.tokens_merged}
+
+
+@pytest.mark.parametrize("name", ["0.8.0/own-data", "0.8.0/train-unfinished"])
+def test_the_owners_node_takes_over_from_the_second_peer_of_train(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = restore(name, tmp_path / "sample", monkeypatch)
+    second = run.node("owner")
+    remember_options(second, [*remembered_options(second), "--precision=bf16"])
+    save_record(second, load_record(second).left())
+    before = contents(second)
+    counts = [load_usage(second / f"{peer}-traffic.json") for peer in ("node", "bootstrap")]
+    credits = {each.name: each.tokens_merged for each in read_members(run.directory).members}
+
+    signed = run.go_on()
+
+    kept = load_kept(run.directory)
+    assert (kept.record.limits.threads, kept.record.ended) == (1, None)
+    assert sum(kept.usage.values()) == sum(sum(each.values()) for each in counts) > 0
+    assert remembered_options(run.directory, LEARNER_OPTIONS_FILE) == ("--precision=bf16",)
+    members = read_members(run.directory)
+    assert {each.name: each.tokens_merged for each in members.members} == credits
+    assert [each.peer for each in members.members if each.name == "owner"] == [members.peer]
+    assert Tally(run.directory).tokens[members.peer] > 0
+    assert "owner" not in [each.name for each in OwnerFiles(run.directory, signed).read().invites]
+    assert contents(second) == before
+
+
+def test_the_owners_own_data_goes_on_and_counts_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = restore("0.8.0/own-data", tmp_path / "sample", monkeypatch)
+    old = OwnerFiles(run.directory, old_log(run.directory).signed).orders().roster
+
+    signed = run.go_on()
+
+    shards = contents(run.directory / "run-files/data")
+    assert shards and shards == contents(run.node("owner") / "run-files/data")
+    served = served_files(signed.spec, run.directory).values()
+    assert served and not any(path.suffix == ".shard" for path in served)
+    roster = OwnerFiles(run.directory, signed).orders().roster
+    assert [each.size for each in roster.entries] == [each.size for each in old.entries]
+    own = [each.peer for each in roster.entries if each.invite == signed.owner]
+    assert own == [read_members(run.directory).peer]
 
 
 def test_a_rollback_that_was_still_to_be_carried_out_decides_the_model(run: Run) -> None:

@@ -26,12 +26,7 @@ from p2pdiloco_daemon.network.ports import port_number
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause, request_headers
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.directories import keep_private
-from p2pdiloco_daemon.storage.local_runs import (
-    LocalRun,
-    Need,
-    Purpose,
-    choose_run,
-)
+from p2pdiloco_daemon.storage.local_runs import Need, Purpose, choose_run, local_peers
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import Page, running_page
@@ -61,6 +56,11 @@ class Target:
     def __str__(self) -> str:
         return f"the node in {self.directory}"
 
+    @property
+    def is_owners(self) -> bool:
+        """Whether the node is the run's bootstrap peer, which `join` has never started."""
+        return not (self.directory / JOIN_FILE).exists()
+
 
 def add_target_options(parser: argparse.ArgumentParser) -> None:
     """Adds `--port`, `--dir` and `--run`, of which one may choose the node."""
@@ -75,29 +75,18 @@ def add_target_options(parser: argparse.ArgumentParser) -> None:
 
 
 def find_target(port: int | None, directory: Path | None, wanted_run: str | None) -> Target:
-    """Returns the node that `--port` or `--dir` names, or else the one of `default_target`."""
+    """Returns the node that `--port` or `--dir` names, or else that of the chosen run."""
     if port is not None:
         return on_port(port, ANSWER_S)
     if directory is not None:
         refuse_relay(directory)
         return in_directory(directory)
-    target, _ = default_target(wanted_run, Need.NODE, Purpose.CHANGE)
-    assert target  # With `Need.NODE`, only a run that has a node here is chosen.
-    return target
-
-
-def default_target(
-    wanted: str | None, need: Need, purpose: Purpose
-) -> tuple[Target | None, LocalRun | None]:
-    """Returns the chosen run's node, or None if it has none on this machine, and the run itself.
-
-    `wanted` is the value of `--run`. The choice is printed on stderr.
-    """
-    run = choose_run(wanted, need, purpose)
-    node = run.peer(Need.NODE)
-    target = in_directory(node.directory) if node else None
-    run.announce(node)
-    return target, run
+    # A node that trains goes first, but a bootstrap peer without a learner has limits too.
+    prefers_learner = not wanted_run and any(each.meets(Need.LEARNER) for each in local_peers())
+    run = choose_run(wanted_run, Need.LEARNER if prefers_learner else Need.ANY, Purpose.CHANGE)
+    peer = run.peer(Need.LEARNER) or run.peers[0]
+    run.announce(peer)
+    return in_directory(peer.directory)
 
 
 def on_port(port: int, timeout_s: float = STATUS_S) -> Target:

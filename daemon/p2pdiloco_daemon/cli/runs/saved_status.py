@@ -1,13 +1,9 @@
 """Prints `p2pdiloco status` from a run's directories, for when no status page answers."""
 
 import json
-import time
-from contextlib import suppress
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.decision import Pause, Situation, traffic_pause
-from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
@@ -56,23 +52,12 @@ def _is_outdated(peer: LocalPeer) -> bool:
     return signed is not None and signed.is_outdated
 
 
-def _bootstrap_pause(run: LocalRun) -> Pause | None:
-    """Returns the pause that keeps the run's bootstrap peer offline, if there is one."""
-    peer = run.peer(Need.BOOTSTRAP_PEER)
-    assert peer
-    with suppress(UserError):  # The peer itself reports a damaged file.
-        kept = load_kept(peer.directory)
-        return traffic_pause(kept.record.limits, Situation(now=time.time(), usage=kept.usage))
-    return None
-
-
 def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     """Returns the saved state as JSON, with the field names of a live status where they apply.
 
     `serves` says whether the run's bootstrap peer is running on this machine.
     """
     directory = saved.peer.directory
-    pause = _bootstrap_pause(run) if serves else None
     if saved.is_final:
         state = "finished"
         sentence = "The run is finished."
@@ -80,9 +65,6 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         state = "finished"
         advice = how_to_confirm(directory, saved.peer.is_running)
         sentence = f"This node has finished, but no other machine has confirmed its model. {advice}"
-    elif pause:
-        state = "paused"
-        sentence = f"{pause.sentence} `p2pdiloco limit --traffic` allows more."
     elif serves and _is_outdated(saved.peer):
         state = "serving"
         sentence = (
@@ -90,7 +72,7 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         )
     elif serves:
         state = "serving"
-        sentence = "The bootstrap peer runs without a page: it is starting, or follows no merges."
+        sentence = "The bootstrap peer is starting, and has no page yet."
     else:
         state = "stopped"
         sentence = "Stopped on this machine before the end of the run."

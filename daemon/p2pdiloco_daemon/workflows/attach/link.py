@@ -25,7 +25,6 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.storage.directories import (
     STATUS_PORT,
-    is_owners,
     make_private,
     node_directories,
     remember_last_node,
@@ -226,8 +225,8 @@ def _is_free(port: int) -> bool:
 
 
 def _free_directory(membership_id: str) -> tuple[Path, BinaryIO]:
-    """Locks the run's first default directory that neither a script nor `train` has taken."""
-    candidates = (path for path in node_directories(membership_id) if not is_owners(path))
+    """Locks the run's first default directory that no other script has taken."""
+    candidates = node_directories(membership_id)
     return next((path, lock) for path in candidates if (lock := _locked(path)))
 
 

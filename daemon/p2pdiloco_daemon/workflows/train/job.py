@@ -32,7 +32,6 @@ from p2pdiloco_daemon.member.option_checks import (
     require_suitable,
 )
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     OWNER_NAME,
     PLACEHOLDER_PREFIX,
@@ -53,6 +52,7 @@ from p2pdiloco_daemon.owner.start import (
 from p2pdiloco_daemon.owner.tries import directory_for, owner_of
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import run_of
+from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.system.processes.forkserver import (
     COMMANDS,
     Forkserver,

@@ -26,7 +26,6 @@ from p2pdiloco.errors import P2PDilocoError
 FOLDER = "first-peer"
 SCORES_FILE = f"{FOLDER}/scores.json"
 EXPORTED_FILE = f"{FOLDER}/exported.json"
-LEARNER_OPTIONS_FILE = f"{FOLDER}/learner-options.json"
 SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"
 DEADLINE_FILE = f"{FOLDER}/deadline.json"
