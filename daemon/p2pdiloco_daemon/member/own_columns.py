@@ -41,14 +41,14 @@ def own_data_spec(
     data = _validated(dict(of_run) | others)
     if task.traits.classifies_images:
         return with_keys(data, named), []
-    if not named and _applies(data, task):
+    cache = SampleCache()
+    if not named and _applies(data, task, cache):
         return data, []
     shared = of_run.model_dump(exclude=_TABLE_KEYS)
     data = _validated(shared | {"class_names": True} | others)
     if task.traits.takes_pictures:
         return _with_picture_columns(data, named), []
     wants_pairs = task.rows == "pairs"
-    cache = SampleCache()
     table_notes: list[str] = []
     if task.traits.imitates_answers:
         data, table_notes = with_other_tables(data, _HERE, named, cache)
@@ -77,7 +77,7 @@ def _validated(values: Mapping[str, object]) -> DataSpec:
         raise UserError(f"{key}: {first['msg'].removeprefix('Value error, ')}") from error
 
 
-def _applies(data: DataSpec, task: TaskDefinition) -> bool:
+def _applies(data: DataSpec, task: TaskDefinition, cache: SampleCache) -> bool:
     """Returns whether the files have the columns that the run names, or its task needs none."""
     traits = task.traits
     if traits.reader != TaskTraits().reader and not traits.takes_pictures:
@@ -87,8 +87,8 @@ def _applies(data: DataSpec, task: TaskDefinition) -> bool:
         answer = (data.completion_column,) if data.completion_column else ()
         tables = [(data.image_column, *names) for names in tables or [answer]]
     if not tables:
-        return not traits.marks_answers and read_error(data, _HERE) is None
-    survey = DataSurvey(data, _HERE)
+        return not traits.marks_answers and read_error(data, _HERE, cache) is None
+    survey = DataSurvey(data, _HERE, cache)
     return any(survey.with_columns(list(map(column_name, names))).rows for names in tables)
 
 

@@ -119,6 +119,18 @@ def described_run(
     return draft
 
 
+def refuse_contradictions(options: DraftOptions) -> None:
+    """Raises UserError for options that exclude each other, whatever the model and the data."""
+    if not options.is_rl:
+        return
+    if options.task and not task_traits(options.task).rolls_out:
+        raise UserError(f"--code and --prompts are for --task rl, not for {options.task}")
+    if options.data or options.own_data:
+        raise UserError("an RL run learns from its own rollouts; name its tasks with --prompts")
+    if options.epochs:
+        raise UserError("--epochs cannot be counted in an RL run; use --end-tokens")
+
+
 def with_implied(options: DraftOptions) -> DraftOptions:
     """Treats `--set task=...` like `--task`, and any key of the adapter like `--adapter lora`.
 
@@ -198,17 +210,11 @@ def _rl_draft(
     options: DraftOptions, name: str, model: ModelFacts | None, data: DataFacts
 ) -> RunSpec:
     """Returns the first draft of an RL run."""
-    if options.task and not task_traits(options.task).rolls_out:
-        raise UserError(f"--code and --prompts are for --task rl, not for {options.task}")
     if not (model and options.code):
         raise UserError(
             "--task rl needs --model, a pretrained model, and --code, a Python file with the "
             "rewards; for a built-in environment, leave out --task and add [rl] to the spec"
         )
-    if options.data or options.own_data:
-        raise UserError("an RL run learns from its own rollouts; name its tasks with --prompts")
-    if options.epochs:
-        raise UserError("--epochs cannot be counted in an RL run; use --end-tokens")
     adapter = AdapterSpec() if options.adapter == "lora" else None
     pretrained = _pretrained_draft(name, model, DataSpec(), adapter)
     return with_rl_rate(for_rl(pretrained, **data.rl_files), model.width)

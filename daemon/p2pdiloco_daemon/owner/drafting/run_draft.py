@@ -14,6 +14,7 @@ from p2pdiloco_daemon.owner.drafting.choices import (
     choose_draft,
     described_run,
     fixed_keys,
+    refuse_contradictions,
     with_implied,
 )
 from p2pdiloco_daemon.owner.drafting.data_facts import inspect_data, survey_tokens
@@ -43,6 +44,7 @@ def draft_run(
     this may write a merged model beside `file`. Raises UserError.
     """
     options = with_implied(options)
+    refuse_contradictions(options)
     name = name_from(file)
     model = inspect_model(options, file.parent, must_settle=must_settle)
     data = inspect_data(options, model, file, must_settle=must_settle)
