@@ -116,10 +116,10 @@ def _continues(last: Turn, call: Turn) -> bool:
 def _read_message(item: Message) -> list[Turn]:
     """Returns the message's turn, preceded by a turn for each tool result that it holds."""
     match item:
-        case {"role": "system" | "user" | "assistant" as role, "content": str(text)} if (
+        case {"role": "system" | "user" | "assistant" as usual, "content": str(text)} if (
             len(item) == 2
         ):
-            return [turn(role, text)]  # Most messages are in the templates' form already.
+            return [turn(usual, text)]  # Most messages are in the templates' form already.
     fields: Message = {column_name(key): value for key, value in item.items() if value is not None}
     written_role = take(fields, "role", "from", "speaker")
     name = column_name(as_text(written_role, "a role"))

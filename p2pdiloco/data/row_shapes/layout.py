@@ -23,6 +23,8 @@ class Kind(IntFlag):
     MESSAGES = auto()
     NESTED = auto()
     """Any other list or object."""
+    BRACKETED = auto()
+    """A text that begins with a bracket, and so may be a list or an object written as JSON."""
     RENDERED = auto()
     """Its text, or its first message, is already in the chat template."""
     YES_OR_NO = auto()
@@ -41,7 +43,9 @@ def kind_of(name: str, value: JsonValue, template: TemplateMarks) -> Kind:
         return Kind.NESTED
     if name == "rejected" and truth(value) is not None:
         return Kind.YES_OR_NO
-    return Kind.RENDERED if template.is_rendered(value) else Kind.TEXT
+    if template.is_rendered(value):
+        return Kind.RENDERED
+    return Kind.BRACKETED if str(value).lstrip().startswith(("[", "{")) else Kind.TEXT
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -65,7 +69,7 @@ class Layout:
     used: tuple[str, ...]
     """The columns of the shape, the optional ones, and that of the rejected side."""
     nested: tuple[str, ...]
-    """The used columns that have fields of their own."""
+    """The used columns that may have fields of their own."""
     choices: tuple[str, ...]
     """The columns that may hold the choices of a multiple choice."""
     marks: tuple[str, ...]

@@ -200,7 +200,7 @@ class Shapes:
         rejected = None if self._are_tasks else self._rejected_column(shape, kinds)
         optional = () if is_text else self._optional_columns(inputs, answer, kinds, is_chat=is_chat)
         used = (*shape, *optional, *([rejected] if rejected and rejected in kinds else []))
-        has_fields = Kind.MESSAGES | Kind.NESTED
+        has_fields = Kind.MESSAGES | Kind.NESTED | Kind.BRACKETED
         # A task's answer may be missing, and its prompt may be a chat.
         takes_no_choices = Kind.RENDERED | Kind.MESSAGES if self._are_tasks else Kind.RENDERED
         has_choices = answer and not (rejected or kinds[inputs[0]] & takes_no_choices)
@@ -215,7 +215,7 @@ class Shapes:
             optional=optional,
             rejected=rejected,
             used=used,
-            nested=tuple(n for n in used if kinds[n] & has_fields or n in (*TOOLS, "history")),
+            nested=tuple(name for name in used if kinds[name] & has_fields),
             choices=tuple(n for n in names if has_choices and n != answer and may_hold_choices(n)),
             marks=self._marks(unused, shape, is_text=is_text),
             media=() if self.takes_pictures else tuple(filter(is_media, unused)),
