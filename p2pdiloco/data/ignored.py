@@ -1,34 +1,36 @@
 """Keeps private files out of the data: those that git ignores, and those named like secrets.
 
-The rule holds within a folder, a pattern or an archive. What the user names is taken, and so is a
-folder whose data is all ignored, since people also ignore data for its size. The ignore rules are
-then waived for that data, but secrets are still left out.
+This holds within a folder, a pattern or an archive, and what the user names is taken. People also
+ignore data for its size. So where the rules leave a folder no data, the broadest of the rules that
+hide its data do not count.
 """
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import cache
 from pathlib import Path, PurePath
 
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import Change, DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.files.by_products import WORKBOOK, by_products
 from p2pdiloco.files.exclusions import IMAGE_ENDINGS, TABLE_ENDINGS
-from p2pdiloco.files.gitignore import IgnoreRules, Rule, Waiver, excluded_among, no_waiver
+from p2pdiloco.files.gitignore import IGNORE_FILE, Rule, RulesOnDisk, excluding, parse_rules
 from p2pdiloco.files.secret_names import is_named_like_secret
 from p2pdiloco.files.splits import without_evaluation_files
 
 PRIVATE = "ignored by git or named like a secret, so it is read only if --data or a row names it"
 
-_NAMED = "this is ignored by git or named like a secret, but is trained on because it is named"
+_NAMED = Change("this is ignored by git or named like a secret, but is read because it is named")
 
-_TEXT_ENDINGS = TABLE_ENDINGS | {".xlsx", ".txt", ".md", ".tar", ".tgz"}
+_TEXT_ENDINGS = TABLE_ENDINGS | {".xlsx", ".txt", ".md", ".rst", ".tex", ".tar", ".tgz"}
 _DATA_ENDINGS = _TEXT_ENDINGS | IMAGE_ENDINGS
 _PROJECT_ENDINGS = {".toml", ".dvc"}
 """The endings of a run's spec and of DVC's pointers, which lie beside ignored data."""
 _PACKAGES = ("venv", "node_modules")
-"""The folders of installed packages, for which no rule is waived."""
 _MARKS_AN_ENVIRONMENT = ("pyvenv.cfg", "conda-meta")
+
+_Waives = Callable[[PurePath, set[Rule]], bool]
+"""Says whether an entry is taken although these rules exclude it."""
 
 
 class PrivateFiles:
@@ -36,25 +38,26 @@ class PrivateFiles:
 
     def __init__(self, named: Collection[Path] = ()) -> None:
         self._named = named
-        self._rules = IgnoreRules()
-        self._waivers: dict[Path, Waiver] = {}
+        self._rules = RulesOnDisk()
+        self._waives: dict[Path, _Waives] = {}
 
     def add_root(self, root: Path, walk: Callable[[], Iterable[Path]]) -> None:
         """Notes where a walk begins. `walk` lists the data there with this filter.
 
-        Trial walks settle which rules are waived, but only once a rule matches something.
+        It is called only once a rule matches something, to settle which rules count.
         """
         self._rules.add_root(root)
 
-        def walk_with(waiver: Waiver) -> Sequence[PurePath]:
-            self._waivers[root] = waiver
+        def walk_with(waives: _Waives) -> list[PurePath]:
+            self._waives[root] = waives
             return list(walk())
 
-        def settle(rule: Rule, path: PurePath, is_folder: bool) -> bool:
-            self._waivers[root] = _waiver_for(root, Path(os.path.realpath(root)), walk_with)
-            return self._waivers[root](rule, path, is_folder)
+        def settle(path: PurePath, rules: set[Rule]) -> bool:
+            waived = _waived_rules(root, walk_with)
+            self._waives[root] = lambda _, rules: rules <= waived
+            return rules <= waived
 
-        self._waivers[root] = settle
+        self._waives[root] = settle
 
     def leaves_out(self, path: Path) -> bool:
         """Returns whether a walk must pass over this file or folder. A link is as its target."""
@@ -65,93 +68,103 @@ class PrivateFiles:
         names = {path.name, os.path.basename(os.path.realpath(path)) if is_alias else path.name}
         if any(is_named_like_secret(name, is_folder=is_folder) for name in names):
             return True
-        if is_folder and any(os.path.exists(path / name) for name in _MARKS_AN_ENVIRONMENT):
-            return self._rules.excludes(path, no_waiver)
-        return self._rules.excludes(path, partial(self._is_waived, path))
-
-    def _is_waived(self, walked: Path, rule: Rule, path: PurePath, is_folder: bool) -> bool:
-        """Asks the waiver of the nearest root above `walked`, which may be a link to `path`."""
-        waivers = (self._waivers[each] for each in walked.parents if each in self._waivers)
-        return next(waivers, no_waiver)(rule, path, is_folder)
+        rules = self._rules.excluding(path)
+        if not rules:
+            return False
+        root = next((folder for folder in path.parents if folder in self._waives), None)
+        return root is None or _holds_packages(path) or not self._waives[root](path, rules)
 
     def covers(self, path: Path, root: Path) -> bool:
         """Returns whether a walk from `root` would pass over the path, or a folder on the way."""
-        on_the_way = (each for each in (path, *path.parents) if root in each.parents)
-        return any(map(self.leaves_out, on_the_way))
+        return any(self.leaves_out(Path(each)) for each in _way_to(path, root))
 
 
 def private_in_archive(
-    files: Collection[PurePath], ignore_files: Mapping[PurePath, str]
+    files: Collection[PurePath], read: Callable[[PurePath], bytes]
 ) -> set[PurePath]:
-    """Returns the private ones of an archive's files, given the text of each `.gitignore` in it.
+    """Returns the private ones of an archive's files. A folder that holds all counts as named.
 
-    All paths begin with a slash. A folder that holds all the files counts as named.
+    `read` returns the content of a file, or nothing if the archive has no such file.
     """
-    root = PurePath(os.path.commonpath([file.parent for file in files] or [PurePath("/")]))
+    root = PurePath(os.path.commonpath([file.parent for file in files] or ["."]))
 
-    def is_secret(file: PurePath) -> bool:
-        *folders, name = file.relative_to(root).parts
-        in_secret_folder = any(is_named_like_secret(each, is_folder=True) for each in folders)
-        return in_secret_folder or is_named_like_secret(name)
+    @cache
+    def rules_of(folder: PurePath) -> list[Rule]:
+        return list(parse_rules(read(folder / IGNORE_FILE), "/" / folder))
 
-    others = {file for file in files if not is_secret(file)}
+    def walk_with(waives: _Waives) -> list[PurePath]:
+        @cache
+        def is_taken(path: PurePath, is_folder: bool) -> bool:
+            if is_named_like_secret(path.name, is_folder=is_folder):
+                return False
+            above = [rule for folder in reversed(path.parents) for rule in rules_of(folder)]
+            rules = excluding("/" / path, is_folder, above)
+            return not rules or (path.name not in _PACKAGES and waives(path, rules))
 
-    def walk_with(waiver: Waiver) -> Sequence[PurePath]:
-        return sorted(others - excluded_among(others, ignore_files, waiver))
+        return [f for f in files if all(is_taken(each, each != f) for each in _way_to(f, root))]
 
-    return set(files).difference(walk_with(_waiver_for(root, root, walk_with)))
+    waived = _waived_rules(root, walk_with)
+    return set(files).difference(walk_with(lambda _, rules: rules <= waived))
 
 
-def warn_of_named(paths: Collection[Path], report: DataReport) -> None:
-    """Warns of private paths among others, since a shell's `*` may have named them."""
+def note_named(paths: Collection[Path], report: DataReport) -> None:
+    """Reports private paths among others, since a shell's `*` may have named them."""
     private = sorted(filter(PrivateFiles().leaves_out, paths))
     if len(private) < len(paths):
         for path in private:
-            report.warn(_NAMED, escaped(str(path)))
+            report.note([_NAMED], escaped(str(path)))
 
 
-def _waiver_for(
-    root: PurePath, real_root: PurePath, walk_with: Callable[[Waiver], Sequence[PurePath]]
-) -> Waiver:
-    """Returns the narrowest waiver that leaves some data in a folder.
+def _waived_rules(root: PurePath, walk_with: Callable[[_Waives], list[PurePath]]) -> set[Rule]:
+    """Returns the broadest of the rules that hide a folder's data, or none if some data is left.
 
-    Logs, test splits and the scripts beside an ignored table do not take the data's place.
+    `*.jsonl` is broader than `customers.csv`, so that file stays at home beside such data.
     """
+    hidden: dict[PurePath, set[Rule]] = {}
 
-    def left_by(waiver: Waiver) -> list[PurePath]:
-        files = [file for file in walk_with(waiver) if file.suffix not in _PROJECT_ENDINGS]
-        *files, table = without_evaluation_files([*files, root / "data.jsonl"])
-        beside_data = by_products([*files, table], lambda _: ())
-        return [f for f in files if f not in beside_data or beside_data[f][0] == WORKBOOK]
+    def data(takes_hidden: bool) -> list[PurePath]:
+        def waives(path: PurePath, rules: set[Rule]) -> bool:
+            hidden[path] = rules
+            return takes_hidden
 
-    left = left_by(no_waiver)
-    if any(_has_ending(file, _TEXT_ENDINGS) for file in left):
-        return no_waiver
-    blanket = partial(_is_blanket, real_root)
-    uncovered = left_by(blanket)
-    if left:
-        with_tables = {file.parent for file in uncovered if _has_ending(file, TABLE_ENDINGS)}
-        return blanket if all(file.parent in with_tables for file in left) else no_waiver
-    if uncovered:
-        return blanket
-    is_empty = all(file.suffix in _PROJECT_ENDINGS for file in walk_with(_hides_data))
-    return _hides_anything if is_empty else _hides_data
+        return _without_by_products(walk_with(waives), root)
 
-
-def _is_blanket(root: PurePath, rule: Rule, path: PurePath, is_folder: bool) -> bool:
-    """Waives a rule that hides data whatever its name is, as `data/*` and `*.jsonl` do."""
-    ending = "".join(path.suffixes) if _has_ending(path, _DATA_ENDINGS) else ""
-    return path.name not in _PACKAGES and rule.matches(root / f"any name{ending}", is_folder)
+    left = data(takes_hidden=False)
+    # The scripts and pictures beside a table that is hidden like all tables do not take its place.
+    tables = (path for path in hidden if _has_ending(path, TABLE_ENDINGS))
+    with_tables = {table.parent for table in tables if _are_broad(hidden[table])}
+    if any(_has_ending(file, _TEXT_ENDINGS) or file.parent not in with_tables for file in left):
+        return set()
+    files = [file for file in data(takes_hidden=True) if _has_ending(file, _DATA_ENDINGS)]
+    hiding = list(filter(None, (_rules_above(file, root, hidden) for file in files)))
+    return set().union(*(list(filter(_are_broad, hiding)) or hiding))
 
 
-def _hides_data(_rule: Rule, path: PurePath, is_folder: bool) -> bool:
-    """Waives every rule for data files, and for the folders that may hold them."""
-    return path.name not in _PACKAGES if is_folder else _has_ending(path, _DATA_ENDINGS)
+def _rules_above(file: PurePath, root: PurePath, hidden: Mapping[PurePath, set[Rule]]) -> set[Rule]:
+    return set().union(*(hidden.get(each, ()) for each in _way_to(file, root)))
 
 
-def _hides_anything(_rule: Rule, path: PurePath, _is_folder: bool) -> bool:
-    """Waives every rule, in a folder whose data has none of the usual endings."""
-    return path.name not in _PACKAGES
+def _are_broad(rules: set[Rule]) -> bool:
+    """Returns whether the rules hide files whatever their names are, as `data/*` and `*.csv` do."""
+    return all(rule.text.rstrip("/").rpartition("/")[2].startswith("*") for rule in rules)
+
+
+def _without_by_products(files: list[PurePath], root: PurePath) -> list[PurePath]:
+    """Returns the files that are no logs, test splits or the like if a table lies beside them."""
+    files = [file for file in files if file.suffix not in _PROJECT_ENDINGS]
+    *files, table = without_evaluation_files([*files, root / "data.jsonl"])
+    found = by_products([*files, table], lambda _: ())
+    return [file for file in files if file not in found or found[file][0] == WORKBOOK]
+
+
+def _way_to(path: PurePath, root: PurePath) -> list[PurePath]:
+    """Returns the entries that a walk from `root` passes up to a path, the outermost first."""
+    depth = len(path.parts) - len(root.parts) if path.is_relative_to(root) else 0
+    return [path, *path.parents][:depth][::-1]
+
+
+def _holds_packages(path: Path) -> bool:
+    return path.name in _PACKAGES or any(os.path.exists(path / n) for n in _MARKS_AN_ENVIRONMENT)
 
 
 def _has_ending(file: PurePath, endings: Collection[str]) -> bool:

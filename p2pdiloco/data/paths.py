@@ -8,9 +8,9 @@ from operator import attrgetter
 from pathlib import Path, PurePath
 
 from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
-from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
+from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, note_named
 from p2pdiloco.data.limits import FILES_MAX, TooManyError
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import DataReport, Omission
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
@@ -23,9 +23,8 @@ FOLDER_DEPTH_MAX = 100
 _ANY_FILE = ((), ("**",))
 """The remaining parts of a glob that every file matches."""
 
-_MOSTLY_LEFT_OUT = (
-    "the files that are left out as logs or workbooks are larger than all that is read; "
-    "to train on them, name them in --data (data.paths)"
+_MOSTLY_LEFT_OUT = Omission(
+    "logs or workbooks that are larger than all that is read (name them to train on them)"
 )
 
 
@@ -53,7 +52,7 @@ def find_files(
     located = (locate(pattern, base) for pattern in patterns)
     named = {path for path in located if path}
     if sifts:
-        warn_of_named(named, report)
+        note_named(named, report)
     found = (
         path
         for pattern in patterns
@@ -174,7 +173,7 @@ def _data_files_among(
     doubtful = [file for file, (cause, _) in left_out.items() if cause in MAY_BE_DATA]
     if files and doubtful and _total_bytes(doubtful) > _total_bytes(files):
         _, place_of_largest = left_out[max(doubtful, key=os.path.getsize)]
-        report.warn(_MOSTLY_LEFT_OUT, shown(place_of_largest))
+        report.note([_MOSTLY_LEFT_OUT], shown(place_of_largest))
     return files
 
 

@@ -30,17 +30,18 @@ from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.checks.split_doubts import FILE
 from p2pdiloco.data.export_files import RATINGS_FILE, conversion_advice, rejected_ids
 from p2pdiloco.data.formats import unpacking
+from p2pdiloco.data.formats.archives import Archive
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
-from p2pdiloco.data.formats.csv_layout import (
+from p2pdiloco.data.formats.csv_rows import (
     CsvLayout,
     csv_layout,
+    csv_rows,
     declares_table,
-    positions,
-    table_delimiter,
+    unknown_columns,
 )
-from p2pdiloco.data.formats.csv_rows import csv_rows
 from p2pdiloco.data.formats.decoding import TextDecoder, check_encoding
 from p2pdiloco.data.formats.excerpts import Quota, excerpt, sampled_rows
+from p2pdiloco.data.formats.header import positions
 from p2pdiloco.data.formats.json_rows import JsonRows, json_format
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.formats.sheets import sheets
@@ -55,7 +56,7 @@ from p2pdiloco.data.row_shapes.nested_rows import flat_rows
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.row_splits import split_of_row, within
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, list_sources, unreadable
-from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import MAY_BE_DATA
 from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, selected_splits
@@ -64,9 +65,6 @@ from p2pdiloco.spec import DataSpec
 PIECE_CHARACTERS_MAX = 1 << 16
 """The longest piece of a document. A tokenizer needs over a hundred bytes of memory for each
 character of the piece that it works on."""
-
-TRIAL_ROWS = 100
-"""A text file is taken for a table once this many rows can be read, which prose does not allow."""
 
 _BINARY_ENDINGS = (".parquet", ".arrow")
 _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S(?= )")]
@@ -300,26 +298,27 @@ class FileReader(ABC, Generic[R]):
                 yield from self._content(unpacked, place, size, (*layers, kind))
         elif kind in ("zip", "tar"):
             with unpacking.seekable(stream) as file:
-                if kind == "zip" and unpacking.is_workbook(file, size):
+                archive = Archive(file, kind, place, size)
+                if archive.is_workbook:
                     for sheet, split, rows in sheets(file, self._shapes, self._report, place, size):
                         results = self._from_rows(rows, sheet, f"Excel{packing}")
                         yield from self._part(split, sheet, results)
                 else:
-                    yield from self._archive(file, place, size, (*layers, kind))
+                    yield from self._archive(archive, place, size, (*layers, kind))
         else:
             # The remaining formats are those of Parquet and Arrow.
             rows = arrow_rows(stream, self._shapes, place, size, self._quota)
             yield from self._from_rows(rows, place, kind + packing)
 
     def _archive(
-        self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
+        self, archive: Archive, place: str, size: UnpackedSize, layers: tuple[str, ...]
     ) -> Iterator[R]:
         """Reads each file of a zip or tar archive, and skips those that hold no data."""
         packed_bytes = self._file_bytes
-        for name, num_bytes, split, content in unpacking.members(file, layers[-1], place, size):
+        for (path, num_bytes, *_), split, content in archive.members():
             self._report.files.total -= packed_bytes  # The archive's files are counted instead.
             packed_bytes = 0
-            member = f"{place}/{shown(name)}"
+            member = f"{place}/{shown(path)}"
             if isinstance(content, str):  # The string is the cause for skipping this file.
                 self._report.skip_file(content, member)
                 if content in MAY_BE_DATA:
@@ -328,10 +327,8 @@ class FileReader(ABC, Generic[R]):
                 continue
             self._count_file(num_bytes)
             self._report.note_part(FILE, member, split)
-            own_name = PurePath(name).name
-            beside = name.removesuffix(own_name) + RATINGS_FILE
-            ratings = partial(unpacking.member_start, file, layers[-1], beside, place)
-            self._rejected_ids = rejected_ids(own_name, ratings, member)
+            ratings = partial(archive.start, path.parent / RATINGS_FILE)
+            self._rejected_ids = rejected_ids(path.name, ratings, member)
             with content:
                 unpacked = metered(content, member, size.add_content)
                 records = self._content(unpacked, member, size, layers)
@@ -367,11 +364,13 @@ class FileReader(ABC, Generic[R]):
         ending = _ending(place)
         # JSON is ruled out first, because its commas could pass for those of a table.
         is_json_by_content = json_format(head, "")
-        layout = None if is_json_by_content else csv_layout(head, ending, self._shapes, place)
+        layout = None if is_json_by_content else csv_layout(head, ending, self._shapes)
         if layout:
-            if declares_table(head, ending):
+            shapes = self._shapes
+            if layout.header.fit.is_known or shapes.takes_any or not shapes.has_header:
                 return self._from_table(chunks, layout, place, how)
-            return self._from_likely_table(chunks, layout, place, how)
+            if declares_table(head, ending):
+                raise unknown_columns(head, layout, shapes, place)
         json_kind = json_format(head, ending)
         if json_kind:
             parser = JsonRows(self._shapes, self._report, place)
@@ -398,12 +397,6 @@ class FileReader(ABC, Generic[R]):
         """Returns all rows that `parse` finds, or a sample of them if the file has a quota."""
         return sampled_rows(parse, chunks, self._quota) if self._quota else parse(chunks)
 
-    def _from_likely_table(
-        self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
-    ) -> Iterator[R]:
-        """Reads a text file that only its content shows to be a table."""
-        return self._from_table(chunks, layout, place, how)
-
     def _check_plain_text(self, head: str, place: str) -> None:
         """Refuses a text that is private or misnamed, and warns if it seems to have a structure."""
         cause = exclusions.private_text(head)
@@ -418,7 +411,7 @@ class FileReader(ABC, Generic[R]):
             self._report.warn("HTML or XML is trained on with its tags", place)
         elif self._data.prompt_column:
             self._report.warn("a file without the named columns is read as plain text", place)
-        elif table_delimiter(head):
+        elif csv_layout(head, _ending(place), self._shapes):
             self._report.warn("a table without known columns is trained on as plain text", place)
 
 
@@ -504,27 +497,6 @@ class RecordReader(FileReader[Record]):
             room = 2 * source.quota.num_bytes
             return until_full(records, lambda each: Quota.cost(json_size(content_of(each))), room)
         return records
-
-    def _from_likely_table(
-        self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
-    ) -> Iterator[Record]:
-        """Reads the file as plain text if its first rows are refused, unless columns are named."""
-        if self._shapes.named or self._shapes.takes_pictures:
-            return self._from_table(chunks, layout, place, how)
-        rest = iter(chunks)
-        start = list(islice(rest, 2))
-        chunks = chain(start, rest)
-        unread = iter(start)
-        trial = RecordReader(self._data, self._shapes, DataReport(), None)
-        try:
-            list(islice(trial._from_table(unread, layout, place, how), TRIAL_ROWS))
-        except UserError as error:
-            may_be_cut_off = start[-1] and next(unread, None) is None
-            if not may_be_cut_off:
-                self._check_plain_text(start[0], place)
-                self._report.warn("a text file cannot be read as a table", one_line(error))
-                return self._from_text(chunks, place, how)
-        return self._from_table(chunks, layout, place, how)
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
         converter = RowConverter(self._shapes, self._report, place, how)

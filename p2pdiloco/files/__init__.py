@@ -3,5 +3,5 @@
 `exclusions.py` and `secret_names.py` keep secrets out of the data, because the data is sent to
 members, and `model_files.py` lists the files of a model that are sent. `by_products.py` finds other
 files that lie among the data but are not training data, and `splits.py` has the names of splits.
-`gitignore.py` reads the ignore rules of git, and `encoding.py` recognizes Unicode encodings.
+`gitignore.py` reads the ignore rules of git.
 """

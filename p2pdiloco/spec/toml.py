@@ -19,7 +19,6 @@ from typing import Any, TypeAlias, get_args
 from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.files.encoding import unicode_encoding
 from p2pdiloco.files.exclusions import private_name
 from p2pdiloco.spec.model import VISION_PRESETS
 from p2pdiloco.spec.run import RunSpec
@@ -102,7 +101,7 @@ def _text_of(path: Path) -> str:
             "`p2pdiloco new` wrote"
         )
     try:
-        text = content.decode(unicode_encoding(content) or "utf-8")
+        text = content.decode(json.detect_encoding(content))
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise UserError(

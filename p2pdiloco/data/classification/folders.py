@@ -20,7 +20,7 @@ from functools import partial
 from itertools import islice
 from pathlib import Path
 
-from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, warn_of_named
+from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, note_named
 from p2pdiloco.data.paths import Search, glob_root, locate, shown, skipped_lines
 from p2pdiloco.data.records import Change, DataReport, ImageRecord, ImageSource
 from p2pdiloco.errors import UserError
@@ -108,7 +108,7 @@ def sifted(
     """Returns the patterns' paths that are not private, and the filter for what is in them."""
     located = (locate(pattern, base) for pattern in patterns)
     named = {path for path in located if path}
-    warn_of_named(named, report)
+    note_named(named, report)
     private = PrivateFiles(named)
     kept = []
     for pattern in patterns:

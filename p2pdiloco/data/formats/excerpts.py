@@ -4,13 +4,13 @@ Only the reader's parsers tell where a row begins. A file with one row in each l
 down to lines from all over it. Any other file is parsed from its start, as far as its quota allows.
 """
 
-import csv
 import io
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 from p2pdiloco.data.cells import Row, json_size
-from p2pdiloco.data.formats.csv_layout import table_delimiter
+from p2pdiloco.data.formats.header import TITLE_ROWS_MAX
 from p2pdiloco.data.formats.json_rows import json_format
 from p2pdiloco.data.formats.reservoir import evenly_spaced, reservoir
 from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX
@@ -93,49 +93,38 @@ def _with_cost(row: Row) -> tuple[Row, float]:
 
 
 def excerpt(stream: io.BufferedReader, ending: str, quota: Quota) -> bytes | None:
-    """Returns the first line and a sample of the others, if each line is a row.
+    """Returns the first lines of a large file and a sample of the others, if each line is a row.
 
-    Otherwise, or if the file is small or packed, it returns None and consumes nothing.
+    Otherwise, or if the file is packed, it returns None and leaves the stream at its start.
     """
     head = stream.peek()
-    is_row = _test_of_lines(head, ending) if stream.seekable() else None
-    if is_row is None:
-        return None
-    lines = _lines_in_windows(stream, quota)
-    kept = reservoir(lines, lambda line: (line, quota.cost(len(line))), quota.num_bytes)
-    return b"".join(line + b"\n" for line in filter(is_row, kept))
-
-
-def _test_of_lines(head: bytes, ending: str) -> Callable[[bytes], bool] | None:
-    """Returns a test of whether a line is a row, if the file is large and begins with such."""
-    lines = [line for line in head.split(b"\n")[:-1] if line.strip()]
     # UTF-16 has NUL bytes, and cannot be cut at the byte of a line end.
-    if len(head) < WINDOW_BYTES or len(lines) < 2 or b"\0" in head:
+    if not stream.seekable() or len(head) < WINDOW_BYTES or b"\0" in head or b"\n" not in head:
         return None
+    is_table = ending in (".csv", ".tsv")
+    is_json = ending in (".json", ".jsonl", ".ndjson")
     text = head.decode("utf-8-sig", "replace")
-    if ending in (".json", ".jsonl", ".ndjson"):
-        return bool if json_format(text, ending) == "JSON Lines" else None
-    delimiter = table_delimiter(text) if ending in (".csv", ".tsv") else None
-    if delimiter is None:
+    if not (is_table or (is_json and json_format(text, ending) == "JSON Lines")):
         return None
-    width = _num_cells(lines[0], delimiter)
+    has_line_breaks = False
 
-    def is_row(line: bytes) -> bool:
-        return _num_cells(line, delimiter) == width
+    def whole_rows() -> Iterator[bytes]:
+        nonlocal has_line_breaks
+        for line in _lines_in_windows(stream, quota):
+            if is_table and line.count(b'"') % 2:  # A quoted cell goes on in the next line.
+                has_line_breaks = True
+                return
+            yield line
 
-    return is_row if width and all(map(is_row, lines)) else None
-
-
-def _num_cells(line: bytes, delimiter: str) -> int:
-    """Returns the number of cells in a line of a table, or 0 if it leaves a quote open."""
-    text = line.decode("utf-8-sig", "replace")
-    try:
-        return len(next(csv.reader([text], delimiter=delimiter, strict=True)))
-    except csv.Error:
-        return 0
+    lines = whole_rows()
+    titles = list(islice(lines, TITLE_ROWS_MAX))
+    kept = reservoir(lines, lambda line: (line, quota.cost(len(line))), quota.num_bytes)
+    stream.seek(0)
+    return None if has_line_breaks else b"".join(titles + kept)
 
 
 def _lines_in_windows(stream: io.BufferedReader, quota: Quota) -> Iterator[bytes]:
+    """Yields lines from all over a file, up to one that is longer than a row."""
     last_start = max(0, stream.seek(0, io.SEEK_END) - WINDOW_BYTES)
     stream.seek(0)
     for start in evenly_spaced(last_start + 1, quota.num_windows):
@@ -143,4 +132,6 @@ def _lines_in_windows(stream: io.BufferedReader, quota: Quota) -> Iterator[bytes
             stream.seek(start)
             stream.readline(ROW_CHARACTERS_MAX)
         window = stream.read(WINDOW_BYTES) + stream.readline(ROW_CHARACTERS_MAX)
-        yield from filter(bytes.strip, window.split(b"\n"))
+        yield from io.BytesIO(window)
+        if not window.endswith(b"\n"):
+            return

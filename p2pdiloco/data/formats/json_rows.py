@@ -5,14 +5,16 @@ A top-level value is a row, an array of rows, or a wrapper such as {"train": [ro
 The rows of a wrapper are the lists under its keys. A key may name the split of its rows. An
 object counts as a row if its keys are columns that `Shapes` recognizes.
 
-JSON Lines are parsed line by line. Other JSON goes through a `_Cursor`, which parses one item of an
-array at a time, so that the file is never in memory whole.
+All is parsed by the standard `json`: a line at a time, or else an item of an array at a time, so
+that the file is never in memory whole. A streaming parser such as ijson would refuse the NaN that
+Python writes, replace broken characters in silence, and name no line.
 """
 
 import json
 import re
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice, pairwise, repeat
+from typing import cast
 
 from pydantic import JsonValue
 
@@ -36,6 +38,9 @@ it may be a wrapper."""
 
 KEYS_MAX = 1000
 """The most keys of an object that is read key by key, which is slow. No row has as many."""
+
+TABLE_ROWS_MIN = 10
+"""Where the columns need not be known, a list of this many objects is taken for a table."""
 
 _JSON_START = re.compile(
     r"""[\s\[]*+\{\s*+("[^"\n]*+"|'\w+')\s*:|\s*+\[\s*+"(\\.|[^"\\\n])*+"\s*+,\s*+\""""
@@ -76,8 +81,7 @@ class JsonRows:
     def from_lines(self, chunks: Iterable[str]) -> Iterator[Row]:
         """Yields the rows of JSON Lines. A line that is not valid JSON counts as one bad row."""
         for number, line in enumerate(split_lines(chunks, self._place), 1):
-            # A byte order mark and a trailing comma are tolerated on every line.
-            text = line.lstrip("\ufeff").strip().removesuffix(",")
+            text = line.strip().removesuffix(",")
             if not text:
                 continue
             origin = f"{self._place}, line {number}"
@@ -122,10 +126,11 @@ class JsonRows:
 
     def _rows_of_array(self, cursor: "_Cursor") -> Iterator[JsonValue]:
         """Yields each item of an array as a row. An array of chat messages is a single row."""
-        if any(is_message(item) and not self._is_row(item) for item in cursor.peek_item()):
-            yield cursor.value()
+        first = cursor.first_items(1)
+        if any(is_message(item) and not self._is_row(item) for item in first):
+            yield cursor.rest_of_array(first)
         else:
-            yield from cursor.items()
+            yield from chain(first, cursor.items())
 
     def _rows_of_large_object(self, cursor: "_Cursor") -> Iterator[_RowInSplit]:
         """Yields rows as `_unwrap` does, but streams a wrapper's lists instead of loading them."""
@@ -134,12 +139,12 @@ class JsonRows:
         fields: dict[str, JsonValue] = {}
         for number, key in enumerate(cursor.members(), 1):
             start = cursor.offset
-            if not self._is_row(fields) and self._is_at_list_of_rows(key, cursor):
+            first = cursor.first_items(TABLE_ROWS_MIN) if cursor.peek() == "[" else []
+            if not self._is_row(fields) and self._is_list_of_rows(key, first):
                 is_wrapper = True
-                self._note_unwrapped(key, cursor.peek_item()[0])
-                yield from self._under_key(key, cursor.items())
+                yield from self._under_key(key, first[0], chain(first, cursor.items()))
             else:
-                fields[key] = cursor.value()
+                fields[key] = cursor.rest_of_array(first) if first else cursor.value()
                 num_characters += len(key) + cursor.offset - start
             if num_characters > ROW_CHARACTERS_MAX:
                 raise RowTooLargeError(TOO_LARGE)
@@ -148,7 +153,7 @@ class JsonRows:
         if not is_wrapper or self._is_row(fields):
             yield from self._unwrap(fields)
         else:
-            self._report_unused(list(fields))
+            self._leave_out(list(fields))
 
     def _unwrap(self, value: JsonValue, *, is_line: bool = False) -> Iterable[_RowInSplit]:
         """Returns the rows of a parsed array or wrapper. Any other value is itself a row."""
@@ -166,63 +171,42 @@ class JsonRows:
         }
         if not lists:
             return [(None, value)]
-        self._report_unused([key for key in value if key not in lists])
-        for key, items in lists.items():
-            self._note_unwrapped(key, items[0])
-        return chain(*(self._under_key(key, items) for key, items in lists.items()))
+        self._leave_out([key for key in value if key not in lists])
+        return chain(*(self._under_key(key, items[0], items) for key, items in lists.items()))
 
-    def _note_unwrapped(self, key: str, first_item: JsonValue) -> None:
-        """Notes that a list is taken for rows, unless its items show that by their own form."""
-        if isinstance(first_item, dict) or holds_messages(first_item):
-            return
-        change = Change(
-            f"each item of the list {shown(key[:60])} is read as a row of its own (if the items "
-            "are the turns of a chat, convert them to a list messages, with role and content)"
-        )
-        self._report.note([change], self._place)
-
-    def _report_unused(self, keys: list[str]) -> None:
+    def _leave_out(self, keys: list[str]) -> None:
+        """Reports a wrapper's other keys, and refuses one that the rows may be the answers to."""
+        for name in map(column_name, keys):
+            if name in (*PROMPTS, *PASSAGES):
+                raise UserError(
+                    f"{self._place}: the items of a list would be learnt without the {name} beside "
+                    "it; write one row for each, with all that the model should see"
+                )
         if keys:
             names = shown(", ".join(keys)[:200])
             self._report.skip(f"keys beside the list of rows ({names})", self._place)
-        for name in map(column_name, keys):
-            if name in (*PROMPTS, *PASSAGES):
-                self._report.warn(
-                    f"the items of a list are learnt without the {name} beside it; write one row "
-                    "for each, with all that the model should see",
-                    self._place,
-                )
 
-    def _under_key(self, key: str, rows: Iterable[JsonValue]) -> Iterator[_RowInSplit]:
+    def _under_key(
+        self, key: str, first: JsonValue, rows: Iterable[JsonValue]
+    ) -> Iterator[_RowInSplit]:
+        """Returns a key's rows, and notes that they are rows unless the `first` shows it."""
         self._report.note_part("key", key[:100], split_in(key))
+        if not (isinstance(first, dict) or holds_messages(first)):
+            change = Change(
+                f"each item of the list {shown(key[:60])} is read as a row of its own (if the "
+                "items are the turns of a chat, convert them to a list messages, with role and "
+                "content)"
+            )
+            self._report.note([change], self._place)
         return _under(key, rows)
 
     def _is_list_of_rows(self, key: str, items: list[JsonValue]) -> bool:
-        """Returns whether a key's list holds rows, judging by the key and the list's `items`."""
-        if not items or self._is_cell(key, items[0]):
+        """Returns whether a key's list holds rows, and is no cell or chat of a single row."""
+        if not items or column_name(key) in self._shapes.columns or is_message(items[0]):
             return False
-        # Where the columns need not be known, ten or more objects are taken for a table.
-        is_table = self._may_be_row(items[0]) and len(items) > 9
+        is_table = isinstance(items[0], dict) and len(items) >= TABLE_ROWS_MIN
         is_named = key in ("data", "texts") or split_named(key) is not None
-        return is_table or is_named or self._is_row(items[0])
-
-    def _is_at_list_of_rows(self, key: str, cursor: "_Cursor") -> bool:
-        """Returns whether the cursor's next value is a list of rows that should be streamed."""
-        start = cursor.peek_item()
-        if not start or self._is_cell(key, start[0]):
-            return False
-        if self._is_list_of_rows(key, start):
-            return True
-        # The items cannot be counted ahead. A list that fits a row is judged once it is parsed.
-        return self._may_be_row(start[0]) and not cursor.fits(ROW_CHARACTERS_MAX)
-
-    def _is_cell(self, key: str, first_item: JsonValue) -> bool:
-        """Returns whether a key's list belongs to one row, as a column or as a chat's messages."""
-        return column_name(key) in self._shapes.columns or is_message(first_item)
-
-    def _may_be_row(self, value: JsonValue) -> bool:
-        """Returns whether a value is an object, and rows may have any columns."""
-        return self._shapes.takes_any and isinstance(value, dict)
+        return (is_table and self._shapes.takes_any) or is_named or self._is_row(items[0])
 
     def _is_row(self, value: JsonValue) -> bool:
         """Returns whether a value is an object whose keys match a shape."""
@@ -293,15 +277,21 @@ class _Cursor:
             self._expect(":")
             yield key
 
-    def peek_item(self) -> list[JsonValue]:
-        """Returns a list with the first item of the next array, or else []. Nothing is consumed."""
-        if not self.take("["):
-            return []
-        parsed = None if self.peek() == "]" else self._parse(ROW_CHARACTERS_MAX)
-        # Put the bracket back, since parsing may have dropped it from the buffer.
+    def first_items(self, count: int) -> list[JsonValue]:
+        """Takes the first items out of the next array. Its others are then the next value."""
+        self._expect("[")
+        items: list[JsonValue] = []
+        while len(items) < count and self.peek() != "]":
+            items.append(self.value())
+            if self.peek() != "]":
+                self._expect(",")
         self._reset_buffer("[" + self._buffer[self._index :])
         self._dropped_characters -= 1
-        return [parsed[0]] if parsed else []
+        return items
+
+    def rest_of_array(self, first: list[JsonValue]) -> list[JsonValue]:
+        """Consumes what `first_items` has left of an array, and returns the whole."""
+        return first + cast(list[JsonValue], self.value())
 
     def _reset_buffer(self, text: str) -> None:
         """Drops what has been read, and continues at the beginning of `text`."""

@@ -1,9 +1,8 @@
 """Reads the cells of one sheet as the texts that a spreadsheet shows in them."""
 
 import re
-from bisect import bisect_right
-from collections.abc import Container, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from datetime import date, time, timedelta
 from functools import cache, cached_property, partial
 from typing import IO, Any
@@ -16,6 +15,7 @@ from openpyxl.worksheet._reader import FORMULA_TAG, WorkSheetParser
 
 from p2pdiloco.data.cells import Formatted, NoText, Unformatted
 from p2pdiloco.data.formats.format_codes import UnsupportedFormatError
+from p2pdiloco.data.formats.header import COVERED
 from p2pdiloco.data.formats.number_formats import formatted_number, formatted_text, general_number
 from p2pdiloco.data.formats.unpacking import LINE_BYTES, UnpackedSize
 from p2pdiloco.data.limits import CHUNK_BYTES
@@ -24,7 +24,6 @@ COLUMNS_MAX = 16_384
 """The most columns that Excel allows in a sheet."""
 
 _NO_RESULT = NoText("", "a formula without a result")
-_COVERED = NoText("", "a part of a merged cell that begins in another column")
 
 _ISO_DATE = "yyyy-mm-dd"
 _ISO_TIME = "hh:mm:ss"
@@ -45,25 +44,11 @@ _ESCAPED_CONTROL = re.compile("_x(00[01][0-9A-Fa-f])_")
 
 
 @dataclass(frozen=True, slots=True)
-class MergedCell:
-    """A range of cells that the sheet shows as one."""
-
-    columns: range
-    """Indexes into the cells of a row."""
-    rows: range
-    text: str = ""
-
-
-@dataclass(frozen=True, slots=True)
 class SheetRow:
-    """One row of a sheet, with the merged cells that cover parts of it."""
-
     number: int
     cells: list[str]
-    """The texts that the row itself holds. A merged cell's text is only in its first row and
-    column."""
-    merged: list[MergedCell]
-    """The merged cells that have a text and reach into this row."""
+    merged_columns: frozenset[int]
+    """The indexes of the cells whose text is that of a merged cell."""
     is_hidden: bool
     """Whether the sheet hides the row: by hand, by a filter, or in a collapsed group."""
     hidden_columns: frozenset[int]
@@ -74,44 +59,51 @@ class SheetRow:
         """Whether the row has a formula whose result was not saved."""
         return any(cell is _NO_RESULT for cell in self.cells)
 
-    def filled(self, width: int, without: Container[int] = ()) -> list[str]:
-        """Returns at least `width` cells, in which merged cells from rows above repeat their text.
 
-        Merged cells that begin in a column of `without` are not repeated. Nor is a merged cell
-        repeated in its other columns, where a heading would become its own answer.
-        """
-        cells = self.cells + [""] * (width - len(self.cells))
-        for each in self.merged:
-            first = each.columns.start
-            if first not in without:
-                for column in range(first, min(each.columns.stop, len(cells))):
-                    cells[column] = each.text if column == first else _COVERED
-        return cells
+@dataclass(slots=True)
+class _MergedCell:
+    columns: range
+    """Indexes into the cells of a row."""
+    rows: range
+    text: str = ""
+
+    def fill(self, cells: list[str], row: int) -> None:
+        """Takes its text from its first row, and writes what it shows into each row."""
+        for column in range(self.columns.start, min(self.columns.stop, len(cells))):
+            if column == self.columns.start and row == self.rows.start:
+                self.text = cells[column]
+            cells[column] = COVERED if self.text and column > self.columns.start else self.text
 
 
 def sheet_rows(sheet: Any, size: UnpackedSize) -> Iterator[SheetRow]:
-    """Yields the rows of a read-only sheet that have content of their own."""
+    """Yields the rows of a read-only sheet that have content of their own.
+
+    A merged cell has its text in each of its rows. It is not repeated in its other columns, where a
+    heading would become its own answer.
+    """
     with sheet._get_source() as source:
-        merged = _MergedCells(source)
+        coming = sorted(_merged_cells(source), key=lambda each: -each.rows.start)
+    merged: list[_MergedCell] = []
+    width = 0
     with sheet._get_source() as source:
         parser = _Parser(source, sheet)
         for number, parsed in parser.parse():
-            texts = {cell["column"] - 1: cell["value"] for cell in parsed}
-            reaching = merged.move_to(number, texts)
-            own = {
-                column: text
-                for column, text in texts.items()
-                if (text or isinstance(text, NoText | Formatted))
-                and not merged.hides(number, column)
-            }
-            cells = [own.get(column, "") for column in range(max(own, default=-1) + 1)]
+            filled = (cell for cell in parsed if cell["value"] is not None)
+            texts = {cell["column"] - 1: cell["value"] for cell in filled}
+            width = max(width, max(texts, default=-1) + 1)
+            while coming and coming[-1].rows.start <= number:
+                merged.append(coming.pop())
+            merged = [each for each in merged if number in each.rows]
+            cells = [texts.get(column, "") for column in range(width)]
+            for each in merged:
+                each.fill(cells, number)
             # Empty cells and repeated strings take no room in the file, so count them here.
-            all_texts = [*cells, *(each.text for each in reaching)]
-            size.add(LINE_BYTES + 8 * len(all_texts) + sum(map(len, all_texts)))
+            num_cells = width + sum(min(width, len(each.columns)) for each in merged)
+            size.add(LINE_BYTES + 8 * num_cells + sum(map(len, cells)))
             is_hidden = _is_hidden(parser.row_dimensions.pop(str(number), {}), "ht")
-            if any(map(str.strip, cells)):
-                with_text = [each for each in reaching if each.text]
-                yield SheetRow(number, cells, with_text, is_hidden, parser.hidden_columns)
+            if any(text.strip() and cells[column] is text for column, text in texts.items()):
+                merged_columns = frozenset(each.columns.start for each in merged)
+                yield SheetRow(number, cells, merged_columns, is_hidden, parser.hidden_columns)
 
 
 class _Parser(WorkSheetParser):  # type: ignore[misc]
@@ -146,13 +138,11 @@ class _Parser(WorkSheetParser):  # type: ignore[misc]
             cell["value"] = _NO_RESULT
         elif kind == "e":
             cell["value"] = NoText("", "an error value, such as #N/A")
-        else:
+        elif value is not None:
             cell["value"] = self._text(value, self._code_of(cell["style_id"] or 0))
         return cell
 
-    def _text(self, value: str | float | date | time | timedelta | None, code: str) -> str:
-        if value is None:
-            return ""
+    def _text(self, value: str | float | date | time | timedelta, code: str) -> str:
         if isinstance(value, bool):
             return str(value).upper()
         if isinstance(value, str):
@@ -177,39 +167,7 @@ class _Parser(WorkSheetParser):  # type: ignore[misc]
             return general_number(number)
 
 
-class _MergedCells:
-    """Tracks the merged cells of a sheet from row to row, at a cost independent of their width."""
-
-    def __init__(self, source: IO[bytes]) -> None:
-        self._coming = sorted(_merged_ranges(source), key=lambda each: -each.rows.start)
-        self._open: list[MergedCell] = []
-        """The merged cells that reach into the current row, from left to right."""
-
-    def move_to(self, number: int, texts: dict[int, str]) -> list[MergedCell]:
-        """Advances to row `number`, and returns the merged cells that reach into it.
-
-        Those that begin in this row take their text from `texts`.
-        """
-        reaching = {each.columns.start: each for each in self._open if number in each.rows}
-        while self._coming and self._coming[-1].rows.start <= number:
-            merged = self._coming.pop()
-            text = texts.get(merged.columns.start, "") if merged.rows.start == number else ""
-            if number in merged.rows:
-                reaching.setdefault(merged.columns.start, replace(merged, text=text))
-        self._open = [reaching[column] for column in sorted(reaching)]
-        return self._open
-
-    def hides(self, number: int, column: int) -> bool:
-        """Returns whether a merged cell that begins elsewhere covers this cell of the row."""
-        index = bisect_right(self._open, column, key=lambda each: each.columns.start)
-        if not index:
-            return False
-        nearest = self._open[index - 1]
-        is_first = column == nearest.columns.start and number == nearest.rows.start
-        return column in nearest.columns and not is_first
-
-
-def _merged_ranges(source: IO[bytes]) -> Iterator[MergedCell]:
+def _merged_cells(source: IO[bytes]) -> Iterator[_MergedCell]:
     """Yields the merged ranges, which it finds in the sheet's XML with a regular expression.
 
     The XML lists the ranges after the rows. Parsing all of it would take minutes for a large sheet,
@@ -220,7 +178,7 @@ def _merged_ranges(source: IO[bytes]) -> Iterator[MergedCell]:
         whole_tags, _, rest = (rest[-CHUNK_BYTES:] + chunk).rpartition(b">")
         for reference in _MERGED_RANGE.findall(whole_tags):
             left, top, right, bottom = range_boundaries(reference.decode())
-            yield MergedCell(range(left - 1, right), range(top, bottom + 1))
+            yield _MergedCell(range(left - 1, right), range(top, bottom + 1))
 
 
 def _is_hidden(attributes: Mapping[str, str], size: str) -> bool:

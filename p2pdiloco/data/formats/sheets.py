@@ -4,19 +4,26 @@ What the workbook hides is left out: sheets, rows, and the columns that the spec
 """
 
 import warnings
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from typing import IO, TYPE_CHECKING, Any
 
-from p2pdiloco.data.cells import Row
-from p2pdiloco.data.formats.csv_layout import TITLE_LINES_MAX, with_unnamed
-from p2pdiloco.data.formats.csv_rows import named_rows
-from p2pdiloco.data.formats.sheet_layout import SheetLayout, sheet_layout
+from p2pdiloco.data.cells import Row, column_name
+from p2pdiloco.data.formats.header import (
+    ABOVE_HEADER,
+    HEAD_ROWS,
+    Header,
+    find_header,
+    named_rows,
+    positions,
+    with_unnamed,
+)
 from p2pdiloco.data.formats.unpacking import UnpackedSize, damaged
 from p2pdiloco.data.limits import NotDataError
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import DataReport, Omission
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.exclusions import describes_data
@@ -25,9 +32,12 @@ from p2pdiloco.files.splits import EVALUATION_SPLITS, split_in
 if TYPE_CHECKING:
     from p2pdiloco.data.formats.sheet_cells import SheetRow
 
+NOTES_MAX = 2
+"""The most merged cells in a column of notes. A column with more belongs to the table."""
+
 _HIDDEN = "a row or column that the sheet hides; unhide it to train on it"
-_NO_RESULTS = (
-    "formulas have no saved result, and count as empty (open the workbook, recalculate and save it)"
+_NO_RESULTS = Omission(
+    "formulas that have no saved result (open the workbook, recalculate and save it)"
 )
 
 
@@ -42,83 +52,106 @@ def sheets(
     visible = [sheet for sheet in book.worksheets if sheet.sheet_state == "visible"]
     has_training = any(split_in(sheet.title) not in EVALUATION_SPLITS for sheet in visible)
     mismatches = []
-    tables = []
+    has_table = False
     for sheet in book.worksheets:
         where = f"{place}, sheet {shown(sheet.title)}"
         if sheet not in visible:
             report.skip("a hidden sheet", where)
             continue
         rows = _filled_rows(sheet, where, report, size)
-        head = list(islice(rows, TITLE_LINES_MAX))
+        head = list(islice(rows, HEAD_ROWS))
         if not head:
             continue
         split = split_in(sheet.title) if has_training else None
-        layout = sheet_layout(head, sheet.max_column or 0, shapes)
-        hidden = _columns_left_out(head[0].hidden_columns, layout, shapes, where, report)
-        names = _without(layout.names, hidden)
-        if not (shapes.takes_any or shapes.matching(with_unnamed(names))):
-            mismatch = shapes.mismatch(
-                [title for title in _without(layout.titles, hidden) if title]
-            )
-            mismatches.append(mismatch)
+        notes = _note_columns(head, shapes)
+        header, num_above = _header(head, notes, sheet.max_column or 0, shapes)
+        for column in notes:
+            report.skip("a merged note beside the table", f"{where}, column {column + 1}")
+        hidden = notes | _columns_left_out(head[0].hidden_columns, header, shapes, where, report)
+        header = header._replace(titles=_shown(header.titles, 0, hidden))
+        body = chain(head[num_above:], rows)
+        if not (shapes.takes_any or shapes.matching(with_unnamed(header.names))):
+            mismatches.append(shapes.mismatch(list(filter(None, header.titles))))
             is_lost = split not in EVALUATION_SPLITS and not describes_data(sheet.title)
-            num_rows = _num_rows(sheet, chain(head[1:], rows)) if is_lost else 0
-            report.skip_table(mismatch, where, num_rows)
+            report.skip_table(mismatches[-1], where, _num_rows(sheet, body) if is_lost else 0)
             continue
-        _report_skipped_rows(head, layout.header, where, report)
-        tables.append(sheet)
-        first_rows = head[layout.header.stop :]
-        body = (
-            (_origin(where, row), _without(row.filled(len(names), without=layout.notes), hidden))
-            for row in _visible(chain(first_rows, rows), where, report)
-        )
-        if first_rows:
+        has_table = True
+        for row in head[:num_above][:-1]:
+            report.skip(ABOVE_HEADER, _origin(where, row))
+        if head[num_above:]:
             report.note_part("sheet", sheet.title, split)
-            yield where, split, named_rows(body, names, shapes, report, where)
-    if not tables:
+            cells = _visible_cells(body, len(header.titles), hidden, where, report)
+            yield where, split, named_rows(cells, header, shapes, report, where)
+    if not has_table:
         raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")
 
 
+def _note_columns(head: list["SheetRow"], shapes: Shapes) -> set[int]:
+    """Returns the columns beside the table: they hold nothing but a few merged cells."""
+    texts = defaultdict[int, set[str]](set)
+    plain = set()
+    for row in head:
+        for column, cell in enumerate(row.cells):
+            if cell and column in row.merged_columns:
+                texts[column].add(column_name(cell))
+            elif cell:
+                plain.add(column)
+    few = {column for column in texts.keys() - plain if len(texts[column]) <= NOTES_MAX}
+    return {column for column in few if shapes.columns.isdisjoint(texts[column])}
+
+
+def _header(
+    head: list["SheetRow"], notes: set[int], num_columns: int, shapes: Shapes
+) -> tuple[Header, int]:
+    """Returns the header of a sheet that declares `num_columns`, and the rows before its data."""
+    # A column that the spec names by its position may be empty in all the first rows.
+    unnamed = with_unnamed([""] * num_columns) if shapes.has_header else positions(num_columns)
+    wanted = (number for number, name in enumerate(unnamed, 1) if name in shapes.columns)
+    width = max([len(head[-1].cells), *wanted])
+    rows: list[list[str]] = []
+    previous = 0
+    for row in head:
+        if row.number > previous + 1:
+            rows.append([])
+        rows.append(_shown(row.cells, width, notes))
+        previous = row.number
+    header = find_header(rows, shapes)
+    return header, sum(map(bool, rows[: header.row + 1]))
+
+
 def _columns_left_out(
-    hidden: Collection[int], layout: SheetLayout, shapes: Shapes, place: str, report: DataReport
+    hidden: Collection[int], header: Header, shapes: Shapes, place: str, report: DataReport
 ) -> set[int]:
     """Returns the hidden columns that the spec does not name, and reports those with a title."""
-    names = with_unnamed(layout.names)
+    names = with_unnamed(header.names)
     named = set(chain.from_iterable(shapes.named))
     left_out = set(hidden) - {column for column, name in enumerate(names) if name in named}
-    for column, title in enumerate(layout.titles):
+    for column, title in enumerate(header.titles):
         if title and column in left_out:
             report.skip(_HIDDEN, f"{place}, column {shown(title)}")
     return left_out
 
 
-def _without(cells: list[str], columns: Collection[int]) -> list[str]:
-    """Empties the cells of these columns, so that the others keep their positions."""
-    return ["" if column in columns else cell for column, cell in enumerate(cells)]
+def _shown(cells: list[str], width: int, hidden: Collection[int]) -> list[str]:
+    """Returns at least `width` cells. Hidden ones are emptied, so the others keep their places."""
+    padded = cells + [""] * (width - len(cells))
+    return ["" if column in hidden else cell for column, cell in enumerate(padded)]
 
 
-def _visible(rows: Iterable["SheetRow"], place: str, report: DataReport) -> Iterator["SheetRow"]:
+def _visible_cells(
+    rows: Iterable["SheetRow"], width: int, hidden: Collection[int], place: str, report: DataReport
+) -> Iterator[tuple[str, list[str]]]:
     for row in rows:
         if row.is_hidden:
             report.skip(_HIDDEN, _origin(place, row))
         else:
-            yield row
+            yield _origin(place, row), _shown(row.cells, width, hidden)
 
 
 def _num_rows(sheet: Any, rows: Iterable["SheetRow"]) -> int:
     """Counts the visible rows. Of a long sheet, it returns the number that the sheet declares."""
     count = sum(not row.is_hidden for row in islice(rows, BAD_ROWS_MAX))
     return count if count < BAD_ROWS_MAX else max(count, sheet.max_row or 0)
-
-
-def _report_skipped_rows(
-    head: list["SheetRow"], header: range, place: str, report: DataReport
-) -> None:
-    """Reports the rows above the header, and the header's rows after its first."""
-    for row in head[: header.start]:
-        report.skip("a line above the header", _origin(place, row))
-    for row in head[header.start + 1 : header.stop]:
-        report.skip("a further line of the header", _origin(place, row))
 
 
 def _origin(place: str, row: "SheetRow") -> str:
@@ -128,19 +161,19 @@ def _origin(place: str, row: "SheetRow") -> str:
 def _filled_rows(
     sheet: Any, place: str, report: DataReport, size: UnpackedSize
 ) -> Iterator["SheetRow"]:
-    """Yields the rows that have content, and warns of formulas without results."""
+    """Yields the rows that have content, and reports formulas without results."""
     from p2pdiloco.data.formats.sheet_cells import sheet_rows  # It imports openpyxl.
 
     rows = sheet_rows(sheet, size)
     while True:
         with _parsing(place):
-            batch = list(islice(rows, TITLE_LINES_MAX))
+            batch = list(islice(rows, HEAD_ROWS))
         if not batch:
             return
         for row in batch:
-            # Warn for any column: one without results looks empty, so it may never be chosen.
+            # A column without results looks empty, so it may never be chosen.
             if row.lacks_results and not row.is_hidden:
-                report.warn(_NO_RESULTS, _origin(place, row))
+                report.note([_NO_RESULTS], _origin(place, row))
             yield row
 
 

@@ -1,4 +1,4 @@
-"""Detects binary formats, and unpacks compressed files and archives.
+"""Tells binary formats apart, opens compressed files, and refuses decompression bombs.
 
 Throughout, `place` is the name by which error messages refer to the file.
 """
@@ -13,20 +13,13 @@ import tarfile
 import tempfile
 import zipfile
 import zlib
-from collections import defaultdict
-from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from pathlib import PurePath, PurePosixPath
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import IO, Any, cast
 
-from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
-from p2pdiloco.data.ignored import PRIVATE, private_in_archive
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
-from p2pdiloco.files.by_products import by_products
-from p2pdiloco.files.gitignore import IGNORE_FILE
-from p2pdiloco.files.splits import splits_of_files
 
 UNPACKED_RATIO_MAX = 200
 """The most that a file may expand when it is unpacked. Real text packs to a third, and repetitive
@@ -37,9 +30,6 @@ UNPACKED_BYTES_FREE = 1 << 28
 
 LAYERS_MAX = 4
 """The most nested layers of packing. A compressed file in a compressed tar archive has three."""
-
-MEMBER_BYTES = 2048
-"""The size added for each file of an archive, so that their number is bounded too."""
 
 LINE_BYTES = 64
 """The least size that a line of text counts as, since parsing has a fixed cost for each line."""
@@ -55,13 +45,13 @@ _FORMATS = {
     "Parquet": rb"PAR1[\x00-\x09\x0e-\x1f]",
     "Arrow": rb"ARROW1\x00|\xff\xff\xff\xff...\x00",
 }
-_OFFICE = (
+OFFICE = (
     "an office document or e-book; convert docx or EPUB to text with markitdown, and save a table "
     "as xlsx or CSV"
 )
 _UNSUPPORTED = {
     "a PDF file; extract its text first, for example with markitdown or pdftotext": rb"%PDF-\d",
-    _OFFICE: rb"\xd0\xcf\x11\xe0|\{\\rtf1",
+    OFFICE: rb"\xd0\xcf\x11\xe0|\{\\rtf1",
     "a 7z or RAR archive; unpack it first": rb"7z\xbc\xaf|Rar!\x1a",
     "an image, not text": rb"\x89PNG|\xff\xd8\xff|GIF8[79]a",
     "an SQLite database; export its table as CSV": rb"SQLite format 3\x00",
@@ -69,11 +59,7 @@ _UNSUPPORTED = {
     exclusions.KEY_FILE: rb"\x08\x01\x12\x40",  # An Ed25519 private key, as libp2p stores it.
 }
 """Maps what a user is told about an unusable format to the pattern of that format's first bytes."""
-_LINK = "a link or device in an archive"
 _DAMAGE = (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
-
-Member = tuple[str, int, str | None, IO[bytes] | str]
-"""A file in an archive: its name, size and split, and its content or why it is skipped."""
 
 
 class UnpackedSize:
@@ -157,53 +143,15 @@ def seekable(stream: IO[bytes]) -> Iterator[IO[bytes]]:
         yield copy
 
 
-def is_workbook(file: IO[bytes], size: UnpackedSize) -> bool:
-    """Returns whether a zip archive is an Excel workbook.
-
-    A workbook's files are also counted in `size`, which raises UserError for a decompression bomb.
-    That has to happen here, because a workbook is not read through `members`.
-    """
-    with suppress(*_DAMAGE, ValueError, NotImplementedError), zipfile.ZipFile(file) as archive:
-        entries = archive.infolist()
-        if "xl/workbook.xml" in archive.namelist() and all(map(_unpacks_in_pieces, entries)):
-            for entry in entries:
-                size.declare(MEMBER_BYTES + entry.file_size)
-            return True
-    return False
-
-
-def members(file: IO[bytes], kind: str, place: str, size: UnpackedSize) -> Iterator[Member]:
-    """Yields the files of an archive in the order of their names. Nothing is extracted to disk.
-
-    `kind` is "zip" or "tar".
-    """
+@contextmanager
+def naming_damage(place: str) -> Iterator[None]:
+    """Turns the errors of reading an archive into a UserError that names it."""
     try:
-        if kind == "zip":
-            yield from _zip_members(file, place, size)
-        else:
-            yield from _tar_members(file, size)
+        yield
+    except UserError:
+        raise
     except (*_DAMAGE, ValueError, NotImplementedError) as error:
         raise damaged(place, error) from error
-
-
-def member_start(file: IO[bytes], kind: str, name: str, place: str, size: int) -> bytes:
-    """Returns the first bytes of a file in an archive that `members` has accepted, if it has it."""
-    try:
-        if kind == "zip":
-            with zipfile.ZipFile(file) as zipped:
-                return _start_of(zipped.open(name), size)
-        file.seek(0)
-        with tarfile.open(fileobj=file, mode="r:") as archive:
-            return _start_of(archive.extractfile(name), size)
-    except KeyError:
-        return b""
-    except _DAMAGE as error:
-        raise damaged(place, error) from error
-
-
-def _start_of(member: IO[bytes] | None, size: int) -> bytes:
-    with member or io.BytesIO() as content:
-        return content.read(size)
 
 
 def damaged(place: str, error: Exception) -> UserError:
@@ -211,124 +159,6 @@ def damaged(place: str, error: Exception) -> UserError:
         f"{place}: cannot be read ({str(error)[:200].strip()}); "
         "if it is truncated or damaged, copy or download it again"
     )
-
-
-def _zip_members(file: IO[bytes], place: str, size: UnpackedSize) -> Iterator[Member]:
-    with zipfile.ZipFile(file) as archive:
-        entries = [entry for entry in archive.infolist() if not entry.filename.endswith("/")]
-        names = [entry.filename for entry in entries]
-        if "[Content_Types].xml" in names or "mimetype" in names:
-            raise NotDataError(place, _OFFICE)
-        if any(entry.flag_bits & 1 for entry in entries):
-            raise NotDataError(place, "an encrypted archive; unpack it first")
-        if not all(map(_unpacks_in_pieces, entries)):
-            raise NotDataError(place, "a zip archive with an unusual method; unpack it first")
-        if any(name.endswith("/data.pkl") for name in names):
-            raise NotDataError(place, "a PyTorch file, not text")
-        size.declare(sum(MEMBER_BYTES + entry.file_size for entry in entries))
-        causes = _excluded(names, archive.open)
-        splits = _splits(names, causes)
-        for entry in sorted(entries, key=lambda entry: entry.filename):
-            cause = causes.get(entry.filename)
-            if not cause and _is_link(entry):
-                cause = _LINK
-            split = splits.get(entry.filename)
-            yield entry.filename, entry.file_size, split, cause or archive.open(entry)
-
-
-def _is_link(entry: zipfile.ZipInfo) -> bool:
-    """Returns whether the Unix file type, in the top bits of the attributes, is a symbolic link."""
-    return entry.external_attr >> 28 == 0xA
-
-
-def _unpacks_in_pieces(entry: zipfile.ZipInfo) -> bool:
-    """Returns whether zipfile can unpack this entry in pieces of a limited size.
-
-    With other methods, such as bzip2, one small read may unpack any amount of data into memory.
-    """
-    return entry.compress_type in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
-
-
-def _tar_members(file: IO[bytes], size: UnpackedSize) -> Iterator[Member]:
-    with tarfile.open(fileobj=file, mode="r:") as archive:
-        for entry in archive:
-            size.declare(MEMBER_BYTES + max(0, entry.size))
-        file.seek(archive.offset)
-        if file.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
-            raise tarfile.ReadError("the end of the archive is missing")
-        entries = {entry.name: entry for entry in archive if not entry.isdir()}
-        regular = [name for name, entry in entries.items() if entry.isfile()]
-        causes = _excluded(regular, archive.extractfile)
-        splits = _splits(regular, causes)
-        for name, entry in sorted(entries.items()):
-            content = archive.extractfile(entry) if entry.isfile() else None
-            yield name, entry.size, splits.get(name), causes.get(name) or content or _LINK
-
-
-def _splits(names: list[str], skipped: Container[str]) -> dict[str, str]:
-    """Returns the split of each file that has one. The rules are those for folders."""
-    paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names if name not in skipped}
-    splits = splits_of_files(list(paths.values()))
-    return {name: splits[path] for name, path in paths.items() if path in splits}
-
-
-def _excluded(names: list[str], open_file: Callable[[str], IO[bytes] | None]) -> dict[str, str]:
-    """Returns the files of an archive to skip, with the causes. The rules are those for folders."""
-    paths = {name: PurePosixPath(name.replace("\\", "/")) for name in names}
-    peer_folders = {path.parent for path in paths.values() if path.name in exclusions.PEER_FILES}
-    metadata = exclusions.metadata_names(path.name for path in paths.values())
-    causes: dict[str, str] = {}
-    for name, path in paths.items():
-        if any(exclusions.is_hidden(part) for part in path.parts if part != ".."):
-            causes[name] = exclusions.HIDDEN
-        elif peer_folders and peer_folders.intersection(path.parents):
-            causes[name] = f"part of {exclusions.PEER_DIRECTORY}"
-        else:
-            cause = exclusions.private_name(path.name) or metadata.get(path.name)
-            if cause:
-                causes[name] = cause
-    causes |= dict.fromkeys(_private_names(paths, causes, open_file), PRIVATE)
-    name_by_path = {path: name for name, path in paths.items()}
-    beside = beside_conversations(
-        name_by_path, lambda path, size: _start_of(open_file(name_by_path[path]), size)
-    )
-    causes |= {name: BESIDE_CONVERSATIONS for name, path in paths.items() if path in beside}
-    return causes | _by_product_causes(paths, causes)
-
-
-def _private_names(
-    paths: Mapping[str, PurePath],
-    skipped: Container[str],
-    open_file: Callable[[str], IO[bytes] | None],
-) -> list[str]:
-    """Returns the files that a `.gitignore` in the archive excludes, or that are named like
-    secrets."""
-    ignore_files = {}
-    for name, path in paths.items():
-        if path.name == IGNORE_FILE:
-            rules = _start_of(open_file(name), CHUNK_BYTES)
-            ignore_files["/" / path] = rules.decode("utf-8-sig", "replace")
-    remaining = {name: "/" / path for name, path in paths.items() if name not in skipped}
-    private = private_in_archive(remaining.values(), ignore_files)
-    return [name for name, path in remaining.items() if path in private]
-
-
-def _by_product_causes(paths: Mapping[str, PurePath], skipped: Container[str]) -> dict[str, str]:
-    """Returns the causes for skipping model files, logs and workbooks, by name.
-
-    `paths` has every file of the archive by name, and `skipped` the names already left out.
-    """
-    names_by_folder = defaultdict[PurePath, list[str]](list)
-    for path in paths.values():
-        names_by_folder[path.parent].append(path.name)
-    name_by_path = {path: name for name, path in paths.items() if name not in skipped}
-    found = by_products(list(name_by_path), lambda folder: names_by_folder[folder])
-    causes = {}
-    for path, name in name_by_path.items():
-        if path in found:
-            cause, _ = found[path]
-            causes[name] = cause
-    return causes
 
 
 class _Metered(io.RawIOBase):

@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import IO
 
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.classification.folders import is_named_like_image
+from p2pdiloco.data.formats.archives import Archive
 from p2pdiloco.data.formats.excerpts import EXCERPT_ROWS
 from p2pdiloco.data.formats.reservoir import reservoir
 from p2pdiloco.data.formats.unpacking import UnpackedSize
@@ -125,10 +125,10 @@ class _PictureReader(RecordReader):
         return super()._read(source)
 
     def _archive(
-        self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
+        self, archive: Archive, place: str, size: UnpackedSize, layers: tuple[str, ...]
     ) -> Iterator[Record]:
         self._folder = None
-        return super()._archive(file, place, size, layers)
+        return super()._archive(archive, place, size, layers)
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
         files = PictureFiles(self._folder, self._side_max, self._report.picture_paths)

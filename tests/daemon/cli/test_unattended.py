@@ -10,7 +10,7 @@ from PIL import Image
 from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.data.reader import read_records
-from p2pdiloco.data.records import DataReport, Document
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec
@@ -121,13 +121,10 @@ def test_a_member_s_doubt_is_refused_although_the_run_could_read_the_rows(
     assert own_data_spec(data, chat, named)[0].prompt_column == "question"
 
 
-def test_a_text_file_that_only_begins_like_a_table_is_plain_text() -> None:
-    text = lines('"Go #," he said|Anna', "text|speaker")
-    Path("t.txt").write_text(text)
-    report = DataReport()
-    [record] = read_records(DataSpec(source="files", paths=("t.txt",)), Path(), report)
-    assert isinstance(record, Document) and record.text == text
-    assert "cannot be read as a table" in str(report.problems())
+def test_a_damaged_table_in_a_text_file_is_not_learnt_as_prose() -> None:
+    Path("t.txt").write_text(lines('"Go #," he said|Anna', "text|speaker"))
+    with pytest.raises(UserError, match=r"t\.txt: .*line 2: a quote is not closed"):
+        list(read_records(DataSpec(source="files", paths=("t.txt",)), Path(), DataReport()))
 
 
 QUIZ_COLUMNS = "--prompt-column question --completion-column answer"

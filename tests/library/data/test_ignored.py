@@ -103,12 +103,12 @@ def test_the_rules_also_count_outside_a_repository() -> None:
     assert found("copy")[0] == ["copy/src/c.txt"]
 
 
-def test_a_named_file_is_read_with_a_warning_if_a_shell_may_have_named_it() -> None:
+def test_a_named_file_is_read_and_reported_if_a_shell_may_have_named_it() -> None:
     repository("b.txt", "a.txt", "b.txt")
     assert found("b.txt") == (["b.txt"], DataReport())
     names, report = found("a.txt", "b.txt")
     assert names == ["a.txt", "b.txt"]
-    assert [note.places for note in report.warnings.values()] == [["b.txt"]]
+    assert [note.places for note in report.changed.values()] == [["b.txt"]]
 
 
 @pytest.mark.parametrize(

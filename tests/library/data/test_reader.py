@@ -151,13 +151,27 @@ def test_a_guessed_encoding_is_reported(encoding: str, text: str, num_ascii_line
     assert f"guessed to be {encoding}" in report
 
 
-def test_a_doubtful_encoding_must_be_named() -> None:
-    text = "Dün akşam şehre gittik ve sahilde yürüdük, çok yağmur geldi."
-    with pytest.raises(UserError, match=r"uncertain.*data\.encoding"):
-        read(write(text.encode("cp1254")))
-    assert read("data", write(text, "utf8"), encoding="cp1254")[0] == [text, text]
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [
+        ("cp1254", "Dün akşam şehre gittik ve sahilde yürüdük, çok yağmur geldi."),
+        ("cp1252", "The parcel is late again, and it\u2019s the third time.\n" * 9),
+        ("mac_roman", WESTERN),
+        ("iso2022_jp", JAPANESE),
+    ],
+    ids=short,
+)
+def test_other_code_pages_are_found(encoding: str, text: str) -> None:
+    assert read(write(text.encode(encoding)))[0] == [text]
+
+
+def test_a_named_encoding_replaces_the_guess_but_not_unicode() -> None:
+    text = "It costs £5"
+    names = [write(text.encode(name), name) for name in ("cp1252", "utf-8", "utf-16")]
+    texts, report = read(*names, encoding="cp1252")
+    assert texts == [text] * 3 and "guessed" not in report
     with pytest.raises(UserError, match=r"data\.encoding: expected"):
-        read("data", encoding="base64")
+        read(*names, encoding="base64")
 
 
 @pytest.mark.parametrize("name", TABLES)
@@ -179,6 +193,26 @@ def test_a_table_is_recognized_by_its_content(name: str) -> None:
 )
 def test_text_that_resembles_a_table_stays_text(text: str) -> None:
     assert read(write(text))[0] == [text]
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+@pytest.mark.parametrize("names", [("question", "answer"), ("frage", "antwort")])
+@pytest.mark.parametrize(
+    "above",
+    ["", "Our export\n", "Our export,\n,\n", "# From: a, b\n# To: c\n", "Exported,2024-02-01\n\n"],
+)
+@pytest.mark.parametrize("between", ["\n", "\n\n", "\n,\n"])
+def test_the_header_is_found_below_titles_and_among_empty_rows(
+    delimiter: str, names: tuple[str, str], above: str, between: str
+) -> None:
+    rows = [dict(zip(names, (f"Hi, you; {n}|x", f"Yes, {n}; no"), strict=True)) for n in "abcde"]
+    body = table(rows, delimiter).replace("\r\n", between.replace(",", delimiter))
+    name = write(above.replace(",", delimiter) + body, "a.csv")
+    assert DataSurvey(DataSpec(source="files", paths=(name,)), Path.cwd()).table().rows == rows
+
+
+def test_joined_files_are_read_without_their_further_headers() -> None:
+    assert read(write(("\ufeff" + table(ROWS)) * 2, "a.csv"))[0] == TEXTS * 2
 
 
 def test_quotes_in_a_tsv_without_quoting_are_text() -> None:
@@ -427,8 +461,8 @@ def test_a_bad_row_is_skipped_with_line_and_cause(row: object, cause: str) -> No
 
 
 def test_keys_beside_wrapped_rows_are_reported() -> None:
-    records, report = read(write(lines({"context": "C", "pairs": [{"messages": CHAT}]})))
-    assert records[0].messages == CHAT and "keys beside the list of rows (context)" in report
+    records, report = read(write(lines({"source": "C", "pairs": [{"messages": CHAT}]})))
+    assert records[0].messages == CHAT and "keys beside the list of rows (source)" in report
 
 
 def test_ragged_rows_are_skipped() -> None:

@@ -355,9 +355,10 @@ def warnings() -> str:
     return str(list(report.warnings))
 
 
-def test_replies_that_are_learnt_without_their_question_are_warned_of() -> None:
+def test_replies_are_not_learnt_without_their_question() -> None:
     write([{"question": "Q", "answers": [{"text": "A", "score": 3}]}] * 2)
-    assert "without the question beside it" in warnings()
+    with pytest.raises(UserError, match="without the question beside it"):
+        list(read_records(DATA, Path(), DataReport()))
 
 
 def test_a_null_argument_that_no_tool_declares_is_removed() -> None:

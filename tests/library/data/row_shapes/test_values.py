@@ -17,7 +17,7 @@ from openpyxl.utils.datetime import MAC_EPOCH
 from pyarrow import ipc, parquet
 
 from p2pdiloco.data.formats import sheet_cells, sheets
-from p2pdiloco.data.formats.csv_rows import named_rows
+from p2pdiloco.data.formats.header import named_rows
 from p2pdiloco.data.prompts import read_prompts
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
@@ -45,6 +45,7 @@ class Read:
         self.prompts = [chat.messages[0]["content"] for chat in chats]
         self.answers = [chat.messages[-1]["content"] for chat in chats]
         self.remarks = "\n".join(report.problems())
+        self.report = "\n".join(report.lines())
         self.left_out = report.left_out_line()
 
 
@@ -170,9 +171,9 @@ def test_a_merged_heading_beside_the_names_does_not_make_a_row_the_header() -> N
 
 def test_a_row_that_may_have_slipped_into_a_column_without_a_name_is_named() -> None:
     Path("t.csv").write_text("text,label,\nWhere is it?,late,\nHello, my card is lost,lost\n")
-    assert "if its cells have slipped" in Read("t.csv").remarks
-    assert "line 3" in Read("t.csv").remarks
-    assert "slipped" not in Read("t.csv", completion_column="unnamed_3").remarks
+    assert "if they have slipped" in Read("t.csv").report
+    assert "line 3" in Read("t.csv").report
+    assert "slipped" not in Read("t.csv", completion_column="unnamed_3").report
 
 
 def test_a_title_across_the_whole_sheet_does_not_widen_its_rows(
@@ -181,7 +182,7 @@ def test_a_title_across_the_whole_sheet_does_not_widen_its_rows(
     monkeypatch.setattr(sheets, "named_rows", spy := Mock(wraps=named_rows))
     book = book_of(["Tickets"], ["text", "label"], ["a", "x"], merged="A1:B1")
     assert Read(saved(book, SHEET, 'ref="A1:B1"', 'ref="A1:XFD1"')).answers == ["x"]
-    assert spy.call_args.args[1] == ["text", "label"]
+    assert spy.call_args.args[1].names == ["text", "label"]
 
 
 @pytest.mark.parametrize("code", ["0", "0%", '_(* #,##0_);_(* (#,##0);_(* "-"??_)', "0;-0;;@"])
@@ -230,7 +231,7 @@ def test_errors_and_formulas_without_results_are_named(
 
 def test_formulas_without_results_are_named_in_a_column_that_is_not_learnt() -> None:
     book = book_of(["text", "label", "team"], ["a", "x", "=B2"])
-    assert "formulas have no saved result" in Read(saved(book)).remarks
+    assert "formulas that have no saved result" in Read(saved(book)).left_out
 
 
 def test_a_formula_counts_as_its_saved_result() -> None:
