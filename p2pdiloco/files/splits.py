@@ -34,6 +34,8 @@ _PATTERNS = {
 }
 _WORD = re.compile("[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 """Matches one word of a name, also in CamelCase."""
+_WITH_DIGITS = re.compile(r"(?<![^\W_])[^\W\d_]*+\d[^\W_]*")
+"""Matches a word with a digit, such as a version or the hash in the name of a shard."""
 _FILLERS = {"all", "data", "dataset", "main", "of", "part", "rows", "sheet"}
 """The words that say nothing about the subject of a file or sheet."""
 _TABLE_ENDINGS = {*TABLE_ENDINGS, ".xlsx", ".xlsm"}
@@ -71,25 +73,34 @@ def preferred_first(splits: Collection[str | None]) -> list[str]:
 def ambiguous_names(splits: Mapping[str, str | None]) -> list[str]:
     """Returns the names that have the word of an evaluation split, but may as well be topics.
 
-    `splits` has the names that stand side by side. A name is evidently a split if another is called
-    train, or if only the split's word sets it apart: `gsm8k_test` from `gsm8k`, `test` from `data`.
+    `splits` has the names that stand side by side. A name is evidently a split if another is just
+    train, or if only the split's word sets it apart: `gsm8k_test` from `gsm8k` or `gsm8k_train`,
+    `test` from `data`. So `train_schedules` does not make `dev_tools` a split.
     """
-    if TRAIN in splits.values():
+    training = {_subject_of_split(name) for name, split in splits.items() if split == TRAIN}
+    if "" in training:
         return []
+    if training:
+        training.add("")
     subjects = {_subject(name) for name, split in splits.items() if not split}
     if len(subjects) > 1:  # Beside `sales` and `data`, `dev` may be a third subject.
         subjects.discard("")
     subjects = subjects or {""}
-    return [name for name, split in splits.items() if split and _subject(name) not in subjects]
+    return [
+        name
+        for name, split in splits.items()
+        if split and _subject_of_split(name) not in training and _subject(name) not in subjects
+    ]
 
 
 def ambiguous_files(splits: Mapping[str, str | None]) -> list[str]:
     """Returns the `ambiguous_names` among paths. Without a file called train, only tables count."""
-    if TRAIN in splits.values() or not any(splits.values()):
+    if not any(splits.values()):
         return []
-    tables = {file: os.path.abspath(file) for file in splits if _is_table(PurePath(file))}
-    shared = os.path.commonpath([*map(os.path.dirname, tables.values())] or ["/"])
-    names = {file: _ENDINGS.sub("", os.path.relpath(path, shared)) for file, path in tables.items()}
+    has_training = TRAIN in splits.values()
+    paths = {f: os.path.abspath(f) for f in splits if has_training or _is_table(PurePath(f))}
+    shared = os.path.commonpath([*map(os.path.dirname, paths.values())] or ["/"])
+    names = {file: _ENDINGS.sub("", os.path.relpath(path, shared)) for file, path in paths.items()}
     ambiguous = set(ambiguous_names({name: splits[file] for file, name in names.items()}))
     return [file for file, name in names.items() if name in ambiguous]
 
@@ -138,6 +149,12 @@ def _subject(name: str) -> str:
     for pattern in _PATTERNS.values():
         words = pattern.sub("", words)
     return " ".join(word for word in words.split() if word not in _FILLERS)
+
+
+def _subject_of_split(path: str) -> str:
+    """Returns the subject of the innermost name that has a split, without versions and hashes."""
+    name = next(filter(split_in, reversed(path.split("/"))), path)
+    return _subject(_WITH_DIGITS.sub("", name))
 
 
 def _spellings(name: str) -> tuple[str, str]:

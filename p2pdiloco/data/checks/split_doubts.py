@@ -67,6 +67,6 @@ def _refuse(
         others = "-".join(preferred_first({splits[name] for name in names}))
         raise UserError(
             f'the {kind} "{shown(names[0])}" may be the split "{splits[names[0]]}", or ordinary '
-            "data, as nothing beside it is called train; add --set data.split=all to train on all "
-            f"rows, or --set data.split=all-{others} to hold it out"
+            "data, as nothing beside it is just called train; add --set data.split=all to train on "
+            f"all rows, or --set data.split=all-{others} to hold it out"
         )

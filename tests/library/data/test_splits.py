@@ -175,15 +175,23 @@ def test_a_name_that_may_be_a_topic_is_refused_until_it_is_settled(form: str) ->
     assert prepared(path, split="all-dev") == ("ab", "x")
 
 
+@pytest.mark.parametrize("other", ["faq.jsonl", "train_schedules.jsonl"])
 @pytest.mark.parametrize("name", ["dev_tools.jsonl", "drug_test_questions.jsonl"])
-def test_a_file_with_the_word_of_a_split_is_not_silently_set_aside(name: str) -> None:
-    paths = as_lines("faq.jsonl", rows("a")), as_lines(name, rows("x"))
+def test_a_file_with_the_word_of_a_split_is_not_silently_set_aside(name: str, other: str) -> None:
+    paths = as_lines(other, rows("a")), as_lines(name, rows("x"))
     with pytest.raises(UserError, match=name):
         prepared(*paths)
     assert prepared(*paths, eval_paths=(name,)) == ("a", "x")
 
 
-@pytest.mark.parametrize("names", [("data", "test"), ("gsm8k", "gsm8k_test"), ("0", "val/0")])
+@pytest.mark.parametrize(
+    "names",
+    [
+        *(("data", "test"), ("gsm8k", "gsm8k_test"), ("0", "val/0"), ("train", "dev_tools")),
+        *(("faq_train_v2", "faq_val"), ("faq_train", "test"), ("train/a", "test/b")),
+        ("train_sft-00000-of-00001-a09b74b3", "test_sft-00000-of-00001-f7dfac4a"),
+    ],
+)
 def test_a_file_that_only_the_word_of_a_split_sets_apart_is_held_out(names: list[str]) -> None:
     paths = as_lines(f"{names[0]}.jsonl", rows("a")), as_lines(f"{names[1]}.jsonl", rows("x"))
     assert prepared(*paths) == ("a", "x")
