@@ -71,8 +71,6 @@ _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S
 """The places where a piece may end, best first. They avoid splitting a token: tokenizers join runs
 of white space, and join a space to the following word."""
 
-_MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
-
 R = TypeVar("R")
 """The type of a `FileReader`'s results."""
 T = TypeVar("T")
@@ -345,8 +343,7 @@ class FileReader(ABC, Generic[R]):
         chunks = chain([head, following], rest)
         how = f"in {decoder.encoding}{packing}"
         records = self._parsed(head, chunks, place, how)
-        # There is advice if the file looks like a chat app's export. It replaces the error if the
-        # file cannot be read, and is a warning if the file turns out to be read as plain text.
+        # A file that looks like a messenger's export is refused, unless it has been converted.
         advice = None if self._shapes.named else conversion_advice(head)
         if not advice:
             return records
@@ -355,7 +352,7 @@ class FileReader(ABC, Generic[R]):
         except UserError as error:
             raise NotDataError(place, advice) from error
         if any(isinstance(each, Document) for each in first):
-            self._report.warn(advice, place)
+            raise NotDataError(place, advice)
         return chain(first, records)
 
     def _parsed(self, head: str, chunks: Iterable[str], place: str, how: str) -> Iterator[R]:
@@ -369,7 +366,7 @@ class FileReader(ABC, Generic[R]):
             shapes = self._shapes
             if layout.header.fit.is_known or shapes.takes_any or not shapes.has_header:
                 return self._from_table(chunks, layout, place, how)
-            if declares_table(head, ending):
+            if declares_table(head, ending) or self._data.prompt_column:
                 raise unknown_columns(head, layout, shapes, place)
         json_kind = json_format(head, ending)
         if json_kind:
@@ -398,7 +395,7 @@ class FileReader(ABC, Generic[R]):
         return sampled_rows(parse, chunks, self._quota) if self._quota else parse(chunks)
 
     def _check_plain_text(self, head: str, place: str) -> None:
-        """Refuses a text that is private or misnamed, and warns if it seems to have a structure."""
+        """Refuses a text that is private or misnamed."""
         cause = exclusions.private_text(head)
         if cause:
             raise NotDataError(place, cause)
@@ -407,32 +404,37 @@ class FileReader(ABC, Generic[R]):
                 f"{place}: the file is named like Parquet or Arrow, but contains text; copy or "
                 "download it again"
             )
-        if _MARKUP.match(head):
-            self._report.warn("HTML or XML is trained on with its tags", place)
-        elif self._data.prompt_column:
-            self._report.warn("a file without the named columns is read as plain text", place)
-        elif csv_layout(head, _ending(place), self._shapes):
-            self._report.warn("a table without known columns is trained on as plain text", place)
 
 
 class RecordReader(FileReader[Record]):
     """Reads sources as documents and conversations."""
 
+    _has_rows = False
+
     def numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
         """Yields the records of `sources[start:]`, each paired with the index of its source.
 
-        Raises UserError if there is no record.
+        Raises UserError if there is no record, or if columns are named and all is plain text.
         """
         data = self._data
         if data.encoding is not None:
             check_encoding(data.encoding)
         records = self._or_of_any_split(lambda: self._numbered(sources, start))
         first = next(records, None)
+        names = shown(data.dataset or ", ".join(data.paths) or "data.paths")
         if first is None:
-            names = shown(data.dataset or ", ".join(data.paths) or "data.paths")
             raise UserError(f"{names}: there is nothing to train on{skipped_lines(self._report)}")
         yield first
         yield from records
+        if data.prompt_column and not (self._has_rows or start or self._is_validation):
+            raise UserError(
+                f"{names}: the data is plain text, so it has none of the named columns; save it as "
+                "CSV or JSON Lines, or remove data.prompt_column to train on it as text"
+            )
+
+    @property
+    def _is_validation(self) -> bool:
+        return bool(self._data.paths) and self._data.paths == self._data.eval_paths
 
     def _numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
         sizes = [source.num_bytes for source in sources]
@@ -452,14 +454,13 @@ class RecordReader(FileReader[Record]):
         """
         shapes = self._shapes
         data = self._data
-        is_validation = bool(data.paths) and data.paths == data.eval_paths
-        may_differ = is_validation or (len(sources) > 1 and not data.dataset)
+        may_differ = self._is_validation or (len(sources) > 1 and not data.dataset)
         if not (data.other_tables or (shapes.named and may_differ)):
             return {}
         lacking = sources
         if shapes.named:
             lacking = [source for source in sources if self._first_record(source, shapes) is None]
-            if len(lacking) == len(sources) and not is_validation:
+            if len(lacking) == len(sources) and not self._is_validation:
                 return {}
         candidates = [shapes.without_names(), *map(shapes.of_table, data.other_tables)]
         found = {}
@@ -499,6 +500,7 @@ class RecordReader(FileReader[Record]):
         return records
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
+        self._has_rows = True
         converter = RowConverter(self._shapes, self._report, place, how)
         rows = flat_rows(rows, self._shapes, self._report)
         return _bounded(self._converted(rows, converter.records))

@@ -195,6 +195,16 @@ def test_text_that_resembles_a_table_stays_text(text: str) -> None:
     assert read(write(text))[0] == [text]
 
 
+def test_named_columns_are_not_passed_over_for_plain_text() -> None:
+    names = {"prompt_column": "asked", "completion_column": "said"}
+    with pytest.raises(UserError, match=r"typo\.txt: .*those found are: x, a"):
+        read(write("x\ta\n" + "Tea?\tYes.\n" * 5, "typo.txt"), **names)
+    with pytest.raises(UserError, match=r"notes\.txt: the data is plain text"):
+        read(write("Notes.", "notes.txt"), **names)
+    (text, chat), report = read("notes.txt", write("asked,said\nQ,A\n", "rows.csv"), **names)
+    assert (text, chat.messages) == ("Notes.", CHAT) and "warning" not in report
+
+
 @pytest.mark.parametrize("delimiter", ",;\t|")
 @pytest.mark.parametrize("names", [("question", "answer"), ("frage", "antwort")])
 @pytest.mark.parametrize(

@@ -214,5 +214,5 @@ def test_a_damaged_conversation_is_refused(tmp_path: Path, nodes: object) -> Non
 @pytest.mark.parametrize(("program", "content"), UNCLEAR, ids=[name for name, _ in UNCLEAR])
 def test_another_export_is_named_with_advice(tmp_path: Path, program: str, content: str) -> None:
     (path := tmp_path / "export").write_text(content)
-    for words in (read(path)[1], read(tmp_path)[1]):
-        assert f"an export of {program}" in words and "convert it" in words
+    for records, words in (read(path), read(tmp_path)):
+        assert not records and f"an export of {program}" in words and "convert it" in words
