@@ -30,17 +30,18 @@ from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.checks.split_doubts import FILE
 from p2pdiloco.data.export_files import RATINGS_FILE, conversion_advice, rejected_ids
 from p2pdiloco.data.formats import unpacking
+from p2pdiloco.data.formats.archives import Archive
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
-from p2pdiloco.data.formats.csv_layout import (
+from p2pdiloco.data.formats.csv_rows import (
     CsvLayout,
     csv_layout,
+    csv_rows,
     declares_table,
-    positions,
-    table_delimiter,
+    unknown_columns,
 )
-from p2pdiloco.data.formats.csv_rows import csv_rows
 from p2pdiloco.data.formats.decoding import TextDecoder, check_encoding
 from p2pdiloco.data.formats.excerpts import Quota, excerpt, sampled_rows
+from p2pdiloco.data.formats.header import positions
 from p2pdiloco.data.formats.json_rows import JsonRows, json_format
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.formats.sheets import sheets
@@ -55,7 +56,7 @@ from p2pdiloco.data.row_shapes.nested_rows import flat_rows
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.row_splits import split_of_row, within
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, list_sources, unreadable
-from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import MAY_BE_DATA
 from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, selected_splits
@@ -65,15 +66,10 @@ PIECE_CHARACTERS_MAX = 1 << 16
 """The longest piece of a document. A tokenizer needs over a hundred bytes of memory for each
 character of the piece that it works on."""
 
-TRIAL_ROWS = 100
-"""A text file is taken for a table once this many rows can be read, which prose does not allow."""
-
 _BINARY_ENDINGS = (".parquet", ".arrow")
 _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S(?= )")]
 """The places where a piece may end, best first. They avoid splitting a token: tokenizers join runs
 of white space, and join a space to the following word."""
-
-_MARKUP = re.compile(r"\s*<(!doctype html|html|\?xml)", re.IGNORECASE)
 
 R = TypeVar("R")
 """The type of a `FileReader`'s results."""
@@ -300,26 +296,27 @@ class FileReader(ABC, Generic[R]):
                 yield from self._content(unpacked, place, size, (*layers, kind))
         elif kind in ("zip", "tar"):
             with unpacking.seekable(stream) as file:
-                if kind == "zip" and unpacking.is_workbook(file, size):
+                archive = Archive(file, kind, place, size)
+                if archive.is_workbook:
                     for sheet, split, rows in sheets(file, self._shapes, self._report, place, size):
                         results = self._from_rows(rows, sheet, f"Excel{packing}")
                         yield from self._part(split, sheet, results)
                 else:
-                    yield from self._archive(file, place, size, (*layers, kind))
+                    yield from self._archive(archive, place, size, (*layers, kind))
         else:
             # The remaining formats are those of Parquet and Arrow.
             rows = arrow_rows(stream, self._shapes, place, size, self._quota)
             yield from self._from_rows(rows, place, kind + packing)
 
     def _archive(
-        self, file: IO[bytes], place: str, size: UnpackedSize, layers: tuple[str, ...]
+        self, archive: Archive, place: str, size: UnpackedSize, layers: tuple[str, ...]
     ) -> Iterator[R]:
         """Reads each file of a zip or tar archive, and skips those that hold no data."""
         packed_bytes = self._file_bytes
-        for name, num_bytes, split, content in unpacking.members(file, layers[-1], place, size):
+        for (path, num_bytes, *_), split, content in archive.members():
             self._report.files.total -= packed_bytes  # The archive's files are counted instead.
             packed_bytes = 0
-            member = f"{place}/{shown(name)}"
+            member = f"{place}/{shown(path)}"
             if isinstance(content, str):  # The string is the cause for skipping this file.
                 self._report.skip_file(content, member)
                 if content in MAY_BE_DATA:
@@ -328,10 +325,8 @@ class FileReader(ABC, Generic[R]):
                 continue
             self._count_file(num_bytes)
             self._report.note_part(FILE, member, split)
-            own_name = PurePath(name).name
-            beside = name.removesuffix(own_name) + RATINGS_FILE
-            ratings = partial(unpacking.member_start, file, layers[-1], beside, place)
-            self._rejected_ids = rejected_ids(own_name, ratings, member)
+            ratings = partial(archive.start, path.parent / RATINGS_FILE)
+            self._rejected_ids = rejected_ids(path.name, ratings, member)
             with content:
                 unpacked = metered(content, member, size.add_content)
                 records = self._content(unpacked, member, size, layers)
@@ -348,8 +343,7 @@ class FileReader(ABC, Generic[R]):
         chunks = chain([head, following], rest)
         how = f"in {decoder.encoding}{packing}"
         records = self._parsed(head, chunks, place, how)
-        # There is advice if the file looks like a chat app's export. It replaces the error if the
-        # file cannot be read, and is a warning if the file turns out to be read as plain text.
+        # A file that looks like a messenger's export is refused, unless it has been converted.
         advice = None if self._shapes.named else conversion_advice(head)
         if not advice:
             return records
@@ -358,7 +352,7 @@ class FileReader(ABC, Generic[R]):
         except UserError as error:
             raise NotDataError(place, advice) from error
         if any(isinstance(each, Document) for each in first):
-            self._report.warn(advice, place)
+            raise NotDataError(place, advice)
         return chain(first, records)
 
     def _parsed(self, head: str, chunks: Iterable[str], place: str, how: str) -> Iterator[R]:
@@ -367,11 +361,13 @@ class FileReader(ABC, Generic[R]):
         ending = _ending(place)
         # JSON is ruled out first, because its commas could pass for those of a table.
         is_json_by_content = json_format(head, "")
-        layout = None if is_json_by_content else csv_layout(head, ending, self._shapes, place)
+        layout = None if is_json_by_content else csv_layout(head, ending, self._shapes)
         if layout:
-            if declares_table(head, ending):
+            shapes = self._shapes
+            if layout.header.fit.is_known or shapes.takes_any or not shapes.has_header:
                 return self._from_table(chunks, layout, place, how)
-            return self._from_likely_table(chunks, layout, place, how)
+            if declares_table(head, ending) or self._data.prompt_column:
+                raise unknown_columns(head, layout, shapes, place)
         json_kind = json_format(head, ending)
         if json_kind:
             parser = JsonRows(self._shapes, self._report, place)
@@ -398,14 +394,8 @@ class FileReader(ABC, Generic[R]):
         """Returns all rows that `parse` finds, or a sample of them if the file has a quota."""
         return sampled_rows(parse, chunks, self._quota) if self._quota else parse(chunks)
 
-    def _from_likely_table(
-        self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
-    ) -> Iterator[R]:
-        """Reads a text file that only its content shows to be a table."""
-        return self._from_table(chunks, layout, place, how)
-
     def _check_plain_text(self, head: str, place: str) -> None:
-        """Refuses a text that is private or misnamed, and warns if it seems to have a structure."""
+        """Refuses a text that is private or misnamed."""
         cause = exclusions.private_text(head)
         if cause:
             raise NotDataError(place, cause)
@@ -414,32 +404,37 @@ class FileReader(ABC, Generic[R]):
                 f"{place}: the file is named like Parquet or Arrow, but contains text; copy or "
                 "download it again"
             )
-        if _MARKUP.match(head):
-            self._report.warn("HTML or XML is trained on with its tags", place)
-        elif self._data.prompt_column:
-            self._report.warn("a file without the named columns is read as plain text", place)
-        elif table_delimiter(head):
-            self._report.warn("a table without known columns is trained on as plain text", place)
 
 
 class RecordReader(FileReader[Record]):
     """Reads sources as documents and conversations."""
 
+    _has_rows = False
+
     def numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
         """Yields the records of `sources[start:]`, each paired with the index of its source.
 
-        Raises UserError if there is no record.
+        Raises UserError if there is no record, or if columns are named and all is plain text.
         """
         data = self._data
         if data.encoding is not None:
             check_encoding(data.encoding)
         records = self._or_of_any_split(lambda: self._numbered(sources, start))
         first = next(records, None)
+        names = shown(data.dataset or ", ".join(data.paths) or "data.paths")
         if first is None:
-            names = shown(data.dataset or ", ".join(data.paths) or "data.paths")
             raise UserError(f"{names}: there is nothing to train on{skipped_lines(self._report)}")
         yield first
         yield from records
+        if data.prompt_column and not (self._has_rows or start or self._is_validation):
+            raise UserError(
+                f"{names}: the data is plain text, so it has none of the named columns; save it as "
+                "CSV or JSON Lines, or remove data.prompt_column to train on it as text"
+            )
+
+    @property
+    def _is_validation(self) -> bool:
+        return bool(self._data.paths) and self._data.paths == self._data.eval_paths
 
     def _numbered(self, sources: Sequence[Source], start: int) -> Iterator[tuple[int, Record]]:
         sizes = [source.num_bytes for source in sources]
@@ -459,14 +454,13 @@ class RecordReader(FileReader[Record]):
         """
         shapes = self._shapes
         data = self._data
-        is_validation = bool(data.paths) and data.paths == data.eval_paths
-        may_differ = is_validation or (len(sources) > 1 and not data.dataset)
+        may_differ = self._is_validation or (len(sources) > 1 and not data.dataset)
         if not (data.other_tables or (shapes.named and may_differ)):
             return {}
         lacking = sources
         if shapes.named:
             lacking = [source for source in sources if self._first_record(source, shapes) is None]
-            if len(lacking) == len(sources) and not is_validation:
+            if len(lacking) == len(sources) and not self._is_validation:
                 return {}
         candidates = [shapes.without_names(), *map(shapes.of_table, data.other_tables)]
         found = {}
@@ -505,28 +499,8 @@ class RecordReader(FileReader[Record]):
             return until_full(records, lambda each: Quota.cost(json_size(content_of(each))), room)
         return records
 
-    def _from_likely_table(
-        self, chunks: Iterable[str], layout: CsvLayout, place: str, how: str
-    ) -> Iterator[Record]:
-        """Reads the file as plain text if its first rows are refused, unless columns are named."""
-        if self._shapes.named or self._shapes.takes_pictures:
-            return self._from_table(chunks, layout, place, how)
-        rest = iter(chunks)
-        start = list(islice(rest, 2))
-        chunks = chain(start, rest)
-        unread = iter(start)
-        trial = RecordReader(self._data, self._shapes, DataReport(), None)
-        try:
-            list(islice(trial._from_table(unread, layout, place, how), TRIAL_ROWS))
-        except UserError as error:
-            may_be_cut_off = start[-1] and next(unread, None) is None
-            if not may_be_cut_off:
-                self._check_plain_text(start[0], place)
-                self._report.warn("a text file cannot be read as a table", one_line(error))
-                return self._from_text(chunks, place, how)
-        return self._from_table(chunks, layout, place, how)
-
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
+        self._has_rows = True
         converter = RowConverter(self._shapes, self._report, place, how)
         rows = flat_rows(rows, self._shapes, self._report)
         return _bounded(self._converted(rows, converter.records))
