@@ -24,11 +24,16 @@ def import_lasting(module: str) -> ModuleType:
 
 
 def freeze_objects() -> None:
-    """Hides all objects that exist now from the garbage collector, until the interpreter exits.
-
-    They must be collected then. Triton, which comes with torch's CUDA build, would otherwise print
-    dozens of lines about leaks.
-    """
+    """Hides all objects that exist now from the garbage collector."""
     gc.freeze()
-    atexit.unregister(gc.unfreeze)
-    atexit.register(gc.unfreeze)
+    atexit.unregister(_unfreeze_for_triton)
+    atexit.register(_unfreeze_for_triton)
+
+
+def _unfreeze_for_triton() -> None:
+    """Lets the exit collect all objects, but only if it must: for torch, that takes a second.
+
+    Triton, which comes with torch's CUDA build, would otherwise print dozens of lines about leaks.
+    """
+    if "triton" in sys.modules:
+        gc.unfreeze()
