@@ -368,6 +368,7 @@ class BootstrapProcess(PagedDaemon):
         arguments = ["bootstrap", str(described), *where, *options]
         super().__init__(directory, arguments, machine, launcher)
         self.invite = self.line_starting(PREFIX)
+        self.line_starting("reached at ")  # A new run's invite comes before it is signed.
         if spec in ALGORITHMS:
             require_algorithm(self.spec, ALGORITHMS[spec])
         if spec and is_new and "paths" not in spec:  # The owner's files may differ by test.
