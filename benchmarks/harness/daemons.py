@@ -422,6 +422,7 @@ class NodeProcess(PagedDaemon):
         self._log_start = log.stat().st_size if log.exists() else 0
         listen = f"{_listen_host(machine)}:0"
         where = ["--dir", str(directory), "--port", str(port), "--listen", listen]
+        where += ["--no-upnp"] if machine is LOOPBACK else []
         arguments = ["join", *([invite] if invite else []), *where, "--threads", "1", *options]
         super().__init__(directory, arguments, machine, launcher)
 

@@ -1,6 +1,5 @@
 """Starts `train` and `join` on machines that each have a card of the null GPU."""
 
-import json
 import os
 import re
 from collections.abc import Sequence
@@ -15,7 +14,6 @@ from benchmarks.harness.daemons import (
     NodeProcess,
     PagedDaemon,
     free_port,
-    wait_until,
 )
 from benchmarks.harness.launchers import FORKED, Launcher
 from benchmarks.harness.null_gpu.cards import CARDS, SharedCard
@@ -54,16 +52,9 @@ class Homes:
         return node
 
 
-def own_node(owner: PagedDaemon) -> JsonObject:
-    """Waits until the node of `train` has taken a step, and returns its status."""
-
-    def look() -> JsonObject | None:
-        assert owner.is_alive, owner.words()
-        page = re.search(r"node: the status page is at (\S+)/\n", owner.words())
-        status = json.loads(owner.ask(f"{page[1]}/api/status")) if page else None
-        return status if status and has_stepped(status) else None
-
-    return wait_until("a step of the owner's node", look)
+def after_a_step(owner: PagedDaemon) -> JsonObject:
+    """Waits until the learner of `train` has taken a step, and returns the node's status."""
+    return owner.until("a step", has_stepped)
 
 
 def has_stepped(status: JsonObject) -> bool:

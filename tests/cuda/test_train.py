@@ -18,7 +18,7 @@ from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.status.view import JsonObject
-from tests.cuda.homes import Homes, output_of, own_node, setup_of
+from tests.cuda.homes import Homes, after_a_step, output_of, setup_of
 from tests.integration.commands.test_train import answer_beyond
 from tests.integration.rl.test_four_bit_swarm import REWARDS
 from tests.support.accusations import is_accusation
@@ -39,7 +39,7 @@ def test_two_cards_train_in_4_bits_and_a_third_exports_and_samples(
     anna = homes.join("2060", owner.line_starting(PREFIX), in_4_bits, TYPED)
     anna.until("merged work", lambda status: (status["tokens"] or {}).get("merged"))
     hers = anna.until("enough steps to learn", lambda status: status["learner"]["step"] >= 150)
-    ours = own_node(owner)
+    ours = after_a_step(owner)
     assert setup_of(hers) == setup_of(ours) == ("cuda", "4bit", 0)
     assert main(["finish", "--dir", owner.get()["directory"]]) == 0
     output_of(anna)
@@ -68,7 +68,7 @@ def test_a_preference_is_learnt_in_fp16(homes: Homes, tmp_path: Path) -> None:
     (pairs := tmp_path / "pairs.json").write_text(json.dumps(rows))
     options = ["--task", "dpo", "--epochs", "1", "--precision", "fp16"]
     owner = homes.train("2060", write_checkpoint(tmp_path / "base"), pairs, *options)
-    assert setup_of(own_node(owner)) == ("cuda", "fp16", 0)
+    assert setup_of(after_a_step(owner)) == ("cuda", "fp16", 0)
     said = output_of(owner)
     assert re.search(r"preference accuracy: 50\.0% before.*100\.0% after", said), said
 
@@ -79,7 +79,7 @@ def test_the_colours_of_pictures_are_learnt_in_bf16(
 ) -> None:
     model, table = write_vlm(tmp_path / "base"), write_labelled_pictures(tmp_path / "colours", 210)
     owner = homes.train("3090", model, table, "--epochs", "0.75", "--precision", "bf16")
-    assert setup_of(own_node(owner)) == ("cuda", "bf16", 0)
+    assert setup_of(after_a_step(owner)) == ("cuda", "bf16", 0)
     said = output_of(owner)
     assert re.search(r"exact match: 0\.0% before.*100\.0% after", said), said
 
@@ -95,7 +95,7 @@ def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) 
     owner = homes.train("3090", base, chats, *options)
     old = answer_beyond(owner, 0)
     assert answer_beyond(owner, old["policy_versions"][0])["logprobs"] != old["logprobs"]
-    status = own_node(owner)
+    status = after_a_step(owner)
     assert setup_of(status) == ("cuda", "bf16", 0) and status["rollouts"]["restarts"] == 0
     card = homes.card("3090")
     assert card.users() == [owner.learner().pid], "one process has the base"
@@ -115,14 +115,14 @@ def test_two_cards_learn_from_rewards_and_each_holds_the_base_once(
     consent = ["--allow-code", sha256_of(tmp_path / "rewards.py")]
     anna = homes.join("2060", owner.line_starting(PREFIX), consent)
     card = homes.card("4060")
-    own_node(owner)
+    after_a_step(owner)
 
     def is_evaluated(status: JsonObject) -> bool:
         assert card.users() == [owner.learner().pid], "nothing else loads it"
         return len(status["reward_curve"]) >= 2 and status["overview"]["evaluation"]["reward"]
 
     owner.until("two steps and a held-out reward", is_evaluated)
-    assert setup_of(anna.get()) == setup_of(own_node(owner)) == ("cuda", "4bit", 0)
+    assert setup_of(anna.get()) == setup_of(after_a_step(owner)) == ("cuda", "4bit", 0)
     assert main(["finish", "--dir", owner.get()["directory"]]) == 0
     said = output_of(owner) + output_of(anna)
     assert "held-out reward in 4bit" in said and not any(map(is_accusation, said.splitlines()))

@@ -75,7 +75,7 @@ def test_friends_fine_tune_together_although_one_stays_relayed(
         assert "probe" not in status["traffic"]["by_kind"]
         assert status["traffic"]["relay_limit"].endswith("4 Mbit/s through a free relay")
         found = doctor(homes["cyd"], tmp_path, "--dir", str(cyd.directory))
-        assert "3 relayed" in found["paths"]["text"] and "by tunnel" in found["reach"]["text"]
+        assert "2 relayed" in found["paths"]["text"] and "by tunnel" in found["reach"]["text"]
 
         status = owner.until("merges", lambda status: status["completion"]["tokens_merged"])
         assert main(["finish", "--dir", status["directory"]]) == 0

@@ -42,7 +42,7 @@ def owner_who_invites_anna(
     model = write_checkpoint(folder / "base")
     what = ["--model", str(model), "--data", str(write_chats(folder / "chats.jsonl")), *end]
     where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
-    where += ["--threads", "1"]
+    where += ["--no-upnp", "--threads", "1"]
     words = ["train", str(folder / "a.toml"), "--own-data", "--invite", "Anna", *what, *where]
     owner = PagedDaemon(folder / "owner", words, launcher=launcher)
     try:

@@ -29,14 +29,14 @@ def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
         file.write("this row is no JSON\n")
     words = ["train", str(tmp_path / "sums.toml"), "--model", str(model), "--data", str(data)]
     words += ["--invite", "Anna", "--wait-for", "2", "--epochs", "1000", "--threads", "1"]
-    words += ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
+    words += ["--listen", "127.0.0.1", "--no-upnp", "--port", str(free_port()), "--status-port", "0"]
     with ExitStack() as stack:
         owner = PagedDaemon(tmp_path / "owner", words, launcher=TYPED)
         stack.callback(owner.end)
         invite = owner.line_starting(PREFIX)
         anna = NodeProcess(tmp_path / "anna", invite, launcher=TYPED)
         stack.callback(anna.end)
-        for member, names in ((owner, "(owner, Anna|Anna, owner)"), (anna, "you, owner")):
+        for member, names in ((owner, "you, Anna"), (anna, "you, owner")):
             progress = re.compile(rf"% *, .* tokens/s, .*loss .*2 members: {names}")
             wait_until("the progress", lambda m=member, p=progress: p.search(m.words()))
         status = owner.until("a speed", lambda each: each["overview"]["tokens_per_s"])
@@ -59,7 +59,7 @@ def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
         assert detail in owners_log and detail not in owner.words()
     assert invite not in owners_log
     for note in ("the status page is at", "the learner computes in"):
-        assert f"this machine's node: {note}" in owners_log
+        assert note in owners_log
     annas_log = (anna.directory / LOG_FILE).read_text()
     for detail in ("fragment 0 v", "this run needs about"):
         assert detail in annas_log and detail not in anna.words()

@@ -39,7 +39,7 @@ def test_the_export_answers_each_new_token_with_its_own(tmp_path: Path) -> None:
     rows = [{"question": question, "answer": answer} for question, answer in ANSWERS.items()]
     (tmp_path / "chats.json").write_text(json.dumps(rows * 300))
     what = ["--model", str(tmp_path / "base"), "--data", str(tmp_path / "chats.json")]
-    where = ["--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"]
+    where = ["--listen", "127.0.0.1", "--no-upnp", "--port", str(free_port()), "--status-port", "0"]
     owner = PagedDaemon(tmp_path / "owner", ["train", str(tmp_path / "a.toml"), *what, *where])
     try:
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()

@@ -44,7 +44,7 @@ def test_everybody_learns_a_result_and_nothing_else(
         *("--model", str(write_checkpoint(tmp_path / "base")), "--end-tokens", "1500"),
         *("--data", table(tmp_path, "clinic", "text,category", 300)),
         *("--invite", "anna", "--wait-for", "2", "--dir", str(tmp_path / "peer")),
-        *("--listen", "127.0.0.1", "--port", str(free_port()), "--status-port", "0"),
+        *("--listen", "127.0.0.1", "--no-upnp", "--port", str(free_port()), "--status-port", "0"),
     ]
     options = ["--data", table(tmp_path, "lawsuit", "Message,Intent", 60)]
     if hides:

@@ -55,7 +55,7 @@ def test_an_rl_run_gets_an_end_and_a_decaying_rate(tmp_path: Path) -> None:
         *("train", str(tmp_path / "run.toml"), "--task=rl", f"--model={model}", "--until=150s"),
         *(f"--code={tmp_path / 'rewards.py'}", f"--prompts={tmp_path / 'prompts.jsonl'}"),
         *("--set=rl.num_groups=4", "--set=rl.group_size=4", "--set=rl.answer_tokens_max=5"),
-        *("--listen=127.0.0.1", f"--port={free_port()}", "--status-port=0"),
+        *("--listen=127.0.0.1", "--no-upnp", f"--port={free_port()}", "--status-port=0"),
     ]
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", words)

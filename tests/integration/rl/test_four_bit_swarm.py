@@ -45,7 +45,7 @@ def test_two_nodes_learn_on_a_base_in_4_bits(tmp_path: Path) -> None:
         *(f"--code={tmp_path / 'rewards.py'}", f"--prompts={tmp_path / 'prompts.jsonl'}"),
         *("--set=rl.num_groups=4", "--set=rl.group_size=4", "--set=rl.replayed_share=1.0"),
         *("--max-length=32", "--wait-for=2", f"--dir={tmp_path / 'peer'}"),
-        *("--listen=127.0.0.1", f"--port={free_port()}", "--status-port=0"),
+        *("--listen=127.0.0.1", "--no-upnp", f"--port={free_port()}", "--status-port=0"),
     ]
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", words)
