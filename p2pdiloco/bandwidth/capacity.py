@@ -203,8 +203,6 @@ class CapacityMeter:
     """The capacity to announce, or 0 until it is known. It changes only beyond `TOLERANCE`."""
     latest: float = 0.0
     """The rate that paces bodies: the estimate, or the best probe until there is one."""
-    not_before: float = field(default=-inf, kw_only=True)
-    """No probe is due until this time."""
     _probes: list[Probe] = field(default_factory=list)
     """The probes of the current measurement."""
     _best_peer: str | None = None
@@ -224,7 +222,7 @@ class CapacityMeter:
 
     def restarted(self) -> "CapacityMeter":
         """Returns a meter that measures anew at once, and keeps this one's debt to the budget."""
-        return CapacityMeter(self.rng, not_before=self.not_before, _paid_at=self._paid_at)
+        return CapacityMeter(self.rng, _paid_at=self._paid_at)
 
     def bodies_sent(self, num_bytes: int) -> None:
         """Adds `BODIES_SHARE` of these bytes to the budget."""
@@ -232,8 +230,6 @@ class CapacityMeter:
 
     def is_due(self, now: float, messages_queue: bool) -> bool:
         """Returns whether to probe now. Messages that queue are a reason to probe early."""
-        if now < self.not_before:
-            return False
         waited_s = now - self._probed_at
         if self._probes:
             return waited_s >= PROBE_GAP_S

@@ -64,8 +64,3 @@ def with_traffic(usage: Usage, today: date, num_bytes: int) -> Usage:
     """Returns the usage with `num_bytes` added for today, and without the oldest days."""
     others = [(day, used) for day, used in usage.items() if day != today]
     return dict([*others, (today, usage.get(today, 0) + num_bytes)][-DAYS_KEPT:])
-
-
-def combined(first: Usage, second: Usage) -> Usage:
-    """Returns the usage of two peers together."""
-    return {day: first.get(day, 0) + second.get(day, 0) for day in (*first, *second)}

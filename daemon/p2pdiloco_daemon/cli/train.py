@@ -1,6 +1,6 @@
 """`p2pdiloco train`: does the owner's whole job, from writing the spec to exporting the model.
 
-This module defines the flags, which are for the spec, the bootstrap peer and the owner's node.
+This module defines the flags, which are for the spec, the owner's node and its learner.
 `workflows/train/job.py` does the work.
 """
 
@@ -106,7 +106,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
 
 
 def _add_node_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options of `join` that `train` passes on to the owner's node."""
+    """Adds the options of `join` that `train` takes for its learner and its limits."""
     add_limit_flags(parser)
     join.add_serving_options(parser)
     join.add_device_options(parser)

@@ -33,7 +33,6 @@ async def measure_capacity(
     direct_peers: Callable[[], Awaitable[Collection[str]]],
     announce: Callable[[float], None],
     num_served: Callable[[], int] = lambda: 0,
-    first_wait_s: float = 0.0,
 ) -> None:
     """Keeps measuring the uplink with probes to `members`, and announces each new estimate in MB/s.
 
@@ -42,8 +41,7 @@ async def measure_capacity(
     Distant members are not probed, because a probe would measure their round trip instead.
 
     Each `Distance` has a meter of its own, and that of the farthest member counts. When the first
-    member outside the home appears, the estimate is therefore unknown again, which is announced as
-    0. The next probe then waits for `first_wait_s`.
+    member outside the home appears, the estimate is therefore unknown again, and is announced as 0.
     """
     meters = {distance: CapacityMeter(random.Random()) for distance in Distance}
     last_estimate = 0.0
@@ -74,7 +72,6 @@ async def measure_capacity(
             if meters[distance].estimate:
                 uplink.measured(meters[distance].estimate)
             announce_within_cap(meters[distance].estimate)
-            meters[distance].not_before = asyncio.get_running_loop().time() + first_wait_s
 
 
 async def _measure(

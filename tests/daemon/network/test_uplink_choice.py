@@ -44,7 +44,7 @@ class Links(Exchange):
 
 
 @asynccontextmanager
-async def measured(*peers: str, first_wait_s: float = 0.0) -> AsyncIterator[Links]:
+async def measured(*peers: str) -> AsyncIterator[Links]:
     """Yields the links after a minute of measuring, which goes on."""
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
         links = Links(session)
@@ -55,7 +55,6 @@ async def measured(*peers: str, first_wait_s: float = 0.0) -> AsyncIterator[Link
             lambda: links.peers,
             links.direct,
             links.announced.append,
-            first_wait_s=first_wait_s,
         )
         task = tasks.create_task(probing)
         await asyncio.sleep(60)
@@ -76,12 +75,10 @@ def test_only_the_farthest_members_are_probed(peers: tuple[str, ...]) -> None:
 @pytest.mark.parametrize("near", ["boot", "housemate"])
 def test_an_estimate_made_at_home_is_dropped_before_the_first_friend_is_probed(near: str) -> None:
     async def main() -> None:
-        async with measured(near, first_wait_s=10) as links:
+        async with measured(near) as links:
             links.connect(near, "friend")
-            await asyncio.sleep(5)
-            assert (links.announced[-1], links.uplink.capacity) == (0, None)
-            await asyncio.sleep(30)
-            assert links.announced[-1] == pytest.approx(MB_S["friend"])
+            await asyncio.sleep(35)
+            assert links.announced[1:] == pytest.approx([0, MB_S["friend"]])
 
     run_virtual(main())
 

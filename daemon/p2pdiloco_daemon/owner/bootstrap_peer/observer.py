@@ -127,7 +127,9 @@ class Observer:
         """Returns the work that runs beside the core, by task name."""
         peer = self._peer
         background = {
-            "uplink": report_uplink_capacity(self.shell, peer.exchange, peer.traffic, peer.network),
+            "uplink": report_uplink_capacity(
+                self.shell, peer.exchange, peer.traffic, peer.network, peer.learning is not None
+            ),
             "write budget": self._follow_write_limit(),
             "curves": self._write_curves(),
             "missing members": self._tell_of_missing_members(),

@@ -19,7 +19,6 @@ from typing import Protocol, Self
 from p2pdiloco.data.sharding.held_out import scored_on
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.accounting.ledger import Ledger, Totals
-from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind, PeerPath
@@ -267,12 +266,7 @@ class StatusBuilder:
             why_stays_relayed=network.why_stays_relayed() if network else None,
             stops_in_s=self.isolation.stops_in_s,
         )
-        facts = self._core.add_facts(facts) if self._core else facts
-        if facts.stops_in_s is not None and facts.condition is Condition.TRAINING:
-            # `stops_in_s` says that the node is cut off. If the core still has others to train
-            # with, they are nodes of this same machine.
-            return replace(facts, condition=Condition.ISOLATED)
-        return facts
+        return self._core.add_facts(facts) if self._core else facts
 
     def _tokens(self) -> view.TokenLedger:
         unit = self.spec.traits.unit if self.spec else "token"

@@ -26,17 +26,18 @@ USAGE_PERIOD_S = 2.0
 """The interval between two reports to the core."""
 DISTANCES_PERIOD_S = 1.0
 """A host lists its connections this often."""
-OBSERVER_WAIT_S = 10.0
-"""A bootstrap peer lets the owner's node measure a new link first, or each would find half."""
 
 logger = logging.getLogger(__name__)
 
 
 async def report_uplink_capacity(
-    shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network
+    shell: NodeShell, exchange: Exchange, traffic: Traffic, network: Network, trains: bool = True
 ) -> None:
-    """Keeps the core's uplink rate at that of a `UsableUplink`."""
-    reporter = _CapacityReporter(shell, traffic, network)
+    """Keeps the core's uplink rate at that of a `UsableUplink`.
+
+    `trains` says that the node has a learner outside its pauses. Only then do the probes pace it.
+    """
+    reporter = _CapacityReporter(shell, traffic, network, trains)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(reporter.probe(exchange), name="probes")
         tasks.create_task(reporter.follow_distances(), name="distances")
@@ -46,15 +47,14 @@ async def report_uplink_capacity(
 class _CapacityReporter:
     """Feeds probes and routes to a `UsableUplink`, and passes on what that decides."""
 
-    def __init__(self, shell: NodeShell, traffic: Traffic, network: Network) -> None:
+    def __init__(self, shell: NodeShell, traffic: Traffic, network: Network, trains: bool) -> None:
         self._shell = shell
         self._node = shell.node
         self._traffic = traffic
         self._network = network
         self._usable = UsableUplink(self._node.config.me)
         self._uplink = traffic.uplink
-        if not self._node.config.has_learner:
-            # An observer is not paced by probes, which may show only the limit of one newcomer.
+        if not trains:  # Its probes may show only the limit of one newcomer.
             self._uplink = Uplink(
                 allowed=traffic.uplink.allowed, distances=traffic.uplink.distances
             )
@@ -67,7 +67,6 @@ class _CapacityReporter:
             self._network.direct_peers,
             self._take_measurement,
             self._num_served,
-            first_wait_s=0.0 if self._node.config.has_learner else OBSERVER_WAIT_S,
         )
 
     async def follow_distances(self) -> None:
@@ -78,7 +77,7 @@ class _CapacityReporter:
     async def follow_relays(self) -> None:
         while True:
             await asyncio.sleep(USAGE_PERIOD_S)
-            self._uplink.allow(self._traffic.uplink.allowed)  # An observer's follows the cap too.
+            self._uplink.allow(self._traffic.uplink.allowed)  # A separate one follows the cap too.
             if self._network.host:
                 await self._update_share(self._network.host)
 
