@@ -3,9 +3,9 @@
     python -m benchmarks.node.owner_cap [--mbit 20]       (as root; under 3 minutes)
 
 Three homes behind NATs meet at stand-in relays. Two friends fetch a base of 103 MB through direct
-tunnels, from the bootstrap peer and the owner's node at once. The owner's interface is watched from
-before `train` starts until both have the base. The download is timed from its first megabyte until
-one friend is done, since the other could then fetch from that one.
+tunnels from the owner's node. The owner's interface is watched from before `train` starts until
+both have the base. The download is timed from its first megabyte until one friend is done, since
+the other could then fetch from that one.
 """
 
 import argparse

@@ -4,6 +4,7 @@ import asyncio
 import shutil
 from operator import attrgetter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from command_lines import train_options
@@ -13,10 +14,11 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli import join, train
+from p2pdiloco_daemon.cli import train
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.owner.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.workflows.train import job as train_job
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
@@ -42,6 +44,12 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, checkpoint: Path) -> N
 
 def spec_file(line: str, *more: str) -> str:
     return str(spec_file_for(train_options(["train", *line.split(), *more])))
+
+
+def remember(directory: Path, *words: str) -> None:
+    """Stores the options of an earlier start's learner."""
+    (directory / LEARNER_OPTIONS_FILE).parent.mkdir(exist_ok=True)
+    remember_options(directory, words, LEARNER_OPTIONS_FILE)
 
 
 def test_a_pretrained_model_gets_an_adapter_and_an_end() -> None:
@@ -263,10 +271,9 @@ def test_the_check_is_asked_for_the_hardware_of_the_node(
 def test_a_resumed_run_evaluates_on_the_device_that_its_node_remembers(
     options: str, expected: str, tmp_path: Path
 ) -> None:
-    remember_options(tmp_path, ["--precision=bf16", "--device=cpu"])
+    remember(tmp_path, "--precision=bf16", "--device=cpu")
     asked = train_options(f"train {options}".split())
-    node = train_job._join_options(asked, Path(), RunSpec(name="a"), tmp_path)
-    assert train_job._as_resumed(node).device == expected
+    assert train_job._learner_flags(asked, Path(), RunSpec(name="a"), tmp_path).device == expected
 
 
 @pytest.mark.parametrize(
@@ -276,10 +283,9 @@ def test_a_resumed_run_evaluates_on_the_device_that_its_node_remembers(
 def test_only_a_named_device_replaces_the_remembered_devices(
     options: str, devices: str | None, tmp_path: Path
 ) -> None:
-    remember_options(tmp_path, ["--devices=2", "--shard"])
+    remember(tmp_path, "--devices=2", "--shard")
     asked = train_options(f"train {options}".split())
-    words = train_job._join_options(asked, Path(), RunSpec(name="a"), tmp_path).to_argv()
-    node = train_job._as_resumed(join.parse_options(words))
+    node = train_job._learner_flags(asked, Path(), RunSpec(name="a"), tmp_path)
     assert (node.devices, node.shard) == (devices, devices is not None)
 
 
@@ -292,4 +298,8 @@ def test_a_finished_run_prints_invites_only_for_late_members_and_programs(
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
     monkeypatch.setattr(train_job, "_has_finished", lambda _: True)
-    assert train_job._prints_invites(train_options(line.split()), Path()) == prints
+    serve = Mock()
+    monkeypatch.setattr(train_job, "serve", serve)
+    command = f"{line} {JOB} --listen 127.0.0.1 --no-upnp"
+    train.run(build_parser(["train"]).parse_args(command.split()))
+    assert bool(serve.call_args.args[0].invitees) == prints

@@ -29,7 +29,7 @@ def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
         file.write("this row is no JSON\n")
     words = ["train", str(tmp_path / "sums.toml"), "--model", str(model), "--data", str(data)]
     words += ["--invite", "Anna", "--wait-for", "2", "--epochs", "1000", "--threads", "1"]
-    words += ["--listen", "127.0.0.1", "--no-upnp", "--port", str(free_port()), "--status-port", "0"]
+    words += ["--listen=127.0.0.1", "--no-upnp", f"--port={free_port()}", "--status-port=0"]
     with ExitStack() as stack:
         owner = PagedDaemon(tmp_path / "owner", words, launcher=TYPED)
         stack.callback(owner.end)

@@ -26,7 +26,7 @@ def test_train_and_a_friend_reach_the_export(
     words = ["train", str(tmp_path / "sums.toml"), "--wait-for", "2", "--epochs", "1000"]
     words += ["--model", str(write_checkpoint(tmp_path / "base"))]
     words += ["--data", str(write_chats(tmp_path / "chats.jsonl"))]
-    words += ["--listen", "127.0.0.1", "--no-upnp", "--port", str(free_port()), "--status-port", "0"]
+    words += ["--listen=127.0.0.1", "--no-upnp", f"--port={free_port()}", "--status-port=0"]
     with ExitStack() as stack:
         owner = PagedDaemon(tmp_path / "owner", words, launcher=EXECUTED)
         stack.callback(owner.end)
