@@ -48,3 +48,16 @@ def estimated_duration(s: float) -> str:
         return rough_duration(s)
     minutes, seconds = divmod(5 * round(s / 5), 60)
     return f"{minutes} min {seconds} s" if seconds else f"{minutes} min"
+
+
+def percent_of(merged: int, end: int) -> float:
+    """Returns the progress towards `end`, rounded down to a tenth, and at most 100."""
+    return min(100.0, 1000 * merged // end / 10)
+
+
+def progress_words(merged: int, end: int | None, unit: str) -> str:
+    """Describes a run's progress. Its last merges may take it past the end, which is left out."""
+    if not end:
+        return f"{merged:,} {unit}s merged"
+    of_end = f" of {end:,}" if merged <= end else ""
+    return f"{percent_of(merged, end):g} %, {merged:,}{of_end} {unit}s merged"

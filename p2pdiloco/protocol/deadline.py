@@ -252,4 +252,5 @@ def amount_of_run(
     epochs = tokens / epoch_tokens
     if epochs < 0.995:
         return f"{100 * epochs:.2g} % of the data"
-    return f"{epochs:.1f}{f' of the {planned / epoch_tokens:.3g}' if planned else ''} epochs"
+    of_planned = f" of the {round(planned / epoch_tokens, 2):,.10g}" if planned else ""
+    return f"{epochs:,.1f}{of_planned} epochs"

@@ -18,6 +18,7 @@ from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.member.parts import NodeParts
+from p2pdiloco_daemon.member.saved_curves import keeping_curves
 from p2pdiloco_daemon.member.workloads.interface import MemberParts, Resources, Workload
 from p2pdiloco_daemon.member.workloads.rl import RlWorkload
 from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
@@ -101,11 +102,16 @@ class Learning:
         self._cache_bytes = cache.num_bytes
         return cache
 
-    def opened(self, node: OpenNode) -> AbstractAsyncContextManager[None]:
-        """Holds what the workload's routes need. Enter this before the peer API is served."""
+    @asynccontextmanager
+    async def opened(self, node: OpenNode) -> AsyncIterator[None]:
+        """Holds the curves and what the workload's routes need. Enter this before serving them."""
         node.reporter.learner = self.report
         node.reporter.workload = self.workload
-        return self.workload.opened(node.shell, self.report)
+        async with (
+            keeping_curves(self.report.curves(), node.shell.storage),
+            self.workload.opened(node.shell, self.report),
+        ):
+            yield
 
     @asynccontextmanager
     async def running(self, node: OpenNode, on_event: OnEvent) -> AsyncIterator[Learner]:

@@ -4,10 +4,10 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from math import floor
 from pathlib import Path
 from typing import Any
 
+from p2pdiloco.display import percent_of, progress_words
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.finish.finality import is_saved_model_final
 from p2pdiloco.protocol.signed.orders import OrderLog
@@ -51,15 +51,13 @@ class SavedProgress:
     def percent(self) -> float | None:
         """The progress towards the end, rounded down to a tenth, or None if the run has no end."""
         end = self.end_tokens
-        return min(100.0, floor(1000 * self.tokens / end) / 10) if end else None
+        return percent_of(self.tokens, end) if end else None
 
     @property
     def words(self) -> str:
         """The progress as a phrase for the user."""
-        if self.end_tokens:
-            return f"{self.percent:g} %, {self.tokens:,} of {self.end_tokens:,} {self.unit}s merged"
-        merged = f"{self.tokens:,} {self.unit}s merged"
-        return merged if self.is_at_end else f"{merged}, no end set"
+        words = progress_words(self.tokens, self.end_tokens, self.unit)
+        return words if self.end_tokens or self.is_at_end else f"{words}, no end set"
 
 
 def node_progress(directory: Path) -> SavedProgress:

@@ -222,7 +222,8 @@ def _evaluations(evaluation: Evaluation, run: Run) -> Iterator[str]:
     count = evaluation.num_examples
     sample = f" on {plural(count, 'example')}" if count else ""
     if evaluation.loss_change is not None:
-        yield f"{run.scored_on} loss {evaluation.loss_change:+.3f} from the base{sample}"
+        side = "below" if evaluation.loss_change < 0 else "above"
+        yield f"{run.scored_on} loss {abs(evaluation.loss_change):.3f} {side} the base's{sample}"
     elif evaluation.curve:
         tokens, loss = evaluation.curve[-1]
         if evaluation.loss is not None:  # The final result may be of more examples.

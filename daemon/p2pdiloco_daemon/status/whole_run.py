@@ -342,8 +342,7 @@ class Overview:
         Figure(
             "Training loss here",
             ".3f",
-            "headline",
-            "at {training_curve:last_step} tokens",
+            note="at {training_curve:last_step} tokens",
             optional=True,
         ),
     ] = None

@@ -54,7 +54,7 @@ class Learner:
             "Held-out loss",
             ".3f",
             "headline",
-            note="nats per token, at step {held_out_per_token_curve:last_step}",
+            note="nats per token, on this node at step {held_out_per_token_curve:last_step}",
             fallback="nats per token",
             sample="held_out_examples",
             unless=("learning", "overview"),
@@ -206,10 +206,7 @@ class Dispatching:
 
 @dataclass(kw_only=True)
 class Rollouts:
-    """The state and the totals of the rollout worker, on a node that generates text.
-
-    The bootstrap peer of `train` shows those of the node beside it.
-    """
+    """The state and the totals of the rollout worker, on a node that generates text."""
 
     state: RolloutState = RolloutState.STARTING
     served: Annotated[

@@ -27,7 +27,7 @@ RELAY_FILE = "relay.json"
 
 _FILES = (
     *("inner.safetensors", "join.json", "listen.json", "node.json", "peers.json", "run.spec"),
-    *("certificate.bin", "orders.log", "join-options.json", "partners.json"),
+    *("certificate.bin", "orders.log", "join-options.json", "partners.json", "losses.json"),
     *("node-control.json", "node-traffic.json", "node-page.json"),
 )
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)

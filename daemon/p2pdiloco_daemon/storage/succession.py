@@ -38,6 +38,7 @@ _OF_ONE_RUN = (
     ORDERS_FILE,
     "inner.safetensors",
     "seal.json",
+    "losses.json",
     "first-peer/best.model",
     "first-peer/issued.log",
     "first-peer/kept",

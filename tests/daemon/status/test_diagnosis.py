@@ -296,6 +296,11 @@ def test_the_words_of_an_error_decide_nothing() -> None:
         assert ("more memory" in finding.advice) is lacks_memory
 
 
+def test_a_node_that_finds_nobody_says_that_the_run_may_be_over() -> None:
+    [finding] = diagnose(facts_of("alone", "offline")).findings
+    assert "the run may be over" in finding.advice
+
+
 def test_an_owner_that_has_said_goodbye_is_no_fault_of_the_connection() -> None:
     [finding] = diagnose(
         replace(facts_of("alone", "offline"), has_bootstrap_peer_left=True)

@@ -65,7 +65,7 @@ def test_a_vision_run_counts_images() -> None:
     run = view.Run(id="beef", name="photos", task="vision", unit="image")
     shown = replace(status(), run=run, learning=None, rollouts=None)
     assert rows(shown)["Held-out accuracy"]["text"] == "75.0 %"
-    assert rows(shown)["Held-out loss"]["note"] == "nats per image, at step 0"
+    assert rows(shown)["Held-out loss"]["note"] == "nats per image, on this node at step 0"
     assert "token" not in str([rows(shown), rows(replace(shown, overview=OVERVIEW))]).lower()
 
 

@@ -360,6 +360,7 @@ def test_a_restart_is_ridden_over_and_a_loss_is_told(browser: Browser, node: Ser
         expect(page.locator("#control-error")).to_contain_text("The node did not answer.")
         node.start()
         expect(page.locator("#lost")).to_be_hidden()
+        expect(page.locator("#control-error")).to_be_empty()
 
 
 @pytest.mark.exhaustive
@@ -486,6 +487,7 @@ def test_an_owner_who_trains_sees_her_training_and_one_held_out_loss(
     expect(page.locator("#state")).to_have_text("Training")
     assert "held out 2.500, training, on this machine 1.500" in html
     assert html.count("<dt>Held-out loss</dt>") == 1
+    expect(page.locator("#headline")).not_to_contain_text("Training loss")
     assert page.locator("#chart path.training").get_attribute("d").count("L") == 2
     shows(page, node, bootstrap_peer().reporter.status())
     expect(page.locator("#state")).to_have_text("Following")
@@ -551,6 +553,8 @@ def test_the_owners_chat_box_says_why_it_is_off(page: Page, node: Served) -> Non
     expect(page.locator("#chat-card")).to_be_hidden()
     show(training)
     expect(page.locator("#chat-off")).to_contain_text("p2pdiloco train --rollouts")
+    show(training, state=view.NodeState.FINISHED)
+    expect(page.locator("#chat-off")).to_contain_text("p2pdiloco train --rollouts --stay")
     show(training, rollouts=view.Rollouts())
     expect(page.locator("#chat-why")).to_contain_text("is starting")
     node.ask("pause")

@@ -102,7 +102,7 @@ def test_a_small_curve_shows_its_change_in_place_of_its_level() -> None:
     status = bootstrap_peer().reporter.status()
     small = replace(status.overview.evaluation, loss_change=-0.4, num_examples=2)
     status = replace(status, overview=replace(status.overview, evaluation=small))
-    assert "held-out loss -0.400 from the base on 2 examples, " in line_of(status)
+    assert "held-out loss 0.400 below the base's on 2 examples, " in line_of(status)
     texts = [each["text"] for each in render(type(status), status.to_json())["headline"]]
     assert "-0.400" in texts and "2.500" not in texts
 

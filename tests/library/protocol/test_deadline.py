@@ -193,6 +193,7 @@ def test_the_forecast_share_fills_the_time() -> None:
     ("arguments", "words"),
     [
         ((1400, 3000, 1000), "1.4 of the 3 epochs"),
+        ((35_900, 2_000_000, 1000), "35.9 of the 2,000 epochs"),
         ((1400, None, 1000), "1.4 epochs"),
         ((400, 3000, 1000), "40 % of the data"),
         ((3, 3000, 1000), "0.3 % of the data"),

@@ -165,5 +165,5 @@ def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
         return "The bootstrap peer has said goodbye.", "Ask the owner when it will be back."
     return (
         f"The peers through which it was connected do not answer. {as_sentence(reason)}",
-        "Ask the owner if the bootstrap peer runs, and check this machine's internet connection.",
+        "Ask the owner, since the run may be over, and check this machine's internet connection.",
     )

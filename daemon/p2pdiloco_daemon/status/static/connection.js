@@ -9,6 +9,8 @@ const RETRY_MS = 500;
 const RESTART_MS = 15000;
 
 export class Connection {
+  /** Is called whenever the node answers again. */
+  onOpen = () => {};
   #draw;
   #source = null;
   #heardAt = performance.now();
@@ -40,6 +42,7 @@ export class Connection {
   #open() {
     this.#close();
     this.#source = new EventSource(withToken("/api/events"));
+    this.#source.addEventListener("open", () => this.onOpen());
     this.#source.addEventListener("message", (event) => this.#heard(JSON.parse(event.data)));
     this.#source.addEventListener("bye", () => this.#lost("The node has stopped."));
     this.#source.addEventListener("error", () => this.#close());

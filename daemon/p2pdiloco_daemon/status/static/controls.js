@@ -27,6 +27,7 @@ let isOwners = false;
 let directory = "";
 
 export function startControls(connection) {
+  connection.onOpen = () => setText("control-error", "");
   for (const button of document.querySelectorAll("[data-pause]")) {
     button.addEventListener("click", () => act("pause", { until: button.dataset.pause || null }));
   }

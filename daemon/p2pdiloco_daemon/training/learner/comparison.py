@@ -68,11 +68,12 @@ def _general_result(sample: Sample, forgetting: Forgetting | None) -> GeneralRes
     if forgetting is None:
         return GeneralResult(sample=sample, words="general chats: the loss is not finite")
     before, after, num_chats, is_clear = forgetting
+    verdict = "" if is_clear else ", which is no clear sign of forgetting"
     return GeneralResult(
         sample=sample,
         words=(
             f"general chats, loss of the answer's first token: {before:.2f} before training, "
-            f"{after:.2f} after, on {plural(num_chats, 'chat')}"
+            f"{after:.2f} after, on {plural(num_chats, 'chat')}{verdict}"
         ),
         loss_before=before,
         loss=after,

@@ -2,10 +2,9 @@
 
 import statistics
 from collections.abc import Callable
-from math import floor
 from typing import assert_never
 
-from p2pdiloco.display import rough_duration
+from p2pdiloco.display import percent_of, progress_words, rough_duration
 from p2pdiloco.node import Node
 from p2pdiloco.planning.gain import GainEstimate, effective_members_of
 from p2pdiloco.planning.link_budget import merge_density
@@ -46,10 +45,8 @@ def completion(
     speed = node.read.speed()
     tokens_per_s = speed.tokens_per_s if speed.is_measured else None
     is_finished = node.is_finished
-    percent = min(100.0, floor(1000 * merged / end) / 10) if end else None
-    words = f"{merged:,} {unit}s merged"
-    if end:
-        words = f"{percent:g} %, {merged:,} of {end:,} {unit}s merged"
+    percent = percent_of(merged, end) if end else None
+    words = progress_words(merged, end, unit)
     left_s = None
     if node.condition is Condition.FETCHING:
         percent = None

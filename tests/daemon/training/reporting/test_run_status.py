@@ -119,6 +119,10 @@ def test_each_address_has_its_row_beside_the_line_for_newcomers() -> None:
     assert "join --via    a\njoin --via    b\nfor newcomers p2pdiloco join" in run.text()
 
 
+def test_a_run_that_has_passed_its_end_is_not_more_than_done() -> None:
+    assert "100 %, 1,000 tokens merged" in Reported(end_tokens=990).text()
+
+
 def test_the_time_left_is_given_only_while_it_is_known() -> None:
     run = Reported(end_tokens=4000)
     assert "25 %, 1,000 of 4,000 tokens merged; time left is unknown until" in run.text()

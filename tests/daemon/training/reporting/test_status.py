@@ -373,7 +373,7 @@ def test_a_learner_adds_up() -> None:
             float(step),
         )
     assert report.state is view.LearnerState.TRAINING
-    assert report.loss == pytest.approx(1.9)
+    assert report.loss == report.losses.points()[-1][1] == 1.0
     assert report.stall_share == pytest.approx(0.01)
     report.take(messages.Evaluated(step=5, loss=1.5, seconds=0.1), 6.0)
     report.take(learners.Died("killed by SIGKILL", 1.0), 7.0)

@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
-from math import isfinite, isnan
+from math import isnan
 
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
@@ -144,6 +144,16 @@ class LearnerReport(view.Learner):
     def meters(self) -> list[Meter]:
         return [self.work.meter] if self.work.meter else []
 
+    def curves(self) -> dict[str, Curve]:
+        """Returns the curves over the learner's steps, by the names under which they are saved."""
+        return {
+            "training": self.losses,
+            "held_out": self.held_out,
+            "held_out_per_token": self.held_out_per_token,
+            "accuracy": self.accuracies,
+            "reward": self.shares.rewards,
+        }
+
     def forget_learner(self) -> None:
         """Forgets the state of a learner that was stopped. Its curves and totals go on."""
         self.state = view.LearnerState.STARTING
@@ -222,8 +232,8 @@ class LearnerReport(view.Learner):
         total_s = self.compute_s - self.compute_queued_s + stall_s
         self.stall_share = stall_s / total_s if total_s > 0 else 0.0
         if not (self.is_script and isnan(event.loss)):  # a script need not report its loss
-            self.loss = _smoothed(self.loss, event.loss)
             self.losses.add(event.step, event.loss)
+            _, self.loss = self.losses.points()[-1]
 
     def _take_result(self, event: learners.LearnerEvent) -> None:
         """Handles the events that leave the learner's state as it is, and logs some of them."""
@@ -288,13 +298,6 @@ def _count_of(beat: messages.Alive) -> Count | None:
     if activity is Activity.SCORING:
         return Count("Evaluating the model", EXAMPLE, beat.num_done, total)
     return None
-
-
-def _smoothed(before: float | None, sample: float) -> float:
-    """Returns the moving average of the loss. It restarts after a loss that was not finite."""
-    if before is None or not isfinite(before):
-        return sample
-    return 0.9 * before + 0.1 * sample
 
 
 def _fit(event: messages.Fitted) -> view.Fit:
