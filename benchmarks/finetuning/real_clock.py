@@ -15,9 +15,9 @@ jobs, with the same adapter in all arms. transformers then scores the saved mode
 
 A member is a real `train` or `join` with default settings, pinned to one core, in a network
 namespace with an uplink of 20 Mbit/s and no added delay. That needs root. The time ends when
-`train` exits, and includes its evaluations on a quarter of the test rows. Every machine has the
-base model in its cache beforehand, and the hub is not asked. The report also sets the time that
-`train` forecasts beside the time that it takes.
+`train` exits, and includes its evaluations on a quarter of the test rows; the model is on disk
+before that. Every machine has the base model in its cache beforehand, and the hub is not asked. The
+report also sets the time that `train` forecasts beside the time that it takes.
 
 `SFTTrainer` has a thread on each core that it is given. It has the faster of bf16 and float32, no
 checkpointing and no evaluation. The part `tune` screens its attention and padding by the CPU time
@@ -83,13 +83,14 @@ def _arms_table(runs: Sequence[Mapping[str, Any]]) -> str:
             f"{mean(map(_accuracy, own)):.1%}",
             *(f"{mean(run[key] for run in own):.0f} s" for key in PHASES),
             f"{1 - mean(run['training_s'] for run in own) / means_s[arm]:.0%}",
+            f"{mean(run.get('saved_s', run['total_s']) for run in own):.0f} s",
             "; ".join(f"{r['seed']}: {r['total_s']:.0f} s, {r['loss']:.3f}" for r in own),
         )
         for arm, own in arms.items()
     ]
     speeds = (f"speed over {sft}" for sft in baselines)
     columns = ("arm", "mean time", *speeds, "loss", "exact answers", *PHASES.values())
-    return table((*columns, "start and end", "time and loss by seed"), rows)
+    return table((*columns, "start and end", "model on disk", "time and loss by seed"), rows)
 
 
 def _sft_on(num_cores: int) -> str:

@@ -73,13 +73,15 @@ def run_members(workload: Workload, seed: int, cores: Sequence[int], work: Path)
             invite = members[0].line_starting(PREFIX)
             members.append(home.start(["join", invite], stack))
         progress = _follow(members)
-        saved_at = time.monotonic()
+        ended_at = time.monotonic()
+    age_s = time.time() - (work / "model/model.safetensors").stat().st_mtime
+    saved_s = round(time.monotonic() - age_s - began_at, 1)
     facts = [each.facts() for each in progress]
     first_step_at = min(each.first_step_at for each in progress)
     last_step_at = max(each.last_step_at for each in progress)
-    actual = phases(began_at, first_step_at, last_step_at, saved_at)
+    actual = phases(began_at, first_step_at, last_step_at, ended_at)
     forecast = printed_forecast(members[0].words(), len(cores))
-    return actual | {"forecast": forecast, "members": facts}
+    return actual | {"saved_s": saved_s, "forecast": forecast, "members": facts}
 
 
 class _Home:

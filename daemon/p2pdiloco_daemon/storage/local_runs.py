@@ -153,7 +153,8 @@ class LocalRun:
 
     def __str__(self) -> str:
         which = self.id[:ID_DIGITS] or self.peers[0].directory
-        return printable(f"{self.local_name} ({which})").strip()
+        private = f", your {self.local_name}" if self.local_name != self.name else ""
+        return printable(f"{self.name} ({which}{private})").strip()
 
     @property
     def id(self) -> str:
