@@ -29,9 +29,9 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "bootstrap",
         description="Starts the bootstrap peer, through which members find the run, and keeps it "
-        "running until you press Ctrl-C. It first checks the run in FILE as `p2pdiloco check` "
-        "does, and signs it with the owner's key beside FILE. It then prints the invite, and says "
-        "which machines can reach this peer. The peer does not train: `p2pdiloco join` does. It "
+        "running until you press Ctrl-C. It prints the invite, and says which machines can reach "
+        "this peer. Meanwhile it checks the run in FILE as `p2pdiloco check` does, and signs it "
+        "with the owner's key beside FILE. The peer does not train: `p2pdiloco join` does. It "
         "follows the merges, and keeps the newest model for `p2pdiloco export`, and the best one "
         "if this machine can evaluate it. Members behind home routers meet at a relay (see "
         "--meet-at), and then continue without this peer.",

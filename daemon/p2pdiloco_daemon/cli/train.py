@@ -25,7 +25,7 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "train",
         description="Does the owner's whole job: writes a run's description and key as `new` "
-        "does, checks and serves the run as `bootstrap` does, prints the invites, trains here as "
+        "does, prints the invites, checks and serves the run as `bootstrap` does, trains here as "
         "`join` does, and at the end shows what was learnt and exports the model. Typed again "
         "after Ctrl-C or a crash, it resumes. Other options, an edited or copied FILE, or a change "
         "of the data or the model that the options name, make it another run. `train FILE` alone "

@@ -206,7 +206,6 @@ async def signed_run(
         )
         with logging_store_errors():
             await asyncio.to_thread(note_given_keys, file.draft, directory)
-            await asyncio.to_thread(run.close)
     else:
         signed = run
     if signed.spec.task_code:

@@ -1,6 +1,5 @@
 """`train --until` ends a real run that would otherwise take hours, or never end."""
 
-import re
 import tomllib
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,7 +9,6 @@ from own_tasks import write_sources
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, free_port
-from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.status.view import JsonObject
 from tests.integration.commands.test_train import command, started
 
@@ -33,7 +31,7 @@ def test_a_refused_deadline_is_corrected_and_then_outlasts_a_kill(tmp_path: Path
         refused = started(stack, tmp_path, "refused", [*words, "1s"])
         assert refused.process.wait(PATIENCE_S) == 2
         assert "the earliest is " in refused.words()
-        assert not re.search(rf"{PREFIX}\w", refused.words()), "no invite is printed"
+        assert "Ctrl-C stops" not in refused.words(), "the run is never served"
 
         killed = started(stack, tmp_path, "killed", [*words, "150s"])
         before = killed.until("an amended end", is_shortened)

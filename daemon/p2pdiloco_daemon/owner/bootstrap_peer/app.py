@@ -46,7 +46,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, Bootstr
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_warnings import evaluation_warnings
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
+from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun, mark_served
 from p2pdiloco_daemon.owner.bootstrap_peer.invite_addresses import InviteAddresses
 from p2pdiloco_daemon.owner.bootstrap_peer.linger import linger
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
@@ -124,6 +124,7 @@ async def _serve_run(
         options, printed = await prepare_while_inviting(peer, addresses, prepare)
     else:
         options = await prepare(peer.options, None)
+    await asyncio.to_thread(mark_served, options.directory)
     peer = _in_signed_run(peer, options)
     addresses.peer = peer
     async with AsyncExitStack() as stack:

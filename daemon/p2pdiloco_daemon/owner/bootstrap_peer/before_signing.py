@@ -3,11 +3,10 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from p2pdiloco.errors import P2PDilocoError, StoreError
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_daemon.network.audience import Audience
 from p2pdiloco_daemon.owner.bootstrap_peer import messages
@@ -23,6 +22,11 @@ from p2pdiloco_daemon.system.waiting import in_background
 
 Prepare = Callable[[BootstrapPeerOptions, OnBase | None], Awaitable[BootstrapPeerOptions]]
 """Checks and signs the run unless it is signed, and completes the options that depend on it."""
+
+_STILL_VALID = (
+    "the run cannot start. The invites stay valid if you mend the cause below and start again with "
+    "the same data, or with the same names after --invite"
+)
 
 logger = logging.getLogger(__name__)
 
@@ -53,10 +57,8 @@ async def prepare_while_inviting(
         try:
             prepared = await prepare(options, lobby.name_base)
         except P2PDilocoError:
-            with suppress(StoreError):  # The check's own error matters more.
-                await asyncio.to_thread(run.save, has_failed=True)
             if inviting.done():
-                options.say("the invites stay valid for when you have mended this:")
+                options.say(_STILL_VALID)
             await lobby.tell_of_failure()
             raise
         return prepared, await inviting

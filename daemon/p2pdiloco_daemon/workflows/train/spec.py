@@ -26,12 +26,11 @@ from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.drafting.options import END_KEYS, DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.drafting.settings import excluded_columns, shapes_with, with_settings
 from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options, write_draft
-from p2pdiloco_daemon.owner.earlier_invites import key_to_inherit
+from p2pdiloco_daemon.owner.earlier_invites import inherit_invites
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.owner.run_file import owner_key_path, read_owner
@@ -163,11 +162,10 @@ def _written(
 
     `options` lists the spec keys that were set by options.
     """
-    inherited = key_to_inherit(path, command.invitees, command.peer.dir)
-    owner = Identity.load_or_create(inherited) if inherited else None
-    write_draft(path, draft, options, owner=owner)
-    if inherited:
-        say(f"the run of {inherited.name} was never signed, so its invites now admit to this one")
+    earlier = inherit_invites(path, draft, command.invitees, command.peer.dir)
+    write_draft(path, draft, options, owner=earlier.owner if earlier else None)
+    if earlier:
+        say(f"the invites of your last try still admit {', '.join(earlier.names)} to this run")
     written = f"wrote {path}, the run's description, and {owner_key_path(path)}, the owner's key"
     for note in notes:
         say(Detail(private(note)) if isinstance(note, Detail) else private(note))

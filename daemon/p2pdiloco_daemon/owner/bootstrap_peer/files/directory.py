@@ -2,7 +2,7 @@
 
 DIR/first-peer/members.json   the run and its members, for the owner's commands
 DIR/first-peer/owner.json     the invites that were made, their relays, and where the owner's key is
-DIR/first-peer/unsigned.json  the id of the membership, until the run is signed
+DIR/first-peer/unsigned.json  the id of the membership, until the run is first served
 DIR/first-peer/invite.key     the key of the invite that `bootstrap` prints
 DIR/first-peer/relay-invite.key   the key of the invite for the relays of `--relay`
 DIR/first-peer/issued.log     the orders that the owner's commands have signed

@@ -1,7 +1,7 @@
 """Keeps the membership of a run whose invites are printed before its spec is signed.
 
-The membership's id is random, and the signed spec names it. Until then it is in a file of the
-owner's directory, so that the invites outlast a check that fails or is interrupted.
+The membership's id is random, and the signed spec names it. Until that spec is served, the id is in
+a file of the owner's directory, so that the invites outlast a start that fails or is interrupted.
 """
 
 import secrets
@@ -23,8 +23,15 @@ class UnsignedFile(BaseModel, frozen=True):
     membership_id: str
     owner: str
     """The owner's public key in hex."""
-    has_failed: bool = False
-    """Whether the last check has refused the draft."""
+    sources: tuple[str, ...]
+    """The `sources_of` the draft, which its invites would let their holders read."""
+
+
+def sources_of(draft: RunSpec) -> tuple[str, ...]:
+    """Returns the kind and the names of the files or the dataset that the draft learns from."""
+    data = draft.data
+    code = (draft.rl.code, draft.rl.prompts) if draft.rl else ()
+    return tuple(filter(None, (data.source, data.dataset, *data.paths, *data.eval_paths, *code)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +51,12 @@ class UnsignedRun:
         stored = read_json(directory / UNSIGNED_FILE, UnsignedFile)
         is_own = stored is not None and stored.owner == owner
         membership_id = stored.membership_id if stored and is_own else secrets.token_hex(16)
-        run = cls(directory, draft, owner, membership_id)
-        run.save(has_failed=False)
-        return run
+        unsigned = UnsignedFile(membership_id=membership_id, owner=owner, sources=sources_of(draft))
+        write_json(directory / UNSIGNED_FILE, unsigned)
+        return cls(directory, draft, owner, membership_id)
 
-    def save(self, *, has_failed: bool) -> None:
-        stored = UnsignedFile(
-            membership_id=self.membership_id, owner=self.owner, has_failed=has_failed
-        )
-        write_json(self.directory / UNSIGNED_FILE, stored)
 
-    def close(self) -> None:
-        """Removes the file, once the signed spec names the membership."""
-        with disk_access(self.directory):
-            (self.directory / UNSIGNED_FILE).unlink(missing_ok=True)
+def mark_served(directory: Path) -> None:
+    """Removes the file, before any member gets the signed spec. The run then keeps its invites."""
+    with disk_access(directory):
+        (directory / UNSIGNED_FILE).unlink(missing_ok=True)
