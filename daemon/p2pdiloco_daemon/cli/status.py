@@ -228,8 +228,11 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
         for flagged in defences["named"]:
             yield "FAULTY", flagged["words"]
     completion = status["completion"]
+    saved = (status["overview"] or {}).get("saved_model")
     if completion:
-        if not status["remaining"]:
+        if saved:
+            yield "model", saved["folder"]
+        elif not status["remaining"]:
             yield "export with", completion["export_command"]
         yield "progress", completion["words"]
     yield "deadline", (status["deadline"] or {}).get("words")

@@ -331,12 +331,24 @@ class Account:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SavedModel:
+    """The folder into which `train` has exported the run's model."""
+
+    folder: str
+    """Its absolute path."""
+    hints: Sequence[str] = ()
+    """Lines that say what the model needs, and how to try it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
     """What only the owner's node knows of the run."""
 
     has_learner: bool = False
     """Whether the node trains too. Without a learner, `learner` and `tokens` are null."""
     evaluation: Evaluation = field(default_factory=Evaluation)
+    saved_model: SavedModel | None = None
+    """It is set before the final evaluation, after which an earlier model may replace that one."""
     training_loss: Annotated[
         float | None,
         Figure(

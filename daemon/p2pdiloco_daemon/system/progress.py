@@ -283,13 +283,6 @@ def live_line() -> Iterator[Callable[[str | LiveBar], bool]]:
         show("")
 
 
-def clear_live_line() -> None:
-    """Removes the live line at once, before a child process writes to the terminal."""
-    display = _display()
-    display.line = ""
-    display.run_if_needed()
-
-
 def _wrapped(text: str) -> Text:
     return Text(text, no_wrap=False, overflow="fold")
 

@@ -438,6 +438,12 @@ def test_the_export_command_names_the_model_that_it_writes(
     overview = whole_run.Overview(evaluation=whole_run.Evaluation(earlier_model=earlier))
     shows(page, node, replace(running, completion=done, overview=overview))
     expect(page.locator("#export-words")).to_have_text(f"Export the {model} model with")
+    saved = whole_run.SavedModel(folder="/models/a", hints=["try it: p2pdiloco sample /models/a"])
+    shows(
+        page, node, replace(running, completion=done, overview=replace(overview, saved_model=saved))
+    )
+    expect(page.locator("#export")).to_have_text("The model is in /models/a")
+    expect(page.locator("#model-hints")).to_have_text("Try it: p2pdiloco sample /models/a")
 
 
 @pytest.mark.exhaustive

@@ -34,7 +34,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.owner_content import OwnerContent, st
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
 from p2pdiloco_daemon.status.view import CurvePoint
-from p2pdiloco_daemon.status.whole_run import Account, Evaluation
+from p2pdiloco_daemon.status.whole_run import Account, Evaluation, SavedModel
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.waiting import all_in_background, in_background
 from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
@@ -151,6 +151,9 @@ class Observer:
 
     def evaluation(self) -> Evaluation:
         return self.evaluating.status()
+
+    def saved_model(self) -> SavedModel | None:
+        return self.conclusion.saved_model
 
     def training_curve(self) -> Sequence[CurvePoint]:
         return self.model_work.losses.points()

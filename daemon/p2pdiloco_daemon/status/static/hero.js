@@ -1,6 +1,6 @@
 // The top of the page: what the node is doing and why, what is wrong, and how far its work is.
 
-import { byId, clean, el, fill, inviteNames, setText, shortPeer, withAttributes } from "./text.js";
+import { byId, capitalized, clean, el, fill, inviteNames, setText, shortPeer, withAttributes } from "./text.js";
 
 // Further and older obstacles appear only in the list of members.
 const OBSTACLES_MAX = 4;
@@ -22,16 +22,25 @@ export function drawHero(status) {
   const [first = plain, ...others] = status.findings;
   announce(first);
   document.title = `${first.label} · ${clean(status.run.name) || "p2pdiloco"}`;
-  const command = status.remaining ? null : status.completion?.export_command;
-  byId("export").hidden = !command;
-  const exported = status.overview?.evaluation?.earlier_model ? "best" : "final";
-  setText("export-words", status.completion?.is_final ? `Export the ${exported} model with` : "Until then, export the present model with");
-  setText("export-command", command || "");
+  drawModel(status);
   fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
     el("b", "", member.words), el("div", "", remedy(status, member)))));
   fill(byId("problems"), [...others, ...faults(status), ...obstacles(status)].map(({ tone, headline, detail, advice }) => el("li", tone,
     el("b", "", ...withCode(headline)), detail ? ` ${detail}` : null, advice ? el("div", "", ...withCode(advice)) : null)));
   drawProgress(status);
+}
+
+/** Shows where the model is and how to try it, or else the command that exports it. */
+function drawModel({ overview, completion, remaining }) {
+  const saved = overview?.saved_model;
+  const command = saved?.folder ?? (remaining ? null : completion?.export_command);
+  const exported = overview?.evaluation?.earlier_model ? "best" : "final";
+  const toExport = completion?.is_final ? `Export the ${exported} model with` : "Until then, export the present model with";
+  byId("export").hidden = !command;
+  setText("export-words", saved ? "The model is in" : toExport);
+  setText("export-command", command || "");
+  byId("model-hints").hidden = !saved?.hints.length;
+  fill(byId("model-hints"), (saved?.hints ?? []).map((hint) => el("div", "", capitalized(hint))));
 }
 
 /** The nodes of a text whose commands stand between backticks. */

@@ -1,6 +1,6 @@
 // What a finished run has given. Names, prompts and answers enter as text nodes only.
 
-import { NONE, byId, clean, count, el, fill, setText } from "./text.js";
+import { NONE, byId, capitalized, clean, count, el, fill, setText } from "./text.js";
 
 export function drawResult({ overview, run, general }) {
   const { comparison, comparison_problem: problem, earlier_model: earlier, samples = [] } = overview?.evaluation ?? {};
@@ -41,7 +41,6 @@ function change(before, after, format) {
   return `${before === null ? "?" : format(before)} → ${format(after)}`;
 }
 
-const capitalized = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
 const sentence = (text) => `${capitalized(text)}.`;
 
 function part(title, className, { text, is_cut: isCut = false }) {

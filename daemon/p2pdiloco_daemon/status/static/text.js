@@ -7,6 +7,7 @@ const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignif
 export const NONE = "–";
 
 export const count = (n) => (n === null ? NONE : n < 10000 ? whole.format(Math.round(n)) : compact.format(n));
+export const capitalized = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
 export const plural = (n, word) => `${count(n)} ${word}${n === 1 ? "" : "s"}`;
 
 export function bytes(n) {

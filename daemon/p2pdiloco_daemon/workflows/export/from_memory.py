@@ -47,7 +47,7 @@ def _write(request: WriteRequest, report: Callable[[Count], None]) -> Written:
             )
         else:
             _rewrite_card(task, folder, outcome)
-    return Written(tuple(warnings), tuple(hints_for(folder)))
+    return Written(tuple(warnings), tuple(hints_for(folder)), tuple(hints_for(folder.absolute())))
 
 
 def _rewrite_card(task: Task, folder: Path, outcome: Outcome) -> None:

@@ -50,6 +50,8 @@ class Written(NamedTuple):
 
     warnings: tuple[str, ...] = ()
     hints: tuple[str, ...] = ()
+    page_hints: tuple[str, ...] = ()
+    """The same with absolute paths, since a page has no working directory."""
 
 
 WRITE = ChildFunction("p2pdiloco_daemon.workflows.export.from_memory", WriteRequest, Count, Written)

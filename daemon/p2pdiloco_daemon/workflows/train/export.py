@@ -29,6 +29,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     RELAY_INVITE,
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.status.whole_run import SavedModel
 from p2pdiloco_daemon.storage.files import (
     read_json,
     remove_killed_exports,
@@ -132,7 +133,7 @@ class FinalExport:
                 if await asyncio.to_thread(self._must_wait, result):
                     continue
                 if not await evaluating.workload.why_no_result():
-                    await self._folder.keep(result, self._writer(evaluating))
+                    await self._keep(result, evaluating)
                     self.unevaluated = self._folder.path
                     say(f"the model is saved in {self.unevaluated}; its scores follow")
             except P2PDilocoError as error:
@@ -150,7 +151,6 @@ class FinalExport:
 
     async def _deliver(self, evaluating: "RunEvaluation", spec: RunSpec) -> int:
         """Does the work of `write`, says how it has ended, and returns the exit code."""
-        writer = self._writer(evaluating)
         try:
             result = await evaluating.result()
             solo = _solo_work_in(result, spec)
@@ -160,7 +160,7 @@ class FinalExport:
                 say(f"to get that model all the same: {command}")
                 return 1
             is_repeated = await asyncio.to_thread(self._is_repeated, result)
-            written = await self._folder.keep(result, writer)
+            written = await self._keep(result, evaluating)
         except P2PDilocoError as error:
             say(f"p2pdiloco: {error}", file=sys.stderr)
             failed = "the model is not exported, but kept"
@@ -172,7 +172,7 @@ class FinalExport:
         assert folder
         if not is_repeated:
             await asyncio.to_thread(self._tell, result, folder, written)
-        failed = await self._pass_on(result, folder, writer)
+        failed = await self._pass_on(result, folder, self._writer(evaluating))
         is_done = not failed and (self.ollama is None or self.ollama.is_done)
         if is_done:
             await asyncio.to_thread(self._folder.note_done)
@@ -189,6 +189,14 @@ class FinalExport:
         if solo and solo.caveat:
             warn(solo.caveat)
         return 0 if is_done else 1
+
+    async def _keep(self, result: RunResult, evaluating: "RunEvaluation") -> Written:
+        """Puts the model into its folder, which the page then names. Raises P2PDilocoError."""
+        written = await self._folder.keep(result, self._writer(evaluating))
+        assert self._folder.path
+        folder = str(self._folder.path.absolute())
+        evaluating.conclusion.saved_model = SavedModel(folder=folder, hints=written.page_hints)
+        return written
 
     def _writer(self, evaluating: "RunEvaluation") -> Writer:
         return Writer(self.directory.absolute(), self.get_forkserver(), evaluating.export)

@@ -104,6 +104,7 @@ def bootstrap_peer(name: str = "someone", losses: tuple[view.CurvePoint, ...] = 
         ),
         accounts=lambda: [account],
         refused_newcomers=tuple,
+        saved_model=lambda: None,
         training_curve=lambda: losses,
         workload=WorkloadReport(),
         invite_name_of=lambda _: name,

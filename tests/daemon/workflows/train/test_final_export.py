@@ -17,6 +17,7 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
+from p2pdiloco_daemon.status.whole_run import SavedModel
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.workflows.export.launch import Written
 from p2pdiloco_daemon.workflows.train import export as train_export
@@ -38,6 +39,8 @@ class Owner:
 
     directory: Path
     out: Path
+    shown: SavedModel | None = None
+    """What the page says of the model."""
     writes: list[str] = field(default_factory=list)
     failures: list[Exception] = field(default_factory=list)
 
@@ -68,6 +71,7 @@ class Owner:
         meanwhile()
         if final:
             asyncio.run(export.write(evaluating))
+        self.shown = evaluating.conclusion.saved_model
         return export.exit_code
 
     def models(self) -> dict[str, tuple[str, str]]:
@@ -94,6 +98,7 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Owner:
 def test_the_model_is_saved_before_its_evaluation_and_only_once(owner: Owner) -> None:
     assert owner.train(UNSCORED, None) is None
     assert owner.models() == {"out": ("1", "None")}
+    assert owner.shown == SavedModel(folder=str(owner.out))
     assert owner.train(UNSCORED, FINAL) == 0
     assert owner.models() == {"out": ("1", "1.5")} and owner.writes == ["out"]
 
@@ -116,6 +121,7 @@ def test_a_delivered_model_is_neither_written_again_nor_overwritten(
 ) -> None:
     owner.train(UNSCORED, FINAL)
     assert owner.train(FINAL, FINAL) == 0
+    assert owner.shown == SavedModel(folder=str(owner.out))
     assert f"had ended before, and its model is in {owner.out}" in capsys.readouterr().out
     owner.train(EXTENDED, EXTENDED)
     assert owner.models() == {"out": ("1", "1.5"), "out-2": ("2", "1.5")}

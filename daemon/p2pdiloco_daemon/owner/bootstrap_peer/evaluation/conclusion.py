@@ -19,7 +19,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
 from p2pdiloco_daemon.status.states import Remaining
-from p2pdiloco_daemon.status.whole_run import GeneralResult
+from p2pdiloco_daemon.status.whole_run import GeneralResult, SavedModel
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, read_general
 from p2pdiloco_daemon.training.shell.finish import final_model_saved
@@ -41,6 +41,8 @@ class Conclusion:
         """Set once the owner has been told the result, and cleared if the run continues."""
         self.is_exported = not peer.options.exports
         """Whether the command has no export left to do. `train` sets it."""
+        self.saved_model: SavedModel | None = None
+        """Where `train` has exported the model of the present end. `train` sets it."""
         self.after_result: Callable[[], None] = lambda: None
         """Is called whenever the owner has been told a result, so that warnings can follow it."""
         self.results: MemberResults | None = None
@@ -177,6 +179,7 @@ class Conclusion:
             self.concluded.clear()
             if not self._shell.node.read.progress().is_ending:
                 self._evaluations.skipping.clear()
+                self.saved_model = None
 
     async def _until_continued(self, tokens: int) -> None:
         shell = self._shell
