@@ -219,7 +219,11 @@ def test_a_finished_run_is_not_trained_or_exported_again(tmp_path: Path) -> None
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
         owner = started(stack, tmp_path, "second", [*words, "--stay"])
         owner.line_starting("the page stays up")
-        assert owner.get()["overview"]["evaluation"]["samples"]
+        overview = owner.get()["overview"]
+        assert overview["evaluation"]["samples"]
+        assert overview["saved_model"]["hints"] == [
+            f"try it: p2pdiloco sample {tmp_path / 'result'}"
+        ]
         owner.leave()
         assert owner.process.wait() == 0, owner.words()
     assert f"its model is in {tmp_path / 'result'}" in owner.words()

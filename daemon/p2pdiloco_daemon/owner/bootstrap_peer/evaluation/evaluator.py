@@ -178,17 +178,17 @@ class Evaluator:
         is_concluded = self._is_finished and not self._is_concluding
         return is_concluded and self._is_evaluated(self._held_states())
 
-    async def result(self) -> RunResult:
+    async def result(self, is_evaluating: bool) -> RunResult:
         """Returns the model that a finished run is to export. Raises P2PDilocoError.
 
-        Until the final model is evaluated, the curve tells whether an earlier one is likely to win.
+        While the final model `is_evaluating`, the curve says if an earlier one is likely to win.
         """
         replica = self._storage.replica
         states = list(filter(None, (replica.state(p.index) for p in replica.fragments)))
         if len(states) < len(replica.fragments):
             raise UserError("this node does not hold the whole model")
         scored = self._scores.newest if self._is_evaluated(states) else None
-        is_earlier = self._is_beaten if self.is_up_to_date else self._is_beaten_on_curve
+        is_earlier = self._is_beaten_on_curve if is_evaluating else self._is_beaten
         if is_earlier:
             scored, anchors = await self._keeper.read()
             if scored is None:

@@ -155,7 +155,8 @@ class RunEvaluation:
 
     async def result(self) -> RunResult:
         """Returns the result of the finished run, as far as it is known. Raises P2PDilocoError."""
-        result = await self._evaluator.result()
+        is_evaluating = self._is_on and not self._evaluator.is_up_to_date
+        result = await self._evaluator.result(is_evaluating)
         read = self._shell.node.read
         unchecked = read.unchecked_work()
         names = {each.name for each in unchecked if each.num_merges_before < result.num_merges}

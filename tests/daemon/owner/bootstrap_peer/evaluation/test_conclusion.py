@@ -161,6 +161,40 @@ def test_it_knows_what_is_left_after_the_training(
     assert ended(**changes).remaining() is remaining
 
 
+@pytest.mark.parametrize("holdup", ["is_paused", "has_check"])
+def test_each_final_model_is_offered_for_saving_once_but_not_in_a_pause_or_a_check(
+    holdup: str,
+) -> None:
+    conclusion = ended(**{holdup: True})
+    conclusion._announced_model = None
+    conclusion.concluded = asyncio.Event()
+    changes = conclusion._shell.changes = Changes()
+    offered: list[int] = []
+    models = [1]
+    conclusion._final_model_tag = lambda: models[-1]
+
+    async def save() -> None:
+        while await conclusion.until_evaluating():
+            offered.append(models[-1])
+
+    async def offers() -> list[int]:
+        changes.notify()
+        await asyncio.sleep(1)
+        return offered
+
+    async def main() -> None:
+        saving = asyncio.create_task(save())
+        assert await offers() == []
+        setattr(conclusion._evaluations, holdup, False)
+        assert await offers() == [1] and await offers() == [1]
+        models.append(2)
+        assert await offers() == [1, 2]
+        conclusion.concluded.set()
+        await saving
+
+    run_virtual(main())
+
+
 def test_a_skip_reaches_the_evaluations_and_the_wait_for_results() -> None:
     conclusion = ended(skipping=asyncio.Event(), wake_up=lambda: None)
     conclusion.results = Mock()

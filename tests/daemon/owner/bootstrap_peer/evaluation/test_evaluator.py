@@ -496,6 +496,24 @@ def test_a_clearly_better_earlier_model_replaces_the_final_one(
     assert scores.read_scores(run.directory).beaten == ((0, 4) if is_beaten else None)
 
 
+@pytest.mark.parametrize(
+    ("curve", "last", "first_saved", "exported"),
+    [([3, 2], 1.5, 1.5, 1.5), ([3, 2], 4, 4, 2), ([2, 4], 5, 2, 2), ([2, 4], 1, 2, 1)],
+)
+def test_the_curve_chooses_the_model_to_save_first_and_only_the_result_the_one_to_keep(
+    run: Run, curve: list[float], last: float, first_saved: float, exported: float
+) -> None:
+    evaluator = run.follow(curve, every_s=400)
+    run.merge(last)
+    run.node.condition = Condition.FINISHED
+    assert run_virtual(evaluator.result(is_evaluating=True)).anchors == [first_saved]
+    unevaluated = run_virtual(evaluator.result(is_evaluating=False))
+    assert unevaluated.anchors == [last] and unevaluated.scored is None
+    result = run_virtual(run.follow([None]).result(is_evaluating=False))
+    assert result.anchors == [exported] and result.is_earlier == (exported != last)
+    assert result.scored and (result.base_loss, result.scored.loss) == (BASE_LOSS, exported)
+
+
 @pytest.mark.parametrize(("last", "exported", "earlier"), [(1.5, 1.5, None), (4, 2, "2")])
 def test_the_general_chats_are_those_of_the_exported_model(
     run: Run, last: float, exported: float, earlier: str | None
