@@ -29,7 +29,7 @@ WAIT_SHARE = 0.1
 """The learners wait for members, and the first amendment for their speeds, for at most this share
 of the time."""
 RESULT_SHARE_MAX = 2 * RESULT_SHARE
-"""Training leaves at most this share of the time to the evaluation of the base and the model."""
+"""The evaluation at the end gets at most this share of the time from the first step on."""
 TOLERANCE = 0.04
 """The end stays while the training that it leaves is right within this share."""
 AMENDMENT_SPACING = 0.005
@@ -87,7 +87,8 @@ class Countdown:
     """
 
     def __init__(self, set_at: float, due_at: float, export_s: float) -> None:
-        self._set_at = set_at
+        self._began_at = set_at
+        """When the training has begun, or the latest time at which it had not."""
         self._due_at = due_at
         self._export_s = export_s
         self._total_s = due_at - set_at
@@ -136,6 +137,8 @@ class Countdown:
 
     def _count_time(self, facts: Facts, now: float) -> None:
         is_idle = facts.awaits_members or not facts.tokens_per_s
+        if is_idle and not facts.tokens_merged:
+            self._began_at = now
         if facts.newest_tokens != self._newest_tokens or is_idle:
             self._newest_tokens = facts.newest_tokens
             self._merged_at = now
@@ -145,7 +148,7 @@ class Countdown:
 
     def _training_s(self, facts: Facts, now: float) -> float:
         """Returns the time until the last step, which is negative after it."""
-        result_s = min(facts.result_s, RESULT_SHARE_MAX * self._total_s)
+        result_s = min(facts.result_s, RESULT_SHARE_MAX * (self._due_at - self._began_at))
         finishing_s = facts.merging_s + CLOSING_S + result_s + self._export_s
         return self._due_at - self._margin_s - finishing_s - now
 

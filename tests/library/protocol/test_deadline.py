@@ -85,6 +85,15 @@ def test_a_long_evaluation_does_not_take_the_place_of_training() -> None:
     assert isinstance(order, MoveEnd) and (order.tokens or 0) > 0.7 * 100 * NIGHT_S
 
 
+@pytest.mark.parametrize("start_s", [10.0, 80.0])
+def test_a_short_run_trains_for_most_of_the_time_that_its_start_has_left(start_s: float) -> None:
+    countdown = Countdown(0.0, 180.0, 3.0)
+    facts = replace(TRAINING, result_s=60.0)
+    assert countdown.next_order(replace(facts, tokens_per_s=0.0), start_s) is None
+    order = countdown.next_order(facts, start_s)
+    assert isinstance(order, MoveEnd) and (order.tokens or 0) / 100 > (180 - start_s) / 2
+
+
 def test_all_waits_for_members_together_take_a_tenth_of_the_time() -> None:
     countdown = night()
     waiting = replace(TRAINING, awaits_members=True)
