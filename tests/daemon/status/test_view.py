@@ -120,7 +120,7 @@ accounts[].tokens_merged evaluation.best_loss evaluation.best_tokens evaluation.
 evaluation.accuracy evaluation.accuracy_curve[] evaluation.jump evaluation.earlier_model
 evaluation.loss evaluation.problem num_accounts tokens_per_s
 accounts[].is_joining accounts[].stage accounts[].download accounts[].obstacle accounts[].advice
-accounts[].work refused_newcomers[] saved_model
+accounts[].work refused_newcomers[] saved_model has_learner
 speed_up training_loss training_curve[]
 evaluation.base_loss evaluation.comparison evaluation.comparison_problem
 evaluation.samples[].prompt evaluation.samples[].before.text evaluation.samples[].before.is_cut

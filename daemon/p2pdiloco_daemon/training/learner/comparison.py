@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from p2pdiloco.learn.forgetting import Forgetting, forgetting_of
+from p2pdiloco.learn.forgetting import FORGOTTEN_NATS, Forgetting, forgetting_of
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
@@ -68,13 +68,16 @@ def _general_result(sample: Sample, forgetting: Forgetting | None) -> GeneralRes
     if forgetting is None:
         return GeneralResult(sample=sample, words="general chats: the loss is not finite")
     before, after, num_chats, is_clear = forgetting
-    verdict = "" if is_clear else ", which is no clear sign of forgetting"
+    losses = (
+        f"on {plural(num_chats, 'general chat')}, the loss of the answer's first token was "
+        f"{before:.2f} before training and {after:.2f} after"
+    )
+    rule = f"only a consistent rise of over {FORGOTTEN_NATS:g} counts"
     return GeneralResult(
         sample=sample,
-        words=(
-            f"general chats, loss of the answer's first token: {before:.2f} before training, "
-            f"{after:.2f} after, on {plural(num_chats, 'chat')}{verdict}"
-        ),
+        words=f"clear forgetting: {losses}"
+        if is_clear
+        else f"no clear forgetting: {losses}; {rule}",
         loss_before=before,
         loss=after,
         num_chats=num_chats,

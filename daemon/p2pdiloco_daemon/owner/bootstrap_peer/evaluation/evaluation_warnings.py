@@ -45,7 +45,7 @@ def _without_room(options: BootstrapPeerOptions, reason: str) -> str:
         lost = f"--patience has no effect, and {lost},"
     if options.signed.spec.traits.rolls_out:
         return f"{lost} until this machine has the memory to evaluate: {reason}"
-    return f"{lost} unless `p2pdiloco join` runs on this machine: without it, {reason}"
+    return f"{lost} unless this machine trains too, as with `p2pdiloco train`: {reason}"
 
 
 def _without_held_out_data(options: BootstrapPeerOptions) -> str | None:
@@ -74,7 +74,7 @@ def _without_time(options: BootstrapPeerOptions) -> str | None:
         return None
     num_points = expected_points(forecast.run_s, CHILD_START_S + forecast.full_sample_s)
     if patience and num_points <= patience:
-        return _too_short(patience, num_points, "run `p2pdiloco join` on this machine")
+        return _too_short(patience, num_points, "train here too, with `p2pdiloco train`")
     return None
 
 

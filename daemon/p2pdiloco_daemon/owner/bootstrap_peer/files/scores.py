@@ -106,7 +106,7 @@ class Scores(BaseModel, frozen=True):
         if earlier is None:
             return None
         sample = replace(self.general.sample, earlier=earlier.sample.after)
-        return replace(earlier, sample=sample, words=f"{earlier.words}, for the best model")
+        return replace(earlier, sample=sample, words=f"the best model shows {earlier.words}")
 
     def followed_by(self, scored: ScoredModel, is_inconclusive: bool = False) -> "Scores":
         """Returns the results with a new model added, and without what described the previous

@@ -45,6 +45,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scor
 from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
 from p2pdiloco_daemon.status.progress_line import losses_of
+from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from tests.daemon.owner.bootstrap_peer.evaluation.test_evaluator import BASE_LOSS, SAMPLES, Run
 
@@ -479,8 +480,9 @@ def test_the_bar_the_page_and_the_summary_end_with_the_same_figures(chats: LongC
     page = chats.train(falling(150)).status()
     assert (page.base_loss, page.loss, page.num_examples) == (9, 2, 16)
     assert page.comparison.endswith("9.0000 before training, 2.0000 after, on 16 examples")
+    overview = Overview(evaluation=page)
     status = SimpleNamespace(
-        overview=SimpleNamespace(evaluation=page), run=SimpleNamespace(scored_on="held-out")
+        learning=None, overview=overview, run=SimpleNamespace(scored_on="held-out")
     )
     assert list(losses_of(status)) == ["held-out loss 2.000 on 16 examples"]
 

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +15,9 @@ from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of, wit
 
 def train_for(run_s: float, directory: Path, patience: int | None) -> BootstrapPeerOptions:
     """Returns the options of a `train` whose full sample takes about 13 s."""
-    options = with_flags(replace(options_of(FOLLOWED, directory), exports=True), patience=patience)
+    options = with_flags(
+        replace(options_of(FOLLOWED, directory), learner=Mock()), patience=patience
+    )
     token_s = run_s / 100
     keep_forecast(options.signed.spec, directory, token_s, round(2 * 13 / token_s))
     return options
@@ -44,9 +47,9 @@ def test_a_run_that_is_too_short_is_warned_of(
 
 
 def test_patience_in_a_short_run_needs_a_learner_on_the_owners_machine(tmp_path: Path) -> None:
-    options = replace(train_for(300, tmp_path, patience=2), exports=False)
+    options = replace(train_for(300, tmp_path, patience=2), learner=None)
     [warning] = evaluation_warnings(options, None, None)
-    assert warning.endswith("run `p2pdiloco join` on this machine")
+    assert warning.endswith("train here too, with `p2pdiloco train`")
 
 
 def test_a_peer_that_cannot_evaluate_says_why_unless_the_owner_chose_that(tmp_path: Path) -> None:
@@ -62,8 +65,8 @@ def test_a_peer_that_cannot_evaluate_says_why_unless_the_owner_chose_that(tmp_pa
 def test_a_lack_of_memory_matters_only_without_the_owners_learner(tmp_path: Path) -> None:
     options = train_for(2000, tmp_path, patience=2)
     assert evaluation_warnings(options, None, "the model needs 20 GB") == []
-    [warning] = evaluation_warnings(replace(options, exports=False), None, "the model needs 20 GB")
-    assert "unless `p2pdiloco join` runs on this machine" in warning
+    [warning] = evaluation_warnings(replace(options, learner=None), None, "the model needs 20 GB")
+    assert "unless this machine trains too" in warning
 
 
 def test_patience_without_held_out_data_is_warned_of(
