@@ -1,12 +1,12 @@
 """Chooses which columns of a table a new run learns.
 
-The result is a set of keys for the spec's [data] table. They describe plain text, chats, inputs
-with an answer, or preference pairs. Columns that the reader recognizes by name, such as `question`
-and `answer`, need no keys. `_choose_by_rule` picks the rule for each case, and `table.Column` has
-the traits that the rules use.
+The result is a set of keys for the spec's [data] table, for an owner's run or a member's files.
+Columns that the reader knows by name, such as `question` and `answer`, need no keys.
 
-Every column is either used or left out. The owner must confirm the choice if a column that it
-leaves out could be the input or the answer, or if the used columns could swap roles.
+One rule serves answers, labels and preference pairs. A role goes to the column that the owner
+names, else to the one with a usual name, else to the likeliest one by the traits in `table.py`. The
+owner must confirm the choice if a column that it leaves out could have a role too, or if the
+guessed columns could swap their roles.
 
 The choice is written into the new spec. Reading the data never guesses, so that a spec keeps its
 meaning.
@@ -16,6 +16,7 @@ import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from p2pdiloco.data.cells import abridged, column_name
 from p2pdiloco.data.column_names import (
@@ -25,6 +26,7 @@ from p2pdiloco.data.column_names import (
     NUMBERED_OPTION_NAME,
     OPTION_NAME,
     PASSAGES,
+    PROMPTS,
     REJECTED,
     VERDICT_WORD,
     WORSE_WORD,
@@ -199,47 +201,6 @@ def _prompt_keys(inputs: Sequence[str]) -> Keys:
     return {"prompt_column": list(inputs)}
 
 
-def _choose_by_rule(
-    table: Table, sample: TableSample, named: Keys, wants_pairs: bool
-) -> ColumnChoice:
-    """Chooses the columns by the rule that fits the named keys and the shape of the rows.
-
-    `has_sides` means that the owner or the rows' shape names a side of a pair, and `needs_sides`
-    that the task wants pairs which the reader would not find by itself.
-    """
-    shape = sample.recognized_columns
-    has_answer = bool(named.keys() & {"completion_column", "text_column", "messages_column"})
-    has_sides = bool(named.keys() & _SIDE_KEYS or set(shape) & {*CHOSEN})
-    is_recognized = bool(shape) and (not wants_pairs or bool(_present(REJECTED, table)))
-    if sample.needs_names and not (named or wants_pairs):
-        if len(shape) == 1:
-            return ColumnChoice({"messages_column": shape[0]})
-        return ColumnChoice(completion_keys([*_present(["context"], table), shape[0]], shape[1]))
-    if not named and is_recognized and len(shape) > 1:
-        return _choose_for_recognized_columns(table, shape)
-    needs_sides = wants_pairs and (bool(named) or not is_recognized)
-    if not has_answer and (has_sides or needs_sides):
-        return _choose_pairs(table, named)
-    if named:
-        return _complete_named(table, named)
-    # The reader needs no keys for these rows, or no column could be named in them.
-    if shape or not table.learnable_columns:
-        return ColumnChoice()
-    chats = [each for each in table.learnable_columns if each.holds_chats]
-    if chats:
-        return ColumnChoice({"messages_column": chats[0].name}, is_clear=len(chats) == 1)
-    answers = (each.name for each in table.columns if each.is_named_answer)
-    choices = {name for answer in answers for name in _choice_columns(table, answer)}
-    rest = Table([{k: v for k, v in row.items() if k not in choices} for row in table.rows])
-    return _choose_unnamed(rest if choices and len(rest.learnable_columns) > 1 else table)
-
-
-def _choice_columns(table: Table, answer: str) -> set[str]:
-    """Returns the columns of this answer's choices, which the reader adds to the prompt itself."""
-    found = (choices_in(row, answer) for row in table.rows[:COMPARED_ROWS_MAX])
-    return {name for choices in found if choices for name in choices.columns}
-
-
 def _choose_for_files(files: list[FileSample]) -> ColumnChoice:
     sample = as_table(files, RowKind.OTHER)
     table = Table(sample.rows)
@@ -248,64 +209,207 @@ def _choose_for_files(files: list[FileSample]) -> ColumnChoice:
     return _choose_by_rule(table, sample, {}, wants_pairs=False)
 
 
-def _choose_for_recognized_columns(table: Table, shape: tuple[str, ...]) -> ColumnChoice:
-    """Chooses for rows whose prompt and answer the reader recognizes by their column names.
+def _choose_by_rule(
+    table: Table, sample: TableSample, named: Keys, wants_pairs: bool
+) -> ColumnChoice:
+    """Chooses a column that holds all of an example, or else the inputs and answers."""
+    shape = sample.recognized_columns
+    if named.keys() & {"text_column", "messages_column"}:
+        return ColumnChoice(named)
+    if sample.needs_names and not (named or wants_pairs):
+        if len(shape) == 1:
+            return ColumnChoice({"messages_column": shape[0]})
+        return ColumnChoice(completion_keys([*_present(["context"], table), shape[0]], shape[1]))
+    roles = _known_roles(table, shape, named, wants_pairs)
+    if not (named or roles.are_pairs or len(shape) > 1):
+        whole = ColumnChoice() if shape else _choose_whole_column(table)
+        if whole:
+            return whole
+    return _fill(table, roles, named, shape)
 
-    The only open question is whether further columns belong to the prompt.
-    """
-    prompt, answer = shape
-    if not any(isinstance(row.get(prompt), str) for row in table.rows):
-        return ColumnChoice()  # The prompt is a chat, which needs no further input.
-    contexts = [name for name in CONTEXTS if table.examples.get(name) and name != prompt]
-    inputs = [prompt, *contexts]
-    unused = [
+
+@dataclass(frozen=True, slots=True)
+class _Roles:
+    """The columns of each role. An open role has none."""
+
+    inputs: list[str] | None
+    """It is empty if the answers hold the prompt."""
+    answers: list[str | None]
+    """The answer, or the chosen and the rejected side."""
+
+    @property
+    def are_pairs(self) -> bool:
+        return len(self.answers) == 2
+
+
+def _known_roles(table: Table, shape: tuple[str, ...], named: Keys, wants_pairs: bool) -> _Roles:
+    """Returns the roles that the owner has named, or else that columns have by usual names."""
+    usual = () if named else shape
+    chosen = names_under("chosen_column", named) or _present(CHOSEN, table)
+    rejected = names_under("rejected_column", named) or _present(REJECTED, table)
+    is_usual_pair = bool(usual and rejected and (wants_pairs or len(usual) > 1))
+    has_sides = bool(named.keys() & _SIDE_KEYS or set(shape) & {*CHOSEN}) or is_usual_pair
+    answers: list[str | None]
+    if "completion_column" in named or not (has_sides or wants_pairs):
+        answers = [next(iter(names_under("completion_column", named) or usual[1:]), None)]
+    elif is_usual_pair or (usual and usual[-1] in CHOSEN and not wants_pairs):
+        answers = [usual[-1], next(iter(rejected), REJECTED[0])]
+    else:
+        answers = [next(iter(names), None) for names in (chosen, rejected)]
+    inputs = names_under("prompt_column", named) or None
+    # The reader takes a column `user` for the prompt, but it may hold the names of people.
+    has_people = any(each.name == "user" and each.holds_names for each in table.columns)
+    if len(usual) > 1 and not (usual[0] == "user" and has_people):
+        contexts = (name for name in CONTEXTS if table.examples.get(name) and name != usual[0])
+        inputs = [usual[0], *contexts]
+    elif inputs is None and len(answers) == 2:
+        sides = [row.get(answers[0] or "") for row in table.rows[:1]]
+        inputs = [] if any(_USER_MESSAGE.search(str(side)) for side in sides) else None
+    return _Roles(inputs, answers)
+
+
+def _fill(table: Table, known: _Roles, named: Keys, shape: tuple[str, ...]) -> ColumnChoice:
+    """Gives each open role its likeliest column, the answers first."""
+    spare = _spare_columns(table, known)
+    free = [each for each in spare if each in table.learnable_columns]
+    num_open = known.answers.count(None)
+    needs_input = known.inputs is None and not known.are_pairs
+    # Columns such as `author` count only if a role would otherwise stay open.
+    main = [each for each in free if not (each.is_named_like_metadata and each.repeats)]
+    free = main if len(main) >= num_open + needs_input else free
+    new_answers = _likeliest_answers(free, num_open, are_sides=known.are_pairs)
+    if len(new_answers) < num_open or len(free) < num_open + needs_input:
+        return ColumnChoice(named)
+    unplaced = iter(new_answers)
+    answers = [name or next(unplaced).name for name in known.answers]
+    free = [each for each in free if each not in new_answers]
+    prompt = _likeliest_input(table, free, answers, named) if known.inputs is None else None
+    inputs = [prompt.name] if prompt else known.inputs or []
+    spare = [each for each in spare if each is not prompt and each not in new_answers]
+    may_add = [each for each in spare if each in free] if prompt else spare
+    further = (
+        [] if "prompt_column" in named else _further_inputs(table, inputs, answers[0], may_add)
+    )
+    keys = (preference_keys if known.are_pairs else completion_keys)(inputs + further, *answers)
+    # The reader needs no keys for its usual shapes.
+    is_usual = not num_open and (prompt is None or shape[:-1] == (prompt.name,))
+    if is_usual and not (named or further):
+        return ColumnChoice()
+    rivals = [each for each in spare if each in free or _may_hold_json(each)]
+    has_rival = any(_is_rival(each, prompt, new_answers) for each in rivals)
+    is_clear = not (further or has_rival) and _is_evident(table, prompt, new_answers, keys)
+    is_guessed_pair = known.are_pairs and num_open and not named.keys() & _SIDE_KEYS
+    refusal = _varying_winner_refusal(table, answers[1]) if is_guessed_pair else ""
+    return ColumnChoice(keys, is_clear, refusal=refusal)
+
+
+def _spare_columns(table: Table, known: _Roles) -> list[Column]:
+    """Returns the columns without a role, but for bookkeeping, notes and an answer's choices."""
+    answers = [each.name for each in table.columns if each.is_named_answer]
+    choices = (_choice_columns(table, name) for name in filter(None, known.answers + answers))
+    taken = {*(known.inputs or ()), *known.answers, "history", *chain.from_iterable(choices)}
+    has_notes = known.are_pairs or (known.inputs and None not in known.answers)
+    return [
         each
         for each in table.columns
-        if each.name not in (*inputs, answer, "history")
-        and not (each.is_bookkeeping or is_a_note(each.name))
+        if not (each.name in taken or each.is_bookkeeping or (has_notes and is_a_note(each.name)))
     ]
-    choices = _choice_columns(table, answer)
-    unused = [each for each in unused if each.name not in choices]
-    further = _further_inputs(table, inputs, answer, unused, has_options=bool(choices))
-    # The reader takes a column `user` for the prompt, but it may hold the names of people.
-    prompt_holds_user_names = prompt == "user" and any(
-        each.name == "user" and not each.is_prose for each in table.columns
-    )
-    if prompt_holds_user_names:
-        texts = [each for each in unused if each.is_prose and not each.is_named_answer]
-        messages = [each.name for each in texts if not table.repeats_others(each.name, shape)]
-        further = messages or further
-        inputs.remove(prompt)
-    if not further:
-        return ColumnChoice()
-    inputs += further
-    rejected = _present(REJECTED, table)
-    keys = (
-        preference_keys(inputs, answer, rejected[0])
-        if rejected
-        else completion_keys(inputs, answer)
-    )
-    return ColumnChoice(keys, is_clear=False)
+
+
+def _choice_columns(table: Table, answer: str) -> set[str]:
+    """Returns the columns of this answer's choices, which the reader adds to the prompt itself."""
+    found = (choices_in(row, answer) for row in table.rows[:COMPARED_ROWS_MAX])
+    return {name for choices in found if choices for name in choices.columns}
+
+
+def _likeliest_answers(columns: Sequence[Column], count: int, *, are_sides: bool) -> list[Column]:
+    """Returns the columns most like answers, or else the last. The worse side comes second."""
+    if are_sides:
+        texts = [each for each in columns if each.is_prose] or columns
+        columns = [each for each in texts if not each.is_named_prompt]
+
+    def rank(column: Column) -> tuple[int, ...]:
+        unlike = (
+            not column.is_named_answer,
+            "answer" not in column.name,
+            column.is_named_prompt,
+            column.name in (*PASSAGES, "text"),
+            not column.is_answer,
+        )
+        return *(() if are_sides else unlike), -columns.index(column)
+
+    best = sorted(columns, key=rank)[:count]
+    return sorted(best, key=lambda each: (bool(WORSE_WORD.search(each.name)), columns.index(each)))
+
+
+def _likeliest_input(
+    table: Table, columns: Sequence[Column], answers: Sequence[str], named: Keys
+) -> Column | None:
+    """Returns the column that is named like a prompt, or else the longest. A pair may need none."""
+    if len(answers) == 2:
+        begin_alike = _begin_alike(table, *answers)
+
+        def may_be_prompt(column: Column) -> bool:
+            is_text = column.is_prose or not (begin_alike or column.repeats or column.is_numeric)
+            # Naming only sides that begin alike implies that there is no column of prompts.
+            is_new = not (begin_alike and named) and not table.repeats_others(column.name, answers)
+            return column.is_named_prompt or (is_text and is_new)
+
+        columns = list(filter(may_be_prompt, columns))
+
+    def rank(each: Column) -> tuple[bool, bool, bool, float]:
+        return each.is_named_answer, not each.is_named_prompt, each.repeats, -each.length
+
+    return min(columns, key=rank, default=None)
+
+
+def _may_hold_json(column: Column) -> bool:
+    return column.holds_objects and not column.is_named_like_metadata
+
+
+def _is_rival(column: Column, prompt: Column | None, answers: Sequence[Column]) -> bool:
+    """Returns whether a column that is left out could take the place of a guessed one."""
+    is_class = column.is_answer and not (column.is_prose or column.name in PROMPTS)
+    may_be_input = column.may_be_learnt and not is_class
+    is_as_likely = (column.is_answer or not each.is_answer for each in answers)
+    return bool(prompt and may_be_input) or any(is_as_likely)
+
+
+def _is_evident(table: Table, prompt: Column | None, guessed: Sequence[Column], keys: Keys) -> bool:
+    """Returns whether names or repeating classes show which guessed column has which role."""
+    if len(guessed) > 1 or (guessed and "prompt_column" not in keys):
+        return False
+    if prompt is None:
+        return True
+    if "chosen_column" in keys:
+        begin_alike = _begin_alike(table, *names_in(keys)[-2:])
+        is_text = prompt.is_prose and not (prompt.repeats or prompt.is_answer or begin_alike)
+        return (prompt.is_named_prompt or is_text) and all(c.is_named_answer for c in guessed)
+    if not guessed:
+        return True
+    [answer] = guessed
+    is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
+    is_like_answer = answer.is_named_answer or prompt.is_named_prompt or is_class
+    is_note = answer.is_named_like_metadata and answer.repeats
+    may_swap = prompt.is_named_answer or answer.is_named_prompt or answer.name in CONTEXTS
+    return is_like_answer and not (is_note or may_swap)
 
 
 def _further_inputs(
-    table: Table,
-    inputs: Sequence[str],
-    answer: str,
-    unused: Sequence[Column],
-    *,
-    has_options: bool = False,
+    table: Table, inputs: Sequence[str], answer: str, unused: Sequence[Column]
 ) -> list[str]:
     """Returns the unused columns without which the prompt may be incomplete.
 
     A column qualifies if it is named like an input. A column with varied values also qualifies if
     it could tell equal prompts apart, or hold an option to which an answer such as "B" refers,
-    unless the prompt already `has_options`.
+    unless the reader adds the options itself. A chat needs no further input.
     """
+    if not (inputs and any(isinstance(row.get(inputs[0]), str) for row in table.rows)):
+        return []
     num_prompts = len({tuple(str(row.get(name)) for name in inputs) for row in table.rows})
     prompts_repeat = 2 * num_prompts <= len(table.rows)
     num_keys = sum(bool(_OPTION_KEY.fullmatch(str(row.get(answer)))) for row in table.rows)
-    answers_are_keys = 2 * num_keys > len(table.rows) and not has_options
+    answers_are_keys = 2 * num_keys > len(table.rows) and not _choice_columns(table, answer)
 
     def may_be_input(column: Column) -> bool:
         is_varied = column.is_prose or not column.repeats
@@ -327,55 +431,23 @@ def _is_named_like_an_input(column: Column) -> bool:
     return names_an_input(column.name) and (column.is_prose or is_option)
 
 
-def _complete_named(table: Table, named: Keys) -> ColumnChoice:
-    """Finds the input for a named answer, or the answer for named inputs."""
-    has_prompt = "prompt_column" in named
-    has_answer = "completion_column" in named
-    if has_prompt == has_answer:
-        return ColumnChoice(named)
-    rest = [each for each in table.learnable_columns if each.name not in names_in(named)]
-    main = [each for each in rest if not each.is_named_like_metadata]
-    # If the prompt is named, we look for a column like an answer, and otherwise for one unlike it.
-    in_missing_role = [each for each in main if each.is_answer == has_prompt]
-    fitting = in_missing_role or main or rest
-    if not fitting:
-        return ColumnChoice(named)
-    name = fitting[0].name
-    keys = named | {"completion_column": name} if has_prompt else _prompt_keys([name]) | named
-    return ColumnChoice(keys, is_clear=len(fitting) == 1)
-
-
-def _choose_unnamed(table: Table) -> ColumnChoice:
-    """Finds the input and the answer where the reader recognizes at most a column `text`.
-
-    The prompt is the column that is named like one, or else the longest. The choice of an answer is
-    clear if only one column could be it, and a name or its repeating classes support that.
-    """
-    prompt = _likeliest_prompt(table.learnable_columns)
-    others = [each for each in table.learnable_columns if each is not prompt]
-    if prompt.name == "text" and not any(each.is_named_answer for each in others):
-        has_documents = prompt.length >= DOCUMENT_CHARACTERS and len(table.columns) > 2
+def _choose_whole_column(table: Table) -> ColumnChoice | None:
+    """Chooses a column of chats or of plain text. Returns None for inputs with answers."""
+    columns = table.learnable_columns
+    if not columns:  # No column could be named in these rows.
+        return ColumnChoice()
+    chats = [each for each in columns if each.holds_chats]
+    if chats:
+        return ColumnChoice({"messages_column": chats[0].name}, is_clear=len(chats) == 1)
+    text, *others = columns
+    is_unnamed = not any(each.is_named_answer or each.is_named_prompt for each in others)
+    if text.name == "text" and is_unnamed:
+        has_documents = text.length >= DOCUMENT_CHARACTERS and len(table.columns) > 2
         if has_documents or all(each.is_named_like_metadata for each in others):
-            return _choose_plain_text(table, prompt, has_documents=has_documents)
-    if not others:
-        is_clear = len(table.columns) == 1 and not prompt.is_answer
-        return ColumnChoice({"text_column": prompt.name}, is_clear)
-    possible_answers = [
-        each for each in others if not (each.is_named_like_metadata and each.repeats)
-    ]
-    answer = _likeliest_answer(possible_answers or others)
-    is_named = answer.is_named_answer or prompt.is_named_prompt
-    is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
-    is_only_answer = possible_answers == [answer] and answer.name not in CONTEXTS
-    is_clear = is_only_answer and (is_named or is_class) and not prompt.is_named_answer
-    has_hint = any(each.is_answer or each.is_named_prompt for each in table.learnable_columns)
-    if not is_clear and not has_hint:  # The column that comes first is taken for the prompt.
-        prompt, answer = sorted((prompt, answer), key=table.columns.index)
-    keys = completion_keys([prompt.name], answer.name)
-    objects = [each for each in table.columns if each.holds_objects and not each.may_be_learnt]
-    rivals = [each for each in objects if not (each.is_bookkeeping or each.is_named_like_metadata)]
-    # A column of objects may hold the answer, if nothing speaks for this one but that it is text.
-    return ColumnChoice(keys, is_clear and (answer.is_answer or not rivals))
+            return _choose_plain_text(table, text, has_documents=has_documents)
+    if others:
+        return None
+    return ColumnChoice({"text_column": text.name}, len(table.columns) == 1 and not text.is_answer)
 
 
 def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> ColumnChoice:
@@ -396,8 +468,8 @@ def _choose_plain_text(table: Table, text: Column, *, has_documents: bool) -> Co
         answers = [each for each in answers if not each.is_numeric]
     if not answers:
         return ColumnChoice(refusal=_empty_labels_refusal(table))
-    keys = completion_keys([text.name], _likeliest_answer(answers).name)
-    return ColumnChoice(keys, is_clear=False)
+    [answer] = _likeliest_answers(answers, 1, are_sides=False)
+    return ColumnChoice(completion_keys([text.name], answer.name), is_clear=False)
 
 
 def _empty_labels_refusal(table: Table) -> str:
@@ -412,79 +484,10 @@ def _empty_labels_refusal(table: Table) -> str:
     return ""
 
 
-def _likeliest_prompt(columns: Sequence[Column]) -> Column:
-    return min(columns, key=lambda each: (each.is_named_answer, not each.is_named_prompt))
-
-
-def _likeliest_answer(columns: Sequence[Column]) -> Column:
-    def rank(column: Column) -> tuple[bool, ...]:
-        name = column.name
-        return (
-            not column.is_named_answer,
-            "answer" not in name,
-            name in PASSAGES,
-            not column.is_answer,
-        )
-
-    return min(columns, key=rank)
-
-
-def _choose_pairs(table: Table, named: Keys) -> ColumnChoice:
-    """Finds the two sides of preference pairs, and their prompt."""
-    inputs = names_under("prompt_column", named)
-    chosen = names_under("chosen_column", named) or _present(CHOSEN, table)
-    rejected = names_under("rejected_column", named) or _present(REJECTED, table)
-    rest = [
-        each
-        for each in table.columns
-        if each.name not in (*inputs, *chosen, *rejected)
-        and each.may_be_learnt
-        and not (is_a_note(each.name) or (each.is_named_like_metadata and each.repeats))
-    ]
-    if not (chosen and rejected):
-        guess = _guessed_sides(rest, inputs, chosen, rejected) or ColumnChoice(named)
-        if named.keys() & _SIDE_KEYS:
-            return guess
-        return replace(guess, refusal=_varying_winner_refusal(table, guess.keys))
-    sides = (chosen[0], rejected[0])
-    # No prompt column need be found if it is named, or if the sides are chats that hold the prompt.
-    if inputs or _USER_MESSAGE.search(str(table.rows[0].get(sides[0]))):
-        return ColumnChoice(preference_keys(inputs, *sides) if named else {})
-    return _choose_pair_prompt(table, named, sides, rest)
-
-
-def _choose_pair_prompt(
-    table: Table, named: Keys, sides: tuple[str, str], rest: list[Column]
-) -> ColumnChoice:
-    """Finds the prompt of pairs among the columns `rest`, unless the `sides` begin with it.
-
-    The choice is clear if that column is named like a prompt and needs no further input, or if it
-    is the only column left and holds varied prose that the sides do not begin with.
-    """
-    begin_alike = _begin_alike(table, *sides)
-    prompts = [each for each in rest if each.is_named_prompt]
-    if not (prompts or (begin_alike and named)):  # Naming only the sides implies no prompt column.
-        texts = [
-            each
-            for each in rest
-            if each.is_prose or not (begin_alike or each.repeats or each.is_numeric)
-        ]
-        prompts = [each for each in texts if not table.repeats_others(each.name, sides)]
-    if not prompts:
-        return ColumnChoice(preference_keys([], *sides) if named else {})
-    prompt = min(prompts, key=lambda each: (each.repeats, -each.length))
-    unused = [each for each in rest if each is not prompt]
-    further = _further_inputs(table, [prompt.name], sides[0], unused)
-    is_alone = prompt.is_prose and not (unused or prompt.repeats or begin_alike)
-    is_clear = (prompt.is_named_prompt and not further) or is_alone
-    return ColumnChoice(preference_keys([prompt.name, *further], *sides), is_clear)
-
-
-def _varying_winner_refusal(table: Table, guess: Keys) -> str:
+def _varying_winner_refusal(table: Table, worse: str) -> str:
     """Returns a refusal if a column says for each row which of the guessed sides is better."""
-    worse = names_under("rejected_column", guess)
     # A column that is named as the worse one is the worse one in every row.
-    if not worse or worse[0] in REJECTED or WORSE_WORD.search(worse[0]):
+    if worse in REJECTED or WORSE_WORD.search(worse):
         return ""
     for column in table.columns:
         # A verdict's values may be words for a side, or the names of the table's columns.
@@ -500,37 +503,6 @@ def _varying_winner_refusal(table: Table, guess: Keys) -> str:
                 "rejected; if one column is always the better, name it with --chosen-column"
             )
     return ""
-
-
-def _guessed_sides(
-    rest: list[Column], inputs: list[str], chosen: list[str], rejected: list[str]
-) -> ColumnChoice | None:
-    """Guesses that the last columns hold the unnamed sides of a pair, and the first its prompt.
-
-    Returns None if there are too few columns.
-    """
-    num_missing = sum(not names for names in (chosen, rejected))
-    texts = [each for each in rest if each.is_prose or each.is_named_prompt]
-    columns = texts or rest
-    possible_answers = [each.name for each in columns if not each.is_named_prompt]
-    answers = possible_answers[-num_missing:]
-    if len(answers) < num_missing:
-        return None
-    others = [each for each in columns if each.name not in answers]
-    others.sort(key=lambda each: not each.is_named_prompt)
-    if num_missing > 1:
-        is_clear = False
-    elif inputs:
-        is_clear = not others
-    else:
-        is_named = all(each.is_named_answer for each in columns if each.name in answers)
-        is_clear = is_named and len(others) == 1
-    # The earlier column is taken for the better one, unless its name says otherwise.
-    answers.sort(key=lambda name: bool(WORSE_WORD.search(name)))
-    better = chosen[0] if chosen else answers[0]
-    worse = rejected[-1] if rejected else answers[-1]
-    prompts = inputs or [each.name for each in others[:1]]
-    return ColumnChoice(preference_keys(prompts, better, worse), is_clear)
 
 
 def _begin_alike(table: Table, chosen: str, rejected: str) -> bool:

@@ -165,6 +165,11 @@ class Column:
         return 2 * num_texts > len(self.values)
 
     @property
+    def holds_names(self) -> bool:
+        """Whether its values are single words that repeat, as those of people or classes do."""
+        return self.repeats and not self.is_prose
+
+    @property
     def is_named_like_a_class(self) -> bool:
         """Whether the column's name is also one of its repeating values."""
         if not self.repeats:

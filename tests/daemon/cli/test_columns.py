@@ -182,7 +182,11 @@ def test_a_corpus_with_metadata_stays_plain_text(table: Table) -> None:
     ids=",".join,
 )
 def test_train_stops_at_a_doubt_with_flags_that_work(table: Table) -> None:
-    assert [chat[0] for chat in taught(None, doubted(table))] == TEXTS
+    chats = taught(None, doubted(table))
+    if "hypothesis" in table:
+        assert chats[0][0] == f"premise: {TEXTS[0]}\nhypothesis: {OTHERS[0]}"
+    else:
+        assert [chat[0] for chat in chats] == TEXTS
 
 
 def test_a_column_of_objects_that_may_hold_the_answer_is_a_doubt() -> None:
