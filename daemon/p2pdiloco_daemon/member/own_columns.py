@@ -11,14 +11,18 @@ from pydantic import ValidationError
 
 from p2pdiloco.data.cells import column_name
 from p2pdiloco.data.row_shapes.rows import Shapes
-from p2pdiloco.data.tables.columns import ColumnChoice, Keys, with_keys
+from p2pdiloco.data.tables.columns import Keys, with_keys
 from p2pdiloco.data.tables.survey import DataSurvey, SampleCache, read_error
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 from p2pdiloco_daemon.member.own_settings import COLUMN_KEYS, ROW_KEYS
-from p2pdiloco_daemon.training.column_choice.column_questions import listing
-from p2pdiloco_daemon.training.column_choice.columns import settled_columns, with_other_tables
+from p2pdiloco_daemon.training.column_choice.column_questions import doubt_about_pictures
+from p2pdiloco_daemon.training.column_choice.columns import (
+    picture_columns,
+    settled_columns,
+    with_other_tables,
+)
 
 _TABLE_KEYS = {*COLUMN_KEYS, "header", "labelled", "other_tables"}
 """The keys of a run that describe its owner's table."""
@@ -47,7 +51,7 @@ def own_data_spec(
     shared = of_run.model_dump(exclude=_TABLE_KEYS)
     data = _validated(shared | {"class_names": True} | others)
     if task.traits.takes_pictures:
-        return _with_picture_columns(data, named), []
+        return _with_picture_columns(data, named, cache), []
     wants_pairs = task.rows == "pairs"
     table_notes: list[str] = []
     if task.traits.imitates_answers:
@@ -92,20 +96,11 @@ def _applies(data: DataSpec, task: TaskDefinition, cache: SampleCache) -> bool:
     return any(survey.with_columns(list(map(column_name, names))).rows for names in tables)
 
 
-def _with_picture_columns(data: DataSpec, named: Keys) -> DataSpec:
-    # imported late: a run of text does not need Pillow
-    from p2pdiloco.data.image_chat.detection import find_picture_folder, find_pictures
-
-    survey = DataSurvey(data, _HERE)
-    choice = find_pictures(survey, named) or find_picture_folder(survey)
+def _with_picture_columns(data: DataSpec, named: Keys, cache: SampleCache) -> DataSpec:
+    choice = picture_columns(data, _HERE, named, cache)
     if choice is None:  # The reader says what is wrong with the data.
         return with_keys(data, named)
     if not choice.is_clear:
-        columns = listing(ColumnChoice(examples=choice.examples))
-        raise UserError(
-            f"it is not clear what to learn about the pictures in these columns:\n{columns}\n"
-            "name the answer with --completion-column, a question with --prompt-column, and the "
-            "pictures with --set data.image_column=NAME"
-        )
+        raise UserError(doubt_about_pictures(choice))
     data = data.model_copy(update={"question": data.question or choice.question})
     return with_keys(data, choice.keys)

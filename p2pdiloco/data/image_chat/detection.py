@@ -1,50 +1,39 @@
-"""Tells from a sample whether data has pictures, and guesses the columns of a table.
+"""Tells from a sample whether data has pictures, and finds their column.
 
-The guess is written into a new spec. Reading never guesses, so that a spec keeps its meaning.
+`tables/columns.py` chooses the question and the answer among the other columns.
+The choice is written into a new spec. Reading never guesses, so that a spec keeps its meaning.
 """
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
-from p2pdiloco.data.cells import WithOptions
 from p2pdiloco.data.classification.folders import is_named_like_image
-from p2pdiloco.data.column_names import CHOSEN, CLASS_NAME, CONTEXTS
+from p2pdiloco.data.column_names import CHOSEN, CLASS_NAME
 from p2pdiloco.data.image_chat.folders import picture_folder
 from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION
 from p2pdiloco.data.image_chat.rows import PICTURE_COLUMNS
 from p2pdiloco.data.image_chat.sample import PictureSample, picture_sample
 from p2pdiloco.data.row_shapes.rows import Shapes
-from p2pdiloco.data.tables.columns import Keys, names_in, names_under
+from p2pdiloco.data.tables.columns import (
+    ColumnChoice,
+    Keys,
+    choose_about_pictures,
+    names_in,
+    names_under,
+)
 from p2pdiloco.data.tables.survey import DataSurvey
-from p2pdiloco.data.tables.table import Column, Table
+from p2pdiloco.data.tables.table import Table
 from p2pdiloco.spec import DataSpec
 
 LABEL_QUESTION = "What is in this picture?"
 """The question for a table of labels, which a request to describe the picture would not fit."""
 
 _CAPTION = re.compile(r"(.*_)?(caption|description|transcription|transcript)s?|text|alt(_text)?")
-_PICTURE_METADATA = re.compile(r"(.*_)?(width|height|size|format|mode)")
-_QUESTION_MARKS = ("?", "\N{FULLWIDTH QUESTION MARK}")
+_PICTURE_PROPERTY = re.compile(r"(.*_)?(width|height|size|format|mode)")
 
 
-@dataclass(frozen=True, slots=True)
-class PictureChoice:
-    """How to read data that has pictures."""
-
-    keys: Keys = field(default_factory=dict)
-    """The keys of [data] to set, with those that the owner has named. Usual chats need none."""
-    question: str | None = None
-    """The question to ask about each picture, if the data is a table without questions."""
-    is_clear: bool = True
-    """False if `keys` are only the likeliest reading, which the owner should confirm."""
-    is_link: bool = False
-    """Whether the rows merely link to a picture, as a table of products may, and so may be text."""
-    examples: dict[str, str] = field(default_factory=dict)
-    """A value of each column."""
-
-
-def find_pictures(survey: DataSurvey, named: Keys | None = None) -> PictureChoice | None:
+def find_pictures(survey: DataSurvey, named: Keys | None = None) -> ColumnChoice | None:
     """Returns how to read the data, or None if its sample has no pictures.
 
     `named` holds the keys of [data] with which the owner has named columns. No picture is opened. A
@@ -61,20 +50,22 @@ def find_pictures(survey: DataSurvey, named: Keys | None = None) -> PictureChoic
             return find_pictures(survey, {"header": False, **named})
         columns = names_under("image_column", named) or sample.picture_columns
         if sample.has_parts or any(name in sample.table.examples for name in columns):
-            return replace(_choice(sample, columns, named), examples=sample.table.examples)
+            choice = _choice(sample, columns, named)
+            return replace(choice, examples=sample.table.examples, has_pictures=True)
     return None
 
 
-def find_picture_folder(survey: DataSurvey) -> PictureChoice | None:
+def find_picture_folder(survey: DataSurvey) -> ColumnChoice | None:
     """Returns how to read pictures that have captions beside them or lie in folders of classes."""
     folder = picture_folder(survey.all_sources)
     if folder is None:
         return None
     question = LABEL_QUESTION if folder.answer == "label" else DEFAULT_QUESTION
-    return PictureChoice({"image_column": "image", "completion_column": folder.answer}, question)
+    keys: Keys = {"image_column": "image", "completion_column": folder.answer}
+    return ColumnChoice(keys, has_pictures=True, question=question)
 
 
-def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> PictureChoice:
+def _choice(sample: PictureSample, columns: Sequence[str], named: Keys) -> ColumnChoice:
     """Chooses one of the picture `columns`, and finds the columns of text that go with it."""
     table = sample.table
     if not columns:
@@ -115,61 +106,25 @@ def _recognized_columns(table: Table) -> tuple[str, ...]:
     return shapes[0] if shapes and shapes[0] != ("text",) else ()
 
 
-def _of_chats(table: Table, keys: Keys) -> PictureChoice:
+def _of_chats(table: Table, keys: Keys) -> ColumnChoice:
     """Adds the column of messages to the keys, unless it is named already or has a usual name."""
     chats = [column.name for column in table.columns if column.holds_chats]
     if _names_text(keys) or _recognized_columns(table) or not chats:
-        return PictureChoice(keys)
-    return PictureChoice({"messages_column": chats[0], **keys}, is_clear=len(chats) == 1)
+        return ColumnChoice(keys)
+    return ColumnChoice({"messages_column": chats[0], **keys}, is_clear=len(chats) == 1)
 
 
-def _of_table(table: Table, picture_columns: Sequence[str], named: Keys) -> PictureChoice:
+def _of_table(table: Table, picture_columns: Sequence[str], named: Keys) -> ColumnChoice:
     """Completes the keys with the columns of the answer and, if there is one, the question."""
-    candidates = _candidates(table, {*picture_columns, *names_in(named)})
-    keys = dict(named)
-    questions = [each for each in candidates if each.is_named_prompt or _asks(each)]
-    # If it is the only text beside the pictures, a column such as `prompt` is their caption.
-    has_answer = "completion_column" in keys or len(candidates) > 1
-    is_clear = True
-    if questions and has_answer and "prompt_column" not in keys:
-        question = min(questions, key=lambda each: (not _asks(each), each.name in CONTEXTS))
-        keys["prompt_column"] = question.name
-        candidates.remove(question)
-        is_clear = len(questions) == 1
-        if all(isinstance(row.get("context"), WithOptions) for row in table.rows):
-            keys["prompt_column"] = list(dict.fromkeys([question.name, "context"]))
-            candidates = [each for each in candidates if each.name != "context"]
-    if "completion_column" not in keys:
-        if not candidates:
-            return PictureChoice(keys, is_clear=False)
-        answer = min(candidates, key=_rank_as_answer)
-        others = [
-            each for each in candidates if each is not answer and not each.is_named_like_metadata
-        ]
-        keys["completion_column"] = answer.name
-        is_clear = is_clear and not others and not answer.is_named_like_metadata
-    if "prompt_column" in keys:
-        return PictureChoice(keys, is_clear=is_clear)
-    answer_name = names_under("completion_column", keys)[0]
-    return PictureChoice(keys, _question_for(answer_name, table), is_clear)
-
-
-def _candidates(table: Table, taken: set[str]) -> list[Column]:
-    """Returns the columns that could be a question or an answer, the longest first."""
-    free = [column for column in table.learnable_columns if column.name not in taken]
-    return [column for column in free if not _PICTURE_METADATA.fullmatch(column.name)]
-
-
-def _asks(column: Column) -> bool:
-    """Returns whether most values of the column end with a question mark."""
-    num_questions = sum(value.rstrip().endswith(_QUESTION_MARKS) for value in column.values)
-    return 2 * num_questions > len(column.values)
-
-
-def _rank_as_answer(column: Column) -> tuple[bool, bool]:
-    """Prefers a column that is named like an answer or a caption, and avoids one like a title."""
-    is_named = column.is_named_answer or bool(_CAPTION.fullmatch(column.name))
-    return not is_named, column.is_named_like_metadata
+    properties = set(filter(_PICTURE_PROPERTY.fullmatch, table.examples))
+    left_out = {*picture_columns, *properties.difference(names_in(named))}
+    rows = [{name: row[name] for name in row if name not in left_out} for row in table.rows]
+    texts = Table(rows, about_pictures=True)
+    choice = choose_about_pictures(texts, _recognized_columns(texts), named)
+    answers = names_under("completion_column", choice.keys)
+    if "prompt_column" in choice.keys or not answers:
+        return choice
+    return replace(choice, question=_question_for(answers[0], table))
 
 
 def _question_for(answer: str, table: Table) -> str:

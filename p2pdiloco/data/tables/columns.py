@@ -3,10 +3,10 @@
 The result is a set of keys for the spec's [data] table, for an owner's run or a member's files.
 Columns that the reader knows by name, such as `question` and `answer`, need no keys.
 
-One rule serves answers, labels and preference pairs. A role goes to the column that the owner
-names, else to the one with a usual name, else to the likeliest one by the traits in `table.py`. The
-owner must confirm the choice if a column that it leaves out could have a role too, or if the
-guessed columns could swap their roles.
+One rule serves answers, labels, preference pairs and pictures. A role goes to the column that the
+owner names, else to the one with a usual name, else to the likeliest one by the traits in
+`table.py`. The owner must confirm the choice if a column that it leaves out could have a role too,
+if the guessed columns could swap their roles, or if one of them is mostly empty.
 
 The choice is written into the new spec. Reading the data never guesses, so that a spec keeps its
 meaning.
@@ -30,6 +30,7 @@ from p2pdiloco.data.column_names import (
     REJECTED,
     VERDICT_WORD,
     WORSE_WORD,
+    names_an_answer,
     names_an_input,
 )
 from p2pdiloco.data.row_shapes.choices import choices_in
@@ -74,6 +75,11 @@ class ColumnChoice:
     """False if the data has a table, but none with all the columns that the owner has named."""
     refusal: str = ""
     """The reason why no choice of columns can make the data usable, or ""."""
+    has_pictures: bool = False
+    is_link: bool = False
+    """Whether the rows merely link to a picture, as a table of products may, and so may be text."""
+    question: str | None = None
+    """What to ask about each picture, if the data is a table without questions."""
 
 
 def choose_columns(
@@ -104,6 +110,23 @@ def choose_columns(
     table = Table(sample.rows)
     choice = _choose_by_rule(table, sample, named, wants_pairs)
     return replace(choice, examples=table.examples)
+
+
+def choose_about_pictures(table: Table, shape: tuple[str, ...], named: Keys) -> ColumnChoice:
+    """Completes the `named` keys with the answer about each picture, and any question.
+
+    `table` has the columns beside the pictures, of which those in `shape` have usual names.
+    """
+    texts = {key: named[key] for key in named.keys() & {"prompt_column", "completion_column"}}
+    roles = _known_roles(table, shape, texts, wants_pairs=False)
+    free = [each for each in table.learnable_columns if each.name not in roles.answers]
+    # If it is the only text beside the pictures, a column such as `prompt` is their caption.
+    may_ask = len(free) > roles.answers.count(None) and any(c.is_named_prompt for c in free)
+    if roles.inputs is None and not may_ask:
+        roles = replace(roles, inputs=[])
+    choice = _fill(table, roles, named, shape)
+    is_clear = choice.is_clear and "completion_column" in choice.keys
+    return ColumnChoice(named | choice.keys | texts, is_clear)
 
 
 def unsettled_columns(survey: DataSurvey, *, wants_pairs: bool) -> ColumnChoice | None:
@@ -142,11 +165,8 @@ def choose_other_tables(survey: DataSurvey, named: Keys) -> list[tuple[str, ...]
         is_new = not any(each <= files[0].columns for each in known)
         if not (is_new and choice.is_clear and "completion_column" in choice.keys):
             continue
-        rows = [row.cells for row in files[0].rows]
-        answer = Column(names[-1], rows, is_first=False)
         is_meant = any(file.source.is_named for file in files)
-        is_filled = 2 * len(answer.values) > len(rows)
-        if is_filled and (is_meant or (answer.is_named_answer and not named)):
+        if is_meant or (names_an_answer(names[-1]) and not named):
             known.append(set(names))
             found.append(tuple(names))
     return found
@@ -170,8 +190,12 @@ def as_flags(keys: Keys) -> str:
     """Returns the options of `new` and `train` that set the keys."""
     words = []
     for key in keys:
-        flag = "--no-header" if key == "header" else f"--{key.replace('_', '-')}"
-        words += [flag, *names_under(key, keys)]
+        if key == "header":
+            words.append("--no-header")
+        elif key == "image_column":
+            words += ["--set", f"data.{key}={keys[key]}"]
+        else:
+            words += [f"--{key.replace('_', '-')}", *names_under(key, keys)]
     return escaped(shlex.join(words))
 
 
@@ -233,7 +257,7 @@ class _Roles:
     """The columns of each role. An open role has none."""
 
     inputs: list[str] | None
-    """It is empty if the answers hold the prompt."""
+    """It is empty if the answers hold the prompt, or if a picture is all of the input."""
     answers: list[str | None]
     """The answer, or the chosen and the rejected side."""
 
@@ -275,7 +299,7 @@ def _fill(table: Table, known: _Roles, named: Keys, shape: tuple[str, ...]) -> C
     num_open = known.answers.count(None)
     needs_input = known.inputs is None and not known.are_pairs
     # Columns such as `author` count only if a role would otherwise stay open.
-    main = [each for each in free if not (each.is_named_like_metadata and each.repeats)]
+    main = [each for each in free if not each.is_note]
     free = main if len(main) >= num_open + needs_input else free
     new_answers = _likeliest_answers(free, num_open, are_sides=known.are_pairs)
     if len(new_answers) < num_open or len(free) < num_open + needs_input:
@@ -296,8 +320,11 @@ def _fill(table: Table, known: _Roles, named: Keys, shape: tuple[str, ...]) -> C
     if is_usual and not (named or further):
         return ColumnChoice()
     rivals = [each for each in spare if each in free or _may_hold_json(each)]
-    has_rival = any(_is_rival(each, prompt, new_answers) for each in rivals)
-    is_clear = not (further or has_rival) and _is_evident(table, prompt, new_answers, keys)
+    is_input_open = bool(prompt or (new_answers and not inputs))
+    has_rival = any(_is_rival(each, new_answers, is_input_open) for each in rivals)
+    are_filled = all(each.is_filled for each in (prompt, *new_answers) if each)
+    is_evident = are_filled and _is_evident(table, prompt, new_answers, keys)
+    is_clear = is_evident and not (further or has_rival)
     is_guessed_pair = known.are_pairs and num_open and not named.keys() & _SIDE_KEYS
     refusal = _varying_winner_refusal(table, answers[1]) if is_guessed_pair else ""
     return ColumnChoice(keys, is_clear, refusal=refusal)
@@ -367,20 +394,22 @@ def _may_hold_json(column: Column) -> bool:
     return column.holds_objects and not column.is_named_like_metadata
 
 
-def _is_rival(column: Column, prompt: Column | None, answers: Sequence[Column]) -> bool:
-    """Returns whether a column that is left out could take the place of a guessed one."""
+def _is_rival(column: Column, answers: Sequence[Column], is_input_open: bool) -> bool:
+    """Returns whether a column that is left out could be a guessed answer, or the input."""
     is_class = column.is_answer and not (column.is_prose or column.name in PROMPTS)
     may_be_input = column.may_be_learnt and not is_class
     is_as_likely = (column.is_answer or not each.is_answer for each in answers)
-    return bool(prompt and may_be_input) or any(is_as_likely)
+    return (is_input_open and may_be_input) or any(is_as_likely)
 
 
 def _is_evident(table: Table, prompt: Column | None, guessed: Sequence[Column], keys: Keys) -> bool:
     """Returns whether names or repeating classes show which guessed column has which role."""
-    if len(guessed) > 1 or (guessed and "prompt_column" not in keys):
+    if len(guessed) > 1:
         return False
     if prompt is None:
-        return True
+        # Without a prompt, nothing confirms a side of a pair, or an answer such as a title.
+        may_be_other = ("chosen_column" in keys or each.is_note for each in guessed)
+        return "prompt_column" in keys or not any(may_be_other)
     if "chosen_column" in keys:
         begin_alike = _begin_alike(table, *names_in(keys)[-2:])
         is_text = prompt.is_prose and not (prompt.repeats or prompt.is_answer or begin_alike)
@@ -390,9 +419,8 @@ def _is_evident(table: Table, prompt: Column | None, guessed: Sequence[Column], 
     [answer] = guessed
     is_class = answer.is_answer and answer.num_distinct < prompt.num_distinct
     is_like_answer = answer.is_named_answer or prompt.is_named_prompt or is_class
-    is_note = answer.is_named_like_metadata and answer.repeats
     may_swap = prompt.is_named_answer or answer.is_named_prompt or answer.name in CONTEXTS
-    return is_like_answer and not (is_note or may_swap)
+    return is_like_answer and not (answer.is_note or may_swap)
 
 
 def _further_inputs(

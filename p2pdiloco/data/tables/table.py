@@ -35,14 +35,18 @@ COMPARED_ROWS_MAX = 50
 """The most rows that are compared to see whether a column repeats others. Each row takes a search,
 and this many are enough."""
 
+_QUESTION_MARKS = ("?", "\N{FULLWIDTH QUESTION MARK}")
 _NUMBER = re.compile(r"[-+]?\d+([.,]\d+)?")
 _KEY = re.compile(r"(?=.*\d)[\w<>:#/-]+|https?://\S+|\d+[-/.]\d+[-/.]\d+[ \w:.+-]{0,22}", re.ASCII)
 
 
 class Table:
-    """The columns of a sample, in the order of the file."""
+    """The columns of a sample, in the order of the file.
 
-    def __init__(self, rows: Sequence[Cells]) -> None:
+    If it is `about_pictures`, any column of questions counts as a prompt.
+    """
+
+    def __init__(self, rows: Sequence[Cells], *, about_pictures: bool = False) -> None:
         self.rows = rows
         counts = Counter(name for row in rows for name in row)
         self.examples = dict.fromkeys(counts, "")
@@ -51,7 +55,7 @@ class Table:
             filled = (name for name, value in row.items() if not is_blank(value))
             self.examples |= {name: str(row[name])[:EXAMPLE_CHARACTERS_MAX] for name in filled}
         self.columns = [
-            Column(name, rows, is_first=index == 0)
+            Column(name, rows, is_first=index == 0, about_pictures=about_pictures)
             for index, (name, count) in enumerate(counts.items())
             if self.examples[name] and (5 * count >= len(rows) or names_an_answer(name))
         ]
@@ -98,7 +102,9 @@ class Table:
 class Column:
     """One column of a sample, with the traits that suggest its role."""
 
-    def __init__(self, name: str, rows: Sequence[Cells], *, is_first: bool) -> None:
+    def __init__(
+        self, name: str, rows: Sequence[Cells], *, is_first: bool, about_pictures: bool
+    ) -> None:
         self.name = name
         self._is_first = is_first
         self._cells: list[JsonValue] = [row[name] for row in rows if not is_blank(row.get(name))]
@@ -107,7 +113,8 @@ class Column:
         self.num_distinct = len(set(self.values))
         self.repeats = 2 * self.num_distinct <= len(self.values)
         """Whether at most half of its values are distinct, as with classes."""
-        self.is_named_prompt = name in REQUESTS
+        self.is_filled = 2 * len(self.values) > len(rows)
+        self.is_named_prompt = name in REQUESTS or (about_pictures and self._asks)
         self.is_named_answer = names_an_answer(name)
         self.is_answer = self.is_named_answer or (self.repeats and self.num_distinct > 1)
         """Whether it is named like an answer, or its values repeat as classes do."""
@@ -115,6 +122,8 @@ class Column:
         """Whether it is named like a title or a source."""
         self.is_named_like_metadata = self.tells_origin or bool(PROPERTY_NAME.fullmatch(name))
         """A column such as `title` or `author` could still be the answer."""
+        self.is_note = self.is_named_like_metadata and (self.repeats or about_pictures)
+        """Whether it is such a column, and is unlikely to be learnt."""
 
     @property
     def has_a_known_name(self) -> bool:
@@ -187,6 +196,12 @@ class Column:
     @cached_property
     def is_numeric(self) -> bool:
         return all(map(_NUMBER.fullmatch, self.values))
+
+    @cached_property
+    def _asks(self) -> bool:
+        """Whether most values end with a question mark."""
+        num_questions = sum(value.rstrip().endswith(_QUESTION_MARKS) for value in self.values)
+        return 2 * num_questions > len(self.values)
 
     @cached_property
     def _has_keys(self) -> bool:

@@ -189,6 +189,15 @@ def test_train_stops_at_a_doubt_with_flags_that_work(table: Table) -> None:
         assert [chat[0] for chat in chats] == TEXTS
 
 
+@pytest.mark.parametrize("other", ["text", "article"])
+def test_a_column_that_is_named_like_a_prompt_is_never_the_answer(other: str) -> None:
+    assert taught({other: OTHERS, "prompt": TEXTS})[0] == [TEXTS[0], OTHERS[0]]
+
+
+def test_labels_in_few_rows_are_a_doubt() -> None:
+    assert "--completion-column label" in doubted({"text": TEXTS, "label": ["a"] * 9 + [""] * 31})
+
+
 def test_a_column_of_objects_that_may_hold_the_answer_is_a_doubt() -> None:
     table: Table = {"question": TEXTS, "article": OTHERS, "sql": [{"select": i} for i in IDS]}
     Path("t.json").write_text(json.dumps(objects(table)))

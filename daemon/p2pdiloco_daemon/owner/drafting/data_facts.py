@@ -11,14 +11,12 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from types import NoneType
 
-from pydantic import BaseModel
+from pydantic import TypeAdapter
 
 from p2pdiloco.data.classification.folders import look_like_images
-from p2pdiloco.data.image_chat.detection import PictureChoice, find_picture_folder, find_pictures
 from p2pdiloco.data.tables.columns import Keys
-from p2pdiloco.data.tables.survey import DataSurvey, SampleCache
+from p2pdiloco.data.tables.survey import SampleCache
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec
@@ -33,34 +31,16 @@ from p2pdiloco_daemon.owner.drafting.row_check import checked_rows
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.import_failures import import_failure
-from p2pdiloco_daemon.system.processes.call import (
-    ChildFailed,
-    ChildFunction,
-    Timeouts,
-    call_in_child,
-    serve,
-)
+from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver
 from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.training.column_choice.columns import (
     SURVEY_S,
+    picture_columns,
     settled_columns,
     with_other_tables,
 )
-
-
-class _Request(BaseModel):
-    data: DataSpec
-    base: Path
-    named: Keys
-
-
-class _Found(BaseModel):
-    choice: PictureChoice | None = None
-
-
-_FIND = ChildFunction("p2pdiloco_daemon.owner.drafting.data_facts", _Request, NoneType, _Found)
 
 
 def inspect_data(
@@ -84,7 +64,8 @@ def inspect_data(
         with suppress(OSError):  # `write_draft` reports a folder that cannot be made.
             base.mkdir(parents=True, exist_ok=True)  # The data's paths are relative to it.
     if _may_have_pictures(options, model, facts.source, None if is_new else file):
-        facts = replace(facts, pictures=_pictures(facts.source, base, options, cache))
+        named = _named_for_pictures(options)
+        facts = replace(facts, pictures=picture_columns(facts.source, base, named, cache))
     if not is_new:
         return facts
     require_learnable_pictures(options, model, facts)
@@ -178,32 +159,8 @@ def _is_picture_run(file: Path) -> bool:
     return False
 
 
-def _pictures(
-    data: DataSpec, base: Path, options: DraftOptions, cache: SampleCache
-) -> PictureChoice | None:
-    """Finds the columns to use with the data's pictures. There is no choice without pictures.
-
-    A dataset on the hub is read in a child process, unless `datasets` is imported already. The
-    child has a deadline, and keeps the heavy imports out of this process.
-    """
+def _named_for_pictures(options: DraftOptions) -> Keys:
     given = [*options.columns, "data.image_column", "data.header"]
-    named = {k.removeprefix("data."): options.settings[k] for k in given if k in options.settings}
-    request = _Request(data=data, base=base, named=named)
-    if not request.data.dataset or "datasets" in sys.modules:
-        with timer("looking for pictures"):
-            return _find(request, cache).choice
-    with suppress(ChildFailed), interruptible():  # The preflight check reports the cause.
-        return asyncio.run(call_in_child(_FIND, request, Timeouts(total_s=SURVEY_S))).choice
-    return None
-
-
-def _find(request: _Request, cache: SampleCache) -> _Found:
-    survey = DataSurvey(request.data, request.base, cache)
-    choice = find_pictures(survey, request.named)
-    if not (choice or request.named):
-        choice = find_picture_folder(survey)
-    return _Found(choice=choice)
-
-
-if __name__ == "__main__":
-    serve(_FIND, lambda request, _: _find(request, SampleCache()))
+    settings = options.settings
+    named = {key.removeprefix("data."): settings[key] for key in given if key in settings}
+    return TypeAdapter(Keys).validate_python(named)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from p2pdiloco.data.image_chat.detection import PictureChoice
+from p2pdiloco.data.tables.columns import ColumnChoice
 from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.owner.preflight.launch import Survey
@@ -80,7 +80,7 @@ class DataFacts:
     rl_files: Mapping[str, str] = field(default_factory=dict)
     """The values of `rl.code` and `rl.prompts`, by key."""
     is_mostly_images: bool = False
-    pictures: PictureChoice | None = None
+    pictures: ColumnChoice | None = None
     """How the data's pictures would be read with their text, if it has any."""
     reading: Mapping[str, object] = field(default_factory=dict)
     """The keys of [data] with which rows of text are read, such as their columns."""

@@ -1,16 +1,12 @@
 """Chooses how a run learns the pictures or images in its data. Everything here is pure."""
 
-import shlex
-
-from p2pdiloco.data.image_chat.detection import PictureChoice
-from p2pdiloco.data.tables.columns import ColumnChoice, Keys, as_flags, names_in
-from p2pdiloco.display import escaped
+from p2pdiloco.data.tables.columns import ColumnChoice, as_flags, names_in
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import VISION_PRESETS
 from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.training.column_choice.column_questions import listing
+from p2pdiloco_daemon.training.column_choice.column_questions import doubt_about_pictures
 
 TEXT_ALONE = "To learn the text alone, add --task chat or --task text"
 
@@ -52,7 +48,7 @@ def require_learnable_pictures(
         raise UserError(f"the data has pictures, but {obstacle}. {TEXT_ALONE}")
 
 
-def picture_settings(options: DraftOptions, choice: PictureChoice | None) -> dict[str, object]:
+def picture_settings(options: DraftOptions, choice: ColumnChoice | None) -> dict[str, object]:
     """Returns the settings with which the task pictures reads the data.
 
     Raises UserError if it is not clear which columns to learn from.
@@ -60,7 +56,7 @@ def picture_settings(options: DraftOptions, choice: PictureChoice | None) -> dic
     if choice is None:  # `check` says what is wrong with the data, if anything is.
         return dict(options.columns)
     if not choice.is_clear:
-        raise UserError(_doubt(choice))
+        raise UserError(doubt_about_pictures(choice, f"{TEXT_ALONE}. "))
     settings: dict[str, object] = {f"data.{key}": value for key, value in choice.keys.items()}
     if "completion_column" in choice.keys:
         settings["data.labelled"] = options.settings.get("data.labelled", True)
@@ -69,34 +65,14 @@ def picture_settings(options: DraftOptions, choice: PictureChoice | None) -> dic
     return settings
 
 
-def picture_notes(options: DraftOptions, choice: PictureChoice) -> list[str]:
+def picture_notes(options: DraftOptions, choice: ColumnChoice) -> list[str]:
     """Returns the notes that tell the owner of `picture_settings`."""
     notes: list[str] = []
     if names_in(choice.keys):
-        notes.append(Detail(f"the columns are read as with {_as_flags(choice.keys)}"))
+        notes.append(Detail(f"the columns are read as with {as_flags(choice.keys)}"))
     if choice.question and "data.question" not in options.settings:
         notes.append(
             f'the model is asked "{choice.question}" about each picture; --set data.question=TEXT '
             "chooses another question"
         )
     return notes
-
-
-def _doubt(choice: PictureChoice) -> str:
-    """Returns the message that lists unclear columns, and suggests flags that choose among them."""
-    columns = listing(ColumnChoice(examples=choice.examples))
-    return (
-        f"it is not clear what to learn about the pictures in these columns:\n{columns}\n"
-        "name the answer with --completion-column, a question with --prompt-column, and the "
-        f"pictures with --set data.image_column=NAME. {TEXT_ALONE}. "
-        f"For example: {_as_flags(choice.keys)}"
-    )
-
-
-def _as_flags(keys: Keys) -> str:
-    """Returns the command-line flags that set these keys of the table [data]."""
-    flags = as_flags({key: value for key, value in keys.items() if key != "image_column"})
-    if "image_column" not in keys:
-        return flags
-    assignment = shlex.quote(f"data.image_column={keys['image_column']}")
-    return f"--set {escaped(assignment)} {flags}".strip()

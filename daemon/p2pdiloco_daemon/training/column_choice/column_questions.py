@@ -65,6 +65,16 @@ def doubt(choice: ColumnChoice) -> str:
     )
 
 
+def doubt_about_pictures(choice: ColumnChoice, alternative: str = "") -> str:
+    """Is like `doubt`, for a table of pictures. `alternative` is a sentence of further advice."""
+    return (
+        f"it is not clear what to learn about the pictures in these columns:\n{listing(choice)}\n"
+        "name the answer with --completion-column, a question with --prompt-column, and the "
+        f"pictures with --set data.image_column=NAME. {alternative}"
+        f"For example: {as_flags(choice.keys)}"
+    )
+
+
 def doubt_about_file(choice: ColumnChoice) -> str:
     """Returns the message for a spec file that lacks the columns of `choice`."""
     if choice.refusal:

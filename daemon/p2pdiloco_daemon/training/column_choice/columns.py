@@ -3,7 +3,6 @@
 import asyncio
 import sys
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from types import NoneType
 
@@ -18,7 +17,6 @@ from p2pdiloco.data.tables.columns import (
     completion_keys,
     names_in,
     names_under,
-    with_keys,
 )
 from p2pdiloco.data.tables.survey import DataSurvey, SampleCache, read_error
 from p2pdiloco.display import escaped
@@ -44,13 +42,14 @@ It allows for imports on a busy machine, and for downloading a tokenizer and the
 
 
 class _Request(BaseModel):
-    """The arguments of `choose_columns`."""
+    """The arguments of `choose_columns`, or a request to look for pictures."""
 
     data: DataSpec
     base: Path
     named: Keys
-    wants_pairs: bool
-    may_lack_header: bool
+    wants_pairs: bool = False
+    may_lack_header: bool = False
+    wants_pictures: bool = False
 
 
 _CHOICE = ChildFunction(
@@ -109,6 +108,15 @@ def settled_columns(
     return keys, [Detail(f"{_meaning(keys)} ({as_flags(keys)})")]
 
 
+def picture_columns(
+    data: DataSpec, base: Path, named: Keys, cache: SampleCache
+) -> ColumnChoice | None:
+    """Returns how to read the data's pictures with their text, or None if it has none."""
+    with timer("looking for pictures"):
+        choice = _inspect(_Request(data=data, base=base, named=named, wants_pictures=True), cache)
+    return choice if choice.has_pictures else None
+
+
 def with_other_tables(
     data: DataSpec, base: Path, named: Keys, cache: SampleCache
 ) -> tuple[DataSpec, list[str]]:
@@ -146,20 +154,17 @@ def _inspect(request: _Request, cache: SampleCache) -> ColumnChoice:
 
 
 def _choose(request: _Request, cache: SampleCache) -> ColumnChoice:
-    data = request.data
-    base = request.base
-    choice = choose_columns(
-        DataSurvey(data, base, cache),
-        request.named,
-        wants_pairs=request.wants_pairs,
-        may_lack_header=request.may_lack_header,
-    )
-    is_guessed = choice.is_clear and choice.keys and not request.named
-    # Data that can be read only without the guessed columns has labels in few of its rows.
-    guess_fails = is_guessed and read_error(with_keys(data, choice.keys), base, cache)
-    if guess_fails and not read_error(data, base, cache):
-        return replace(choice, is_clear=False)
-    return choice
+    survey = DataSurvey(request.data, request.base, cache)
+    named = request.named
+    if not request.wants_pictures:
+        return choose_columns(
+            survey, named, wants_pairs=request.wants_pairs, may_lack_header=request.may_lack_header
+        )
+    # imported late: a run of text does not need Pillow
+    from p2pdiloco.data.image_chat.detection import find_picture_folder, find_pictures
+
+    choice = find_pictures(survey, named) or (None if named else find_picture_folder(survey))
+    return choice or ColumnChoice(named)
 
 
 def _confirmed(choice: ColumnChoice, request: _Request, cache: SampleCache) -> Keys:
