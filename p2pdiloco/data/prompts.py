@@ -13,6 +13,7 @@ from p2pdiloco.data.checks.split_doubts import (
     require_clear_splits,
     unsettled_column,
 )
+from p2pdiloco.data.column_names import CONTEXTS
 from p2pdiloco.data.formats.decoding import check_encoding, split_lines
 from p2pdiloco.data.paths import shown, skipped_lines
 from p2pdiloco.data.reader import FileReader
@@ -20,6 +21,8 @@ from p2pdiloco.data.records import DataReport, PromptRow
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.row_shapes.task_rows import TaskConverter, TaskRecord, TaskUse, flat_tasks
 from p2pdiloco.data.sources import file_sources, of_split, training_sources
+from p2pdiloco.data.tables.columns import as_flags, names_under, unsettled_columns
+from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import TRAIN, preferred_first
 from p2pdiloco.spec import DataSpec
@@ -48,6 +51,26 @@ def read_prompts(
         raise unsettled_column(split_column)
     require_clear_splits(data, report)
     require_few_bad_rows(data, report)
+
+
+def require_whole_questions(name: str, data: DataSpec, base: Path) -> None:
+    """Raises UserError if the model would not see a column that SFT would add to its question.
+
+    Rows with a column `prompt` are complete, as in TRL.
+    """
+    survey = DataSurvey(data.model_copy(update={"source": "files", "paths": (name,)}), base)
+    choice = unsettled_columns(survey, wants_pairs=False)
+    if choice is None or "prompt" in choice.examples:
+        return
+    shapes = Shapes(data, are_tasks=True).matching(choice.examples)
+    seen = (*shapes[0], *CONTEXTS) if shapes else ()
+    unseen = [each for each in names_under("prompt_column", choice.keys) if each not in seen]
+    if seen and unseen:
+        raise UserError(
+            f"{shown(name)}: column {shown(unseen[0])} may be a part of the question; add "
+            f"{as_flags(choice.keys)} to show it to the model, or --text-column {seen[0]} if it is "
+            "only for the rewards"
+        )
 
 
 def held_out_prompts(

@@ -43,8 +43,11 @@ its `prompt`."""
 Progress = Callable[[int, int | None], None]
 """A callback that gets the bytes done so far, and the total bytes if they are known."""
 
-Role = Literal["input", "answer", "chosen", "rejected", "chat", "text", "mark", "left out"]
-"""How a column is used. A "mark" says whether its row is learnt."""
+Role = Literal[
+    "input", "answer", "chosen", "rejected", "chat", "text", "mark", "reward", "left out"
+]
+"""How a column is used. A "mark" says whether its row is learnt. In RL, a column that the model
+does not see is for the "reward"."""
 
 ROLES_MAX = 200
 """The most columns that a report names. JSON rows could have any number of distinct keys."""
@@ -433,11 +436,11 @@ class DataReport:
         _add_note(self.read, how, place)
 
     def note_roles(self, roles: Mapping[str, Role]) -> None:
-        """Records how columns are used. A column counts as left out only if no row has used it."""
+        """Records how columns are used. One counts as unseen only if no row has shown it."""
         for name, role in roles.items():
             key = abridged(name, NAME_CHARACTERS_MAX)
             known = self.roles.get(key)
-            if known == "left out" or (known is None and len(self.roles) < ROLES_MAX):
+            if known in ("reward", "left out") or (known is None and len(self.roles) < ROLES_MAX):
                 self.roles[key] = role
 
     def skip(self, cause: str, place: str) -> None:

@@ -120,7 +120,9 @@ class TaskConverter(RowConverter):
     def _question(self, cells: Cells, layout: Layout, origin: str) -> Conversation:
         """Returns all that the model reads before its answer."""
         choices = self._choices(cells, layout)
-        self._describe(tuple(dict.fromkeys(layout.used + (choices.columns if choices else ()))), ())
+        seen = tuple(dict.fromkeys(layout.used + (choices.columns if choices else ())))
+        self._describe(seen, ())
+        self._report.note_roles({name: "input" if name in seen else "reward" for name in cells})
         cells, remarks = checked_cells(cells, layout, nan_is_text=self._shapes.nan_is_text)
         lines = ""
         if choices:

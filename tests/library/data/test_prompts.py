@@ -9,7 +9,7 @@ from pyarrow import parquet
 from token_builders import chatml, small_tokenizer, turns
 
 from p2pdiloco.data.chat.rendering import template_marks
-from p2pdiloco.data.prompts import read_prompts
+from p2pdiloco.data.prompts import read_prompts, require_whole_questions
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import MODEL_PROMPT, MODEL_TOOLS, Conversation, DataReport, PromptRow
 from p2pdiloco.data.row_shapes.task_rows import ROW_BYTES_MAX, TaskUse
@@ -123,6 +123,33 @@ def test_a_chat_needs_no_answer(tmp_path: Path, row: object) -> None:
 )
 def test_a_row_for_trl_stays_as_it_is(tmp_path: Path, row: PromptRow) -> None:
     assert task_of(tmp_path, row) == row
+
+
+@pytest.mark.parametrize(
+    ("names", "unseen"),
+    [
+        ("question article answer", "article"),
+        ("problem table ground_truth", "table"),
+        ("question context answer", ""),
+        ("question context ground_truth", ""),
+        ("question explanation answer", ""),
+        ("question ground_truth", ""),
+        ("prompt article answer", ""),
+    ],
+)
+def test_no_part_of_a_question_goes_missing(tmp_path: Path, names: str, unseen: str) -> None:
+    rows = [{name: f"The {name} of {n}." for name in names.split()} for n in range(9)]
+    (tmp_path / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    question = names.split()[0]
+    if unseen:
+        with pytest.raises(UserError, match=f"--prompt-column {question} {unseen} .*--text-column"):
+            require_whole_questions("a.jsonl", DataSpec(), tmp_path)
+    require_whole_questions(
+        "a.jsonl", DataSpec(text_column=question) if unseen else DataSpec(), tmp_path
+    )
+    read(tmp_path / "a.jsonl", report := DataReport())
+    assert report.columns_with("input") == [question, *["context"] * ("context" in names)]
+    assert report.columns_with("reward")[-1] == names.split()[-1]
 
 
 def test_a_named_question_gets_no_context(tmp_path: Path) -> None:

@@ -67,9 +67,13 @@ def _reading(report: Report) -> dict[str, str]:
             "changed": "; ".join(files.changed),
         }
     if report.code:
+        files = report.code.files or DataReport()
+        unseen = ", ".join(files.columns_with("reward"))
+        seen = ", ".join(files.columns_with("input"))
         return {
+            "reads": f"{seen}; only the rewards get {unseen}" if unseen else "",
             "learns": f"from the rewards of {shown(report.code.name)}",
-            "left out": report.code.files.left_out_line() if report.code.files else "",
+            "left out": files.left_out_line(),
         }
     return reading_rows(_preview(report.data), report.data.files) if report.data else {}
 

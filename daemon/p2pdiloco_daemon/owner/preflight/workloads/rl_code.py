@@ -17,7 +17,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.chat.rendering import template_marks
 from p2pdiloco.data.paths import locate, shown
-from p2pdiloco.data.prompts import held_out_prompts, read_prompts
+from p2pdiloco.data.prompts import held_out_prompts, read_prompts, require_whole_questions
 from p2pdiloco.data.records import Message
 from p2pdiloco.data.row_shapes.task_rows import TaskUse
 from p2pdiloco.errors import UserError
@@ -82,6 +82,8 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
             takes_messages=format_name(rl, inputs.tokenizer) == "chat",
             template=template_marks(inputs.tokenizer),
         )
+        if use.needs_prompt:
+            require_whole_questions(rl.prompts, data, inputs.base)
         rows = read_prompts(rl.prompts, data, inputs.base, inputs.report, use)
         test_rows = held_out_prompts(rl.prompts, data, inputs.base, use)
         contents = write_rows(rows, files.task, contents, test_rows)
