@@ -74,20 +74,6 @@ class Formatted(str):
         return cell
 
 
-class WithOptions(str):
-    """The options of a multiple choice, below the `passage` that other questions may share."""
-
-    passage: str
-    options: dict[str, str]
-    """The text of each option, by its mark."""
-
-    def __new__(cls, text: str, passage: str = "", options: dict[str, str] | None = None) -> Self:
-        cell = super().__new__(cls, text)
-        cell.passage = passage
-        cell.options = options or {}
-        return cell
-
-
 class WrittenNumber(float):
     """A number whose text Python would write differently, such as 19.90."""
 

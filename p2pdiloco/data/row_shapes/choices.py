@@ -19,10 +19,12 @@ from string import ascii_uppercase
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import ClassNumber, WithOptions, as_text, is_blank, structured
+from p2pdiloco.data.cells import ClassNumber, as_text, is_blank, structured
 from p2pdiloco.data.chat.conversations import Cells
+from p2pdiloco.data.column_names import CHOSEN, COMPLETIONS, OPTIONS
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.row_shapes.layout import Layout
 from p2pdiloco.data.row_shapes.nested_values import marked_options, option_lines
 from p2pdiloco.spec.data import AnswerNumbers
 
@@ -46,25 +48,35 @@ class Choices:
 
     columns: tuple[str, ...]
     by_mark: Mapping[str, str]
-    are_in_context: bool = False
-    """Whether `nested_rows.py` has already joined them to the row's passage."""
 
 
-def may_hold_choices(name: str) -> bool:
-    """Returns whether a column is named like choices or one of them, or is a nested `context`."""
-    is_letter = name.upper() in _LETTERS
+def may_hold_choices(name: str, *, is_pair: bool = False) -> bool:
+    """Returns whether a column is named like choices or one of them.
+
+    The `candidates` or `answers` beside a preference pair are those that it was selected from.
+    """
     is_named = _ALL_CHOICES.fullmatch(name) or _ONE_CHOICE.fullmatch(name)
-    return is_letter or bool(is_named) or name == "context"
+    is_selection = is_pair and any(word in name for word in ("candidate", "answer", "solution"))
+    return name.upper() in _LETTERS or (bool(is_named) and not is_selection)
 
 
-def choices_in(cells: Cells, answer_column: str) -> Choices | None:
-    """Returns the choices of which the row's answer is one, by its mark, number or text."""
-    value = cells.get(answer_column)
-    if isinstance(value, list | dict) or _AMOUNT.fullmatch(answer_column):
+def choices_in(cells: Cells, answer_column: str | None) -> Choices | None:
+    """Returns the choices of which the row's answer is one, by its mark, number or text.
+
+    A list `choices` or `options` belongs to its question whatever the answer is, unless that is a
+    label. A task of RL may have no answer.
+    """
+    if _AMOUNT.fullmatch(answer_column or ""):
         return None
-    answer = as_text(value, "the answer").strip()
+    answer = _answer_in(cells, answer_column)
     choices = _candidates({name: cells[name] for name in cells if name != answer_column}, answer)
-    if choices is None or len(choices.by_mark) < 2:
+    if choices is None:
+        return None
+    first = choices.columns[0]
+    is_list = first in OPTIONS and isinstance(cells[first], list | dict)
+    if is_list and answer_column in (None, *COMPLETIONS, *CHOSEN):
+        return choices
+    if len(choices.by_mark) < 2:
         return None
     if answer in choices.by_mark.values():
         return None if any(map(_MAY_BE_ANSWERS.fullmatch, choices.columns)) else choices
@@ -73,7 +85,7 @@ def choices_in(cells: Cells, answer_column: str) -> Choices | None:
 
 def with_choices(
     cells: Cells,
-    shape: tuple[str, ...],
+    layout: Layout,
     choices: Choices,
     numbers: AnswerNumbers | None,
     report: DataReport,
@@ -83,14 +95,16 @@ def with_choices(
 
     Raises RowError if the answer is a number that points to no choice.
     """
-    *inputs, column = shape
-    prompt = "\n".join(str(cells[name]) for name in inputs if name not in choices.columns)
+    prompt = "\n".join(str(cells[name]) for name in layout.inputs if name not in choices.columns)
     # A question that lists its choices below its first line has marks of its own, or none.
     below = prompt.partition("\n")[2] + "\n"
     endings = (f" {text}\n" for text in choices.by_mark.values())
-    is_listed = not choices.are_in_context and all(ending in below for ending in endings)
-    lines = "" if is_listed or choices.are_in_context else option_lines(choices.by_mark)
-    answer = as_text(cells[column], "the answer").strip()
+    is_listed = all(ending in below for ending in endings)
+    lines = "" if is_listed else option_lines(choices.by_mark)
+    column = layout.answer
+    if column is None:
+        return cells, lines
+    answer = _answer_in(cells, column)
     mark = _mark_named(answer, choices)
     if mark and not _NUMBER.fullmatch(answer):
         is_text = answer in choices.by_mark.values()
@@ -101,6 +115,12 @@ def with_choices(
     if mark is None:
         return cells, lines
     return cells | {column: choices.by_mark[mark] if is_listed else mark}, lines
+
+
+def _answer_in(cells: Cells, column: str | None) -> str:
+    """Returns the answer as text, or "" if there is no single one."""
+    value = cells.get(column or "")
+    return "" if isinstance(value, list | dict) else as_text(value, "the answer").strip()
 
 
 def _mark_named(answer: str, choices: Choices) -> str | None:
@@ -149,10 +169,7 @@ def _is_other(mark: str | None, answer: str, choices: Choices) -> bool:
 
 
 def _candidates(cells: Cells, answer: str) -> Choices | None:
-    """Finds choices in a row's context, in a column that lists them, or in one column each."""
-    for name, cell in cells.items():
-        if isinstance(cell, WithOptions) and cell.options:
-            return Choices((name,), cell.options, are_in_context=True)
+    """Finds choices in a column that lists them, or in one column each."""
     for name, cell in cells.items():
         options = marked_options(_as_list(cell), answer) if _ALL_CHOICES.fullmatch(name) else None
         if options:

@@ -10,7 +10,6 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import (
     Row,
-    WithOptions,
     as_text,
     check_value,
     column_name,
@@ -135,7 +134,7 @@ class RowConverter:
         cells, remarks = checked_cells(cells, layout, nan_is_text=self._shapes.nan_is_text)
         record = self._content(cells, layout, choices, origin, remarks)
         if layout.rejected:
-            record = self._pair(record, cells, layout, remarks)
+            record = self._pair(record, cells, layout, choices, remarks)
         if isinstance(record, Conversation):
             _require_no_media(record, cells, layout)
             record = _with_subjects(record, cells, layout)
@@ -143,6 +142,7 @@ class RowConverter:
         unread = layout.rejected if isinstance(record.rejected, str) else None
         rewritten = choices.columns if choices else ()
         nested = {name: cells[name] for name in layout.nested if name not in (unread, *rewritten)}
+        nested |= {name: cells[name] for name in rewritten if _is_nested(cells[name])}
         if nested:
             self._report.note_unused(lost_fields(nested, content_of(record)), origin)
         self._report.note(remarks, origin)
@@ -178,9 +178,9 @@ class RowConverter:
 
     def _choices(self, cells: Cells, layout: Layout) -> Choices | None:
         """Returns the choices that are added to the question, if the row has any."""
-        if not (layout.choices and layout.answer):
+        if not layout.choices:
             return None
-        candidates = {name: cells[name] for name in (*layout.choices, layout.answer)}
+        candidates = {name: cells[name] for name in (*layout.choices, layout.answer) if name}
         return choices_in(candidates, layout.answer)
 
     def _content(
@@ -196,7 +196,7 @@ class RowConverter:
         lines = ""
         if choices:
             numbers = self._shapes.answer_numbers
-            cells, lines = with_choices(cells, layout.shape, choices, numbers, self._report, origin)
+            cells, lines = with_choices(cells, layout, choices, numbers, self._report, origin)
             remarks.append(_MARKED)
         content, column, lines = self._question_cells(cells, layout, choices, lines)
         shape: tuple[str, ...] = (column,)
@@ -225,7 +225,7 @@ class RowConverter:
         """
         content = {name: cells[name] for name in layout.optional}
         inputs = layout.inputs
-        if choices and not choices.are_in_context:
+        if choices:
             inputs = tuple(name for name in inputs if name not in choices.columns)
         if not inputs:  # The choices are all that is asked.
             return content | {layout.inputs[0]: lines}, layout.inputs[0], ""
@@ -267,7 +267,14 @@ class RowConverter:
             )
         return answer
 
-    def _pair(self, chosen: Record, cells: Cells, layout: Layout, remarks: list[str]) -> Record:
+    def _pair(
+        self,
+        chosen: Record,
+        cells: Cells,
+        layout: Layout,
+        choices: Choices | None,
+        remarks: list[str],
+    ) -> Record:
         """Returns `chosen` with its rejected side attached.
 
         Only some tasks need that side. If it is faulty, the cause is therefore stored in its place,
@@ -277,7 +284,7 @@ class RowConverter:
         if is_blank(cells.get(column)):
             return replace(chosen, rejected=f"column {column} is missing or empty")
         try:
-            rejected = self._rejected(chosen, cells, layout, remarks)
+            rejected = self._rejected(chosen, cells, layout, choices, remarks)
         except RowError as error:
             cause = f"with column {column} in place of {layout.shape[-1]}: {error}"
             return replace(chosen, rejected=cause)
@@ -285,7 +292,14 @@ class RowConverter:
         problem = missing_prompt(chosen, rejected, unused, self._shapes.system)
         return replace(chosen, rejected=problem or rejected)
 
-    def _rejected(self, chosen: Record, cells: Cells, layout: Layout, remarks: list[str]) -> Record:
+    def _rejected(
+        self,
+        chosen: Record,
+        cells: Cells,
+        layout: Layout,
+        choices: Choices | None,
+        remarks: list[str],
+    ) -> Record:
         """Reads the rejected side. If `chosen` is a whole chat, it may be just a last answer."""
         column = str(layout.rejected)
         if layout.is_chat and isinstance(chosen, Conversation):
@@ -294,7 +308,7 @@ class RowConverter:
                 remarks += answered[1]
                 return self._shapes.template.flagged(answered[0])[0]
         swapped = cells | {layout.shape[-1]: cells[column]}
-        return self._content(swapped, layout, None, chosen.origin, remarks)
+        return self._content(swapped, layout, choices, chosen.origin, remarks)
 
     def _note_new_layout(
         self, layout: Layout, choices: tuple[str, ...], marks: tuple[str, ...]
@@ -325,8 +339,7 @@ def _require_no_media(chat: Conversation, cells: Cells, layout: Layout) -> None:
 
 def _with_subjects(chat: Conversation, cells: Cells, layout: Layout) -> Conversation:
     """Adds the passages that the model reads, and any id of the row's chat or document."""
-    values = [cells[name] for name in layout.passages]
-    texts = [each.passage if isinstance(each, WithOptions) else str(each) for each in values]
+    texts = [str(cells[name]) for name in layout.passages]
     # A single word is as often a filler.
     passages = [text for text in texts if " " in text.strip() or not text.isascii()]
     ids = [str(cells[name]) for name in layout.ids if not is_blank(cells[name])]

@@ -13,7 +13,7 @@ from itertools import product
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Row, WithOptions, check_value, column_name, is_blank
+from p2pdiloco.data.cells import Row, check_value, column_name, is_blank
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.exports import is_export
 from p2pdiloco.data.column_names import (
@@ -46,10 +46,7 @@ from p2pdiloco.data.row_shapes.lost_fields import lost_fields
 from p2pdiloco.data.row_shapes.nested_values import (
     as_cells,
     is_annotated,
-    is_redundant,
-    marked_options,
     objects_in,
-    option_lines,
     passage_in,
     texts_in,
 )
@@ -64,7 +61,7 @@ _SPEAKERS = [(user, model) for user in ("user", "human") for model in ("assistan
 _NO_QUESTIONS = ("history", "meta", "metadata", *OPTIONS, *TOOLS, *COMPLETIONS)
 """The columns whose objects are never rows of their own."""
 
-_UNNESTED = Change("nested questions, answers, passages and options are taken apart")
+_UNNESTED = Change("nested questions, answers and passages are taken apart")
 _ALTERNATIVES = Omission("all but the commonest of the annotated answers to a question")
 _LISTED_ANSWERS = Omission(
     "all but the commonest of the answers in a list (--completion-column learns the list)"
@@ -139,7 +136,8 @@ class _Flattener:
         flat = self._flat(cells)
         if not self._shapes.matching_named(cells):
             flat = [self._with_one_context(each) for each in flat]
-        if len(flat) == 1 and all(value in flat[0].values() for value in nested):
+        is_only_renamed = len(flat) == 1 and all(value in flat[0].values() for value in nested)
+        if flat == [cells] or (is_only_renamed and not _has_options(cells)):
             return None
         return [RowOfDocument(each) for each in flat] if is_document else flat
 
@@ -258,35 +256,26 @@ class _Flattener:
 
     def _with_passage(self, parent: Cells) -> Cells:
         """Returns the columns beside nested questions, with their passage as the `context`."""
-        return self._with_context(parent, _passages(parent), {})
+        return self._with_context(parent, _passages(parent))
 
     def _with_one_context(self, cells: Cells) -> Cells:
-        """Joins a question's passages and options as its `context`, if any of them is nested."""
+        """Joins a question's passages as its `context`, if any of them is nested."""
         if not _is_exchange(cells) or (self._shapes.named and not self._is_named("context")):
             return cells
         question = next(cells[name] for name in PROMPTS if name in cells)
-        answer = next(cells[name] for name in COMPLETIONS if name in cells)
-        parts = {name: passage_in(cells[name]) for name in cells if PASSAGE_NAME.fullmatch(name)}
-        options = {name: marked_options(cells.get(name), answer) or {} for name in OPTIONS}
-        parts |= {name: option_lines(marked) for name, marked in options.items()}
         if not isinstance(question, str) or any(map(holds_messages, cells.values())):
             return cells
-        new = {name: text for name, text in parts.items() if text}
-        for name in OPTIONS:
-            if name in new and _lists_options(question, cells[name]):
-                del new[name]
-        is_nested = any(isinstance(cells[name], list | dict) for name in new)
-        shown_options = next((options[name] for name in OPTIONS if name in new), {})
-        return self._with_context(cells, new, shown_options) if is_nested else cells
+        texts = {name: passage_in(cells[name]) for name in cells if PASSAGE_NAME.fullmatch(name)}
+        passages = {name: text for name, text in texts.items() if text}
+        is_nested = any(isinstance(cells[name], list | dict) for name in passages)
+        return self._with_context(cells, passages) if is_nested or _has_options(cells) else cells
 
-    def _with_context(self, cells: Cells, parts: dict[str, str], options: dict[str, str]) -> Cells:
-        has_other_context = "context" not in parts and not is_blank(cells.get("context"))
-        if has_other_context or not parts:
+    def _with_context(self, cells: Cells, passages: dict[str, str]) -> Cells:
+        has_other_context = "context" not in passages and not is_blank(cells.get("context"))
+        if has_other_context or not passages:
             return cells
-        joined = [name for name in parts if not self._is_named(name)]
-        passage = "\n\n".join(text for name, text in parts.items() if name not in OPTIONS)
-        context = WithOptions("\n\n".join(parts.values()), passage, options)
-        return _without(cells, *joined) | {"context": context}
+        joined = [name for name in passages if not self._is_named(name)]
+        return _without(cells, *joined) | {"context": "\n\n".join(passages.values())}
 
     def _is_named(self, name: str) -> bool:
         return any(name in shape for shape in self._shapes.named)
@@ -352,10 +341,8 @@ def _dialogue(column: str, items: list[Cells]) -> list[tuple[JsonValue, JsonValu
     return []
 
 
-def _lists_options(question: str, options: JsonValue) -> bool:
-    """Returns whether the options are already in the question, below its first line."""
-    _, _, rest = question.partition("\n")
-    return bool(rest) and is_redundant(options, [rest])
+def _has_options(cells: Cells) -> bool:
+    return any(isinstance(cells.get(name), list | dict) for name in OPTIONS)
 
 
 def _is_id(name: str) -> bool:

@@ -4,8 +4,8 @@ Each function returns None for a value that holds something else, which then sta
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, islice, pairwise, product
+from collections.abc import Mapping
+from itertools import chain, pairwise, product
 from string import ascii_uppercase
 
 from pydantic import JsonValue
@@ -15,9 +15,6 @@ from p2pdiloco.data.chat.conversations import Cells
 
 OPTIONS_MAX = 26 * 27
 """The most options of a multiple choice. Their marks run from A to ZZ."""
-
-COMPARED_VALUES_MAX = 200
-"""The most values of a list or object that are searched for in other texts, one by one."""
 
 _TEXT_KEYS = ("text", "texts", "input_text", "value", "answer", "raw")
 _ANNOTATION = re.compile(r"answer_(starts?|confidence)|turn_id|tokens|(normalized_)?aliases")
@@ -107,32 +104,6 @@ def option_lines(options: Mapping[str, str]) -> str:
     if [label and label[1] for label in labels] == list(options):
         return "\n".join(options.values())
     return "\n".join(f"{mark}. {text}" for mark, text in options.items())
-
-
-def is_redundant(value: JsonValue, contents: Sequence[str]) -> bool:
-    """Returns whether a value is contained in `contents`, or is a transcript of the
-    conversation."""
-    texts = list(islice(_texts(value), COMPARED_VALUES_MAX + 1))
-    if len(texts) > COMPARED_VALUES_MAX:
-        return False
-    if all(any(text in content for content in contents) for text in texts):
-        return True
-    if not isinstance(value, str) or len(contents) < 2:
-        return False
-    # A transcript has the first lines of the last question and of its answer.
-    first_lines = [content.strip().partition("\n")[0] for content in contents[-2:]]
-    return all(line in value for line in first_lines)
-
-
-def _texts(value: JsonValue) -> Iterator[str]:
-    """Yields the texts inside a value, without the roles and types of messages."""
-    if isinstance(value, dict):
-        value = [item for key, item in value.items() if key not in ("role", "from", "type")]
-    if isinstance(value, list):
-        for item in value:
-            yield from _texts(item)
-    else:
-        yield as_text(value, "a cell").strip()
 
 
 def _are_consecutive(labels: list[str]) -> bool:

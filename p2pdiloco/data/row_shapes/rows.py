@@ -201,9 +201,6 @@ class Shapes:
         optional = () if is_text else self._optional_columns(inputs, answer, kinds, is_chat=is_chat)
         used = (*shape, *optional, *([rejected] if rejected and rejected in kinds else []))
         has_fields = Kind.MESSAGES | Kind.NESTED | Kind.BRACKETED
-        # A task's answer may be missing, and its prompt may be a chat.
-        takes_no_choices = Kind.RENDERED | Kind.MESSAGES if self._are_tasks else Kind.RENDERED
-        has_choices = answer and not (rejected or kinds[inputs[0]] & takes_no_choices)
         unused = [name for name in names if name not in used]
         return Layout(
             names=names,
@@ -216,7 +213,7 @@ class Shapes:
             rejected=rejected,
             used=used,
             nested=tuple(name for name in used if kinds[name] & has_fields),
-            choices=tuple(n for n in names if has_choices and n != answer and may_hold_choices(n)),
+            choices=self._choice_columns(names, inputs, answer, kinds, is_pair=bool(rejected)),
             marks=self._marks(unused, shape, is_text=is_text),
             media=() if self.takes_pictures else tuple(filter(is_media, unused)),
             # Alpaca's `input` is as often a filler as a passage.
@@ -242,7 +239,8 @@ class Shapes:
         if not self._are_tasks:
             return (shape[:-1], shape[-1]) if len(shape) > 1 else (shape, None)
         named = [each[-1] for each in self.named if each[:-1] == shape]
-        answers = (name for name in (named if self.named else COMPLETIONS) if name in kinds)
+        usual = (*COMPLETIONS, "label")
+        answers = (name for name in (named if self.named else usual) if name in kinds)
         return shape, next(answers, None)
 
     def _is_text(self, shape: tuple[str, ...], kinds: _Kinds) -> bool:
@@ -281,6 +279,27 @@ class Shapes:
         # The reader of pictures has taken them out of their column.
         names += [name for name in self.pictures if kinds.get(name) == Kind.EMPTY]
         return tuple(name for name in names if name in kinds and name not in (*inputs, answer))
+
+    def _choice_columns(
+        self,
+        names: tuple[str, ...],
+        inputs: tuple[str, ...],
+        answer: str | None,
+        kinds: _Kinds,
+        *,
+        is_pair: bool,
+    ) -> tuple[str, ...]:
+        """Returns the columns that may hold the choices of the row's question."""
+        if self._are_tasks:
+            # A question that is named without an answer is complete, and so is TRL's `prompt`.
+            is_complete = answer is None and (bool(self.named) or inputs == ("prompt",))
+            is_complete |= Kind.MESSAGES in kinds[inputs[0]]
+        else:
+            is_complete = answer is None
+        if is_complete or Kind.RENDERED in kinds[inputs[0]]:
+            return ()
+        others = (name for name in names if name != answer)
+        return tuple(name for name in others if may_hold_choices(name, is_pair=is_pair))
 
     def _marks(
         self, unused: list[str], shape: tuple[str, ...], *, is_text: bool

@@ -126,9 +126,8 @@ class TaskConverter(RowConverter):
         cells, remarks = checked_cells(cells, layout, nan_is_text=self._shapes.nan_is_text)
         lines = ""
         if choices:
-            shape = (*layout.inputs, str(layout.answer))
             numbers = self._shapes.answer_numbers
-            _, lines = with_choices(cells, shape, choices, numbers, DataReport(), origin)
+            _, lines = with_choices(cells, layout, choices, numbers, DataReport(), origin)
         content, column, lines = self._question_cells(cells, layout, choices, lines)
         chat, about_messages = read_question(content, column, origin, is_chat=layout.is_chat)
         self._shapes.template.require_readable(chat.messages)

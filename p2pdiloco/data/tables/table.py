@@ -25,7 +25,6 @@ from p2pdiloco.data.column_names import (
     names_an_answer,
 )
 from p2pdiloco.data.marks import mark_meaning
-from p2pdiloco.data.row_shapes.nested_values import is_redundant
 
 EXAMPLE_CHARACTERS_MAX = 60
 """The characters of an example value that are kept, so that it fits a line with its column's
@@ -92,8 +91,9 @@ class Table:
 
         def is_repeat(row: Cells) -> bool:
             texts = [str(row[other]) for other in others if not is_blank(row.get(other))]
-            has_first = any(" " in text and text in str(row[name]) for text in texts[:1])
-            return has_first or is_redundant(row[name], texts)
+            value = str(row[name]).strip()
+            has_first = any(" " in text and text in value for text in texts[:1])
+            return has_first or any(value in text for text in texts)
 
         rows = [row for row in self.rows if not is_blank(row.get(name))][:COMPARED_ROWS_MAX]
         return 2 * sum(map(is_repeat, rows)) > len(rows)

@@ -8,7 +8,9 @@ from typing import Any
 import pyarrow.parquet
 import pytest
 
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.prompts import read_prompts
+from p2pdiloco.data.reader import read_records
+from p2pdiloco.data.records import MODEL_PROMPT, Conversation, DataReport
 from p2pdiloco.data.tables.columns import choose_columns, completion_keys, names_in, with_keys
 from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing import preparation
@@ -87,6 +89,38 @@ def test_named_columns_get_them_too(choices: dict[str, Any]) -> None:
     write(rows_of(choices, FROM_0, "label"))
     assert learnt("question", "label") == learnt("question", *choices, "label")
     assert learnt("question", "label") == ({ASKED}, LETTERS)
+
+
+@pytest.mark.parametrize("choices", [{"choices": COLOURS}, columns(*"abcd")])
+def test_both_sides_of_a_pair_get_them(choices: dict[str, Any]) -> None:
+    write(rows_of(choices | {"rejected": "d"}, ["b"], "chosen"))
+    [pair] = read_records(NEW, Path(), DataReport())
+    for side, answer in ((pair, "B"), (pair.rejected, "D")):
+        assert isinstance(side, Conversation)
+        assert [message["content"] for message in side.messages] == [ASKED, answer]
+
+
+def test_a_pair_does_not_show_the_candidates_that_it_was_selected_from() -> None:
+    write(rows_of({"candidates": COLOURS, "rejected": "blue"}, ["red"], "chosen"))
+    [pair] = read_records(NEW, Path(), DataReport())
+    assert isinstance(pair, Conversation) and pair.messages[0]["content"] == "Which?"
+
+
+@pytest.mark.parametrize(
+    ("choices", "name"),
+    [({"choices": COLOURS}, "label"), ({"options": COLOURS}, "key"), (columns(*"abcd"), "label")],
+)
+def test_a_task_of_rl_gets_them_whatever_its_answer_is_called(
+    choices: dict[str, Any], name: str
+) -> None:
+    write(rows_of(choices, [1], name))
+    [task] = read_prompts("data", DataSpec(), Path(), DataReport())
+    assert (task[MODEL_PROMPT], task[name]) == ([{"role": "user", "content": ASKED}], 1)
+
+
+def test_an_answer_in_words_does_not_lose_the_list_of_choices() -> None:
+    write(rows_of({"choices": COLOURS}, ["It is the second."]))
+    assert learnt() == ({ASKED}, ["It is the second."])
 
 
 def test_the_last_row_may_tell_how_the_answers_count(monkeypatch: pytest.MonkeyPatch) -> None:
