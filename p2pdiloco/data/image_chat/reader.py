@@ -131,6 +131,7 @@ class _PictureReader(RecordReader):
         return super()._archive(archive, place, size, layers)
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[Record]:
+        self._has_rows = True
         files = PictureFiles(self._folder, self._side_max, self._report.picture_paths)
         rows = flat_rows(rows, self._shapes, self._report)
         if self._quota:
