@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from random import Random
 
 import numpy as np
+import numpy.typing as npt
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.records import Example
@@ -61,6 +62,8 @@ _LINE_BREAK = re.compile(r"\n|<[^<>\s]{1,30}>|\[/?INST\]|\b(?i:user|assistant):"
 """Matches the end of a line, or the markup of a chat template."""
 _ENCODED = re.compile(r"[A-Za-z\d+/]{200,}|;base64,[\w+/]{40}|(\\x[\da-f]{2}){8}")
 
+_Exchange = tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]
+
 
 class TargetChecks:
     """Keeps a uniform sample of the examples, and looks at one answer of each.
@@ -72,7 +75,7 @@ class TargetChecks:
         self._tokenizer = tokenizer
         self._has_answers = has_answers
         self._random = Random(0)
-        self._sample: list[tuple[str, str]] = []
+        self._sample: list[_Exchange] = []
         self._num_examples = 0
 
     def add(self, example: Example) -> None:
@@ -87,7 +90,7 @@ class TargetChecks:
     def warnings(self) -> Iterator[str]:
         counts = Counter[str]()
         instances: dict[str, str] = {}
-        for context, answer in self._sample:
+        for context, answer in map(self._decoded, self._sample):
             for fault, instance in self._faults(context, answer):
                 counts[fault] += 1
                 instances.setdefault(fault, instance)
@@ -99,14 +102,19 @@ class TargetChecks:
                     f"unless that is intended: {instances[fault][:60]!r}"
                 )
 
-    def _exchange(self, example: Example) -> tuple[str, str]:
-        """Returns the text before one of the example's answers, and that answer."""
+    def _exchange(self, example: Example) -> _Exchange:
+        """Returns the tokens before one of the example's answers, and that answer."""
         edges = np.flatnonzero(np.diff(example.is_target, prepend=False, append=False))
         if not len(edges):
-            return "", ""
+            return np.empty(0, np.int64), np.empty(0, np.int64)
         start, end = self._random.choice(edges.reshape(-1, 2).tolist())
         context = example.tokens[:start][-TOKENS_READ:]
         answer = example.tokens[start:end][:TOKENS_READ]
+        return context.copy(), answer.copy()  # A view would keep the whole example alive.
+
+    def _decoded(self, exchange: _Exchange) -> tuple[str, str]:
+        """Returns the exchange as text, without the answer's reasoning."""
+        context, answer = exchange
         answer_text = str(self._tokenizer.decode(answer, skip_special_tokens=True))
         return str(self._tokenizer.decode(context)), answer_text.rpartition("</think>")[2].strip()
 
