@@ -38,6 +38,7 @@ from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_placement import NoRoom, find_placement
 from p2pdiloco_daemon.owner.preflight.report import DataFacts, ImageFacts
 from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.training.memory.estimates import VECTOR_BYTES_PER_PARAMETER
 
 
@@ -144,7 +145,8 @@ def _write_conventions(
     conventions.write(files, is_private=draft.data.source == "own")
     run = draft.model_copy(update={"task": task})
     asking = tokenizer_as_trained(run, inputs.tokenizer, conventions)
-    require_same_prompts(inputs.data, asking)
+    with timer("comparing the export's prompts with the examples"):
+        require_same_prompts(inputs.data, asking)
 
 
 def _tokenizer_warnings(
@@ -157,12 +159,13 @@ def _tokenizer_warnings(
     """
     ours = inputs.tokenizer
     checkpoint = inputs.model.checkpoint
-    texts = texts_of(examples, ours)
-    with suppress(UserError):  # the spec may name a tokenizer because the checkpoint's is damaged
-        theirs = tokenizer_in_file(checkpoint) if checkpoint else None
-        if theirs:
-            yield from difference(ours, theirs, texts, "the checkpoint's tokenizer.json")
-    yield from differences(ours, texts, files.tokenizer, model.config)
+    with timer("comparing the tokenizers"):
+        texts = texts_of(examples, ours)
+        with suppress(UserError):  # the spec may name a tokenizer since the checkpoint's is damaged
+            theirs = tokenizer_in_file(checkpoint) if checkpoint else None
+            if theirs:
+                yield from difference(ours, theirs, texts, "the checkpoint's tokenizer.json")
+        yield from differences(ours, texts, files.tokenizer, model.config)
 
 
 def _write_origin(inputs: Inputs, checkpoint: str, files: RunFiles, model: PreTrainedModel) -> None:
