@@ -75,6 +75,7 @@ class TokenizeRequest:
     """The member's data, as absolute paths or patterns."""
     settings: tuple[str, ...] = ()
     """How the member wants it read, as `data.KEY=VALUE`."""
+    num_cores: int = 1
 
 
 DOWNLOAD: ChildFunction[DownloadRequest, ByteCount, Refusal | None] = ChildFunction(

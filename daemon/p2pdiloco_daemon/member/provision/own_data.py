@@ -5,16 +5,20 @@ The shards of that data never enter the `FileStore`, so they cannot be served to
 
 import asyncio
 from collections.abc import Sequence
+from pathlib import Path
 
 from p2pdiloco.data.sharding.held_out import scored_on
 from p2pdiloco.errors import UserError
+from p2pdiloco.limits.settings import spare_threads
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco_daemon.limits.files import load_record
 from p2pdiloco_daemon.member.provision.child_calls import TOKENIZE, ByteCount, TokenizeRequest
 from p2pdiloco_daemon.storage.own_paths import remember_paths, remembered_paths
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 TIMEOUTS = Timeouts(first_progress_s=1800.0, next_progress_s=1800.0)
@@ -48,7 +52,8 @@ async def tokenize(
     """Brings the shards in `files.data` up to date. Raises UserError if the data is unusable."""
     assert spec.data_format, "a script reads its own data"
     data = files.localized(spec).data
-    request = TokenizeRequest(data, spec.data_format, files.root, tuple(paths), settings)
+    num_cores = await asyncio.to_thread(_allowed_cores, files.root.parent)
+    request = TokenizeRequest(data, spec.data_format, files.root, tuple(paths), settings, num_cores)
     doing = "Tokenizing" if spec.traits.has_sequences else "Reading"
     with report.working(f"{doing} this machine's data") as progress:
 
@@ -67,3 +72,8 @@ async def tokenize(
         report.add_data_note(line)
     report.scored_on = await asyncio.to_thread(scored_on, spec, files)
     await asyncio.to_thread(remember_paths, files, paths)
+
+
+def _allowed_cores(directory: Path) -> int:
+    """Returns the threads that the node in this directory may train with. It blocks."""
+    return load_record(directory).limits.threads or spare_threads(usable_cores())

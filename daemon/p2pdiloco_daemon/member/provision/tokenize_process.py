@@ -15,6 +15,7 @@ from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED
 from p2pdiloco.data.sharding.shards import shard_writer_for
+from p2pdiloco.data.tokenizing.batches import BatchMap, map_in_process
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
@@ -35,6 +36,7 @@ from p2pdiloco_daemon.storage.directories import is_owners
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool
 from p2pdiloco_daemon.training.preview import Preview
 from p2pdiloco_daemon.training.reading import reading_rows
 
@@ -48,6 +50,7 @@ def update_shards(
     files: RunFiles,
     progress: Progress,
     settings: Sequence[str] = (),
+    map_batches: BatchMap = map_in_process,
 ) -> list[str]:
     """Rebuilds the shards if the data has changed, and returns the report's lines for the member.
 
@@ -77,7 +80,7 @@ def update_shards(
         if TRAITS[kind].classifies_images:
             summary = [_write_images(data, files, report, progress)]
         else:
-            summary = _write_tokens(data, kind, files, report, progress)
+            summary = _write_tokens(data, kind, files, report, progress, map_batches)
         lines = [*report.lines(), *notes, *summary]
         receipt = {"inputs": inputs, "kept": kept, "shards": _digests(files.data), "lines": lines}
     write_whole(receipt_path, json.dumps(receipt).encode(), ())
@@ -93,13 +96,18 @@ def _has_shards(files: RunFiles) -> bool:
 
 
 def _write_tokens(
-    data: DataSpec, kind: DataFormat, files: RunFiles, report: DataReport, progress: Progress
+    data: DataSpec,
+    kind: DataFormat,
+    files: RunFiles,
+    report: DataReport,
+    progress: Progress,
+    map_batches: BatchMap,
 ) -> list[str]:
     """Tokenizes the data into new shards, and returns warnings, a preview and the counts."""
     tokenizer = load_tokenizer(data.tokenizer)
     segments = files.root / "tokenized"
     preparation = Preparation(data, kind, tokenizer, files.root, report, segments)
-    _, examples = preparation.examples(progress)
+    _, examples = preparation.examples(progress, map_batches)
     examples = with_length_advice(examples, report)
     first = next(examples)
     judge = Judge(kind, tokenizer)
@@ -187,9 +195,10 @@ def _work(request: TokenizeRequest, report: Callable[[ByteCount], None]) -> list
     # Any paths in the spec refer to the owner's machine.
     local = {"paths": request.paths, "chat_template": None}
     data = request.data.model_copy(update=local)
-    with batched_progress(report) as progress:
+    files = RunFiles(request.root)
+    with batched_progress(report) as progress, WorkerPool(request.num_cores) as pool:
         lines = update_shards(
-            data, request.data_format, RunFiles(request.root), progress, request.settings
+            data, request.data_format, files, progress, request.settings, pool.map
         )
     return [displayable(line) for line in lines]
 

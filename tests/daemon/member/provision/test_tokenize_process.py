@@ -1,7 +1,11 @@
 """A member's own data becomes shards."""
 
 import json
+import os
+import sys
+from multiprocessing import active_children
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from tiny_checkpoint import write_checkpoint
@@ -12,6 +16,7 @@ from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.provision.tokenize_process import RECEIPT_FILE, update_shards
+from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool
 
 
 def test_new_ignore_rules_change_the_shards(tmp_path: Path) -> None:
@@ -24,6 +29,22 @@ def test_new_ignore_rules_change_the_shards(tmp_path: Path) -> None:
     counts = update_shards(data, "text", files, lambda *_: None)[-1]
     (folder / ".gitignore").write_text("diary.txt")
     assert counts not in update_shards(data, "text", files, lambda *_: None)
+
+
+def test_a_members_shards_are_the_same_on_any_number_of_cores(tmp_path: Path) -> None:
+    text = tmp_path / "mine.txt"
+    text.write_text(" ".join(map(str, range(200_000))))
+    data = DataSpec(source="own", paths=(str(text),))
+
+    def shards(num_cores: int) -> list[bytes]:
+        files = RunFiles.in_directory(tmp_path / str(num_cores))
+        files.root.mkdir(parents=True)
+        with patch.dict(os.environ), WorkerPool(num_cores) as pool:
+            update_shards(data, "text", files, lambda *_: None, map_batches=pool.map)
+            assert bool(active_children()) == (num_cores > 1 and sys.platform == "linux")
+        return [path.read_bytes() for path in sorted(files.data.iterdir())]
+
+    assert shards(2) == shards(1)
 
 
 def test_max_tokens_limits_own_data_and_no_segment_stays(
