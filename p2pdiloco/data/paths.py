@@ -10,7 +10,7 @@ from pathlib import Path, PurePath
 from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, note_named
 from p2pdiloco.data.limits import FILES_MAX, TooManyError
-from p2pdiloco.data.records import DataReport, Omission
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
@@ -22,10 +22,6 @@ FOLDER_DEPTH_MAX = 100
 
 _ANY_FILE = ((), ("**",))
 """The remaining parts of a glob that every file matches."""
-
-_MOSTLY_LEFT_OUT = Omission(
-    "logs or workbooks that are larger than all that is read (name them to train on them)"
-)
 
 
 def locate(name: str, base: Path) -> Path | None:
@@ -169,16 +165,10 @@ def _data_files_among(
         left_out |= by_products(remaining, os.listdir)
     for cause, place in dict.fromkeys(left_out.values()):
         report.skip_file(cause, shown(place))
-    files = [file for file in found if file not in left_out]
-    doubtful = [file for file, (cause, _) in left_out.items() if cause in MAY_BE_DATA]
-    if files and doubtful and _total_bytes(doubtful) > _total_bytes(files):
-        _, place_of_largest = left_out[max(doubtful, key=os.path.getsize)]
-        report.note([_MOSTLY_LEFT_OUT], shown(place_of_largest))
-    return files
-
-
-def _total_bytes(files: Sequence[PurePath]) -> int:
-    return sum(os.path.getsize(file) for file in files)
+    for path, (cause, _) in left_out.items():
+        if cause in MAY_BE_DATA:
+            report.files.add_lost(cause, os.path.getsize(path))
+    return [file for file in found if file not in left_out]
 
 
 def _not_found(pattern: str, base: Path, report: DataReport) -> UserError:

@@ -320,8 +320,7 @@ class FileReader(ABC, Generic[R]):
             if isinstance(content, str):  # The string is the cause for skipping this file.
                 self._report.skip_file(content, member)
                 if content in MAY_BE_DATA:
-                    self._count_file(num_bytes)
-                    self._report.files.lose(content, num_bytes)
+                    self._report.files.add_lost(content, num_bytes)
                 continue
             self._count_file(num_bytes)
             self._report.note_part(FILE, member, split)

@@ -279,6 +279,11 @@ class Tally:
         key = what if what in self.lost or len(self.lost) < NOTES_MAX else "other"
         self.lost[key] = self.lost.get(key, 0) + amount
 
+    def add_lost(self, what: str, amount: int) -> None:
+        """Counts `amount` both in `total` and as not learnt."""
+        self.total += amount
+        self.lose(what, amount)
+
 
 @dataclass(slots=True)
 class Answers:

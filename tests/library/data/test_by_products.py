@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pdiloco.data.checks.dropped_data import dropped_data_warnings
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
@@ -67,11 +68,18 @@ def test_data_with_a_similar_name_is_read(names: str) -> None:
     assert read("data")[0] == names.split()
 
 
-def test_leaving_out_most_of_a_folder_draws_a_warning() -> None:
+@pytest.mark.parametrize("path", ["data", "data.zip"])
+def test_leaving_out_most_of_the_files_draws_a_warning(path: str) -> None:
+    def warnings() -> str:
+        shutil.make_archive("data", "zip", "data")
+        data = DataSpec(source="files", paths=(path,))
+        records = list(read_records(data, Path(), report := DataReport()))
+        return "".join(dropped_data_warnings(report, len(records), None))
+
     write("a.jsonl", "logs/a.jsonl")
-    assert "larger than all that is read" in read("data")[1]
+    assert "of the files, by size, are not trained on; the usual cause: a log" in warnings()
     write("longer-than-the-other.jsonl")
-    assert "larger than all that is read" not in read("data")[1]
+    assert "by size" not in warnings()
 
 
 def test_a_spec_beside_a_log_is_no_reason_to_leave_that_out() -> None:
