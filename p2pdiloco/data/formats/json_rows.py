@@ -25,7 +25,7 @@ from p2pdiloco.data.column_names import PASSAGES, PROMPTS
 from p2pdiloco.data.formats.decoding import split_lines
 from p2pdiloco.data.limits import ROW_CHARACTERS_MAX, TOO_LARGE, RowError, RowTooLargeError
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import Change, DataReport
+from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.nested_rows import has_subject, nests_rows
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.row_splits import InSplit
@@ -47,6 +47,11 @@ _JSON_START = re.compile(
 )
 """Matches `{"key":`, perhaps inside arrays, or the start of an array of strings."""
 _NOT_BLANK = re.compile(r"[^\s\ufeff]")
+
+_BARE_LIST = (
+    "the line has a list of texts, which may be a chat or separate documents; write a chat as "
+    "messages, with role and content, or each document as a row with the key text"
+)
 
 _RowInSplit = tuple[str | None, JsonValue]
 
@@ -86,11 +91,10 @@ class JsonRows:
                 continue
             origin = f"{self._place}, line {number}"
             try:
-                value = parse_json(text, "the line")
+                rows = self._unwrap(parse_json(text, "the line"), is_line=True)
             except RowError as error:
                 yield origin, error
             else:
-                rows = self._unwrap(value, is_line=True)
                 yield from ((InSplit(origin, split), row) for split, row in rows)
 
     def from_values(self, chunks: Iterable[str]) -> Iterator[Row]:
@@ -142,7 +146,7 @@ class JsonRows:
             first = cursor.first_items(TABLE_ROWS_MIN) if cursor.peek() == "[" else []
             if not self._is_row(fields) and self._is_list_of_rows(key, first):
                 is_wrapper = True
-                yield from self._under_key(key, first[0], chain(first, cursor.items()))
+                yield from self._under_key(key, chain(first, cursor.items()))
             else:
                 fields[key] = cursor.rest_of_array(first) if first else cursor.value()
                 num_characters += len(key) + cursor.offset - start
@@ -171,8 +175,11 @@ class JsonRows:
         }
         if not lists:
             return [(None, value)]
+        firsts = (items[0] for items in lists.values())
+        if is_line and not all(isinstance(item, dict) or holds_messages(item) for item in firsts):
+            raise RowError(_BARE_LIST)
         self._leave_out([key for key in value if key not in lists])
-        return chain(*(self._under_key(key, items[0], items) for key, items in lists.items()))
+        return chain(*(self._under_key(key, items) for key, items in lists.items()))
 
     def _leave_out(self, keys: list[str]) -> None:
         """Reports a wrapper's other keys, and refuses one that the rows may be the answers to."""
@@ -186,18 +193,8 @@ class JsonRows:
             names = shown(", ".join(keys)[:200])
             self._report.skip(f"keys beside the list of rows ({names})", self._place)
 
-    def _under_key(
-        self, key: str, first: JsonValue, rows: Iterable[JsonValue]
-    ) -> Iterator[_RowInSplit]:
-        """Returns a key's rows, and notes that they are rows unless the `first` shows it."""
+    def _under_key(self, key: str, rows: Iterable[JsonValue]) -> Iterator[_RowInSplit]:
         self._report.note_part("key", key[:100], split_in(key))
-        if not (isinstance(first, dict) or holds_messages(first)):
-            change = Change(
-                f"each item of the list {shown(key[:60])} is read as a row of its own (if the "
-                "items are the turns of a chat, convert them to a list messages, with role and "
-                "content)"
-            )
-            self._report.note([change], self._place)
         return _under(key, rows)
 
     def _is_list_of_rows(self, key: str, items: list[JsonValue]) -> bool:

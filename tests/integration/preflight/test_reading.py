@@ -16,7 +16,6 @@ from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.summary import summary_rows, summary_warnings
 
 NEW = ["new", "run.toml", "--model", "base", "--adapter", "lora", "--data", "rows.jsonl"]
-ULTRACHAT = {"id": "0", "data": ["Why is it red?", "It is painted.", "By whom?", "By Anna."]}
 MMLU = {"question": "Which?", "choices": ["red", "blue"], "answer": 0}
 
 
@@ -38,7 +37,6 @@ def write(row: object) -> None:
 @pytest.mark.parametrize(
     ("row", "change", "text"),
     [
-        (ULTRACHAT, "each item of the list data is read as a row", 'such as "Why is it red?'),
         (MMLU, "options are taken apart", r"Which?\n\nA. red\nB. blue"),
         (chat_with({"hull": "red"}), "result is written as JSON", '{"hull": "red"}'),
         (chat_with({"type": "text", "text": "hull", "size": 3}), "parts of a message", "hull"),

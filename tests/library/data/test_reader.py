@@ -256,6 +256,7 @@ def test_packed_files_are_read_unless_truncated_or_a_bomb(
         ("a", "{'text': 'a'}\n", "not valid JSON"),
         ("a", lines(ROWS[0], {"a": 1}, {"a": 2}), r"2 of the 3 rows.*line 2: the columns \(a\)"),
         ("a", lines({"text": None}), "nothing to train on"),
+        ("a", lines(*[{"id": 1, "data": ["Q", "A"]}] * 2), "line 1: .*a chat or separate"),
         ("a.json", "{" + '"a": [],' * 400_000, "more than 1,000 keys"),
         ("a.json", "[" * 100_000, "nested more than 64"),
         ("a.csv", 'id,text\n1,"open\n2,b\n3,"c"\n', "line 2: a quote is not closed"),
