@@ -7,7 +7,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import chain, islice
+from itertools import chain, islice, zip_longest
 from typing import IO, TYPE_CHECKING, Any
 
 from p2pdiloco.data.cells import Row, column_name
@@ -72,7 +72,8 @@ def sheets(
         body = chain(head[num_above:], rows)
         if not (shapes.takes_any or shapes.matching(with_unnamed(header.names))):
             mismatches.append(shapes.mismatch(list(filter(None, header.titles))))
-            is_lost = split not in EVALUATION_SPLITS and not describes_data(sheet.title)
+            is_other = split in EVALUATION_SPLITS or describes_data(sheet.title)
+            is_lost = not is_other and _has_texts(head[num_above:])
             report.skip_table(mismatches[-1], where, _num_rows(sheet, body) if is_lost else 0)
             continue
         has_table = True
@@ -146,6 +147,13 @@ def _visible_cells(
             report.skip(_HIDDEN, _origin(place, row))
         else:
             yield _origin(place, row), _shown(row.cells, width, hidden)
+
+
+def _has_texts(rows: list["SheetRow"]) -> bool:
+    """Returns whether a column has other words in most rows, unlike those of a sheet of figures."""
+    columns = zip_longest(*(row.cells for row in rows), fillvalue="")
+    texts = ({cell for cell in column if any(map(str.isalpha, cell))} for column in columns)
+    return any(2 * len(each) > len(rows) for each in texts)
 
 
 def _num_rows(sheet: Any, rows: Iterable["SheetRow"]) -> int:

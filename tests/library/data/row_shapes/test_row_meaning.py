@@ -228,8 +228,11 @@ def test_the_rows_of_a_sheet_that_cannot_be_read_are_bad_if_it_is_data(title: st
     book = Workbook()
     for name, header in {"January": ["question", "answer"], title: ["Frage", "Reaktion"]}.items():
         sheet = book.create_sheet(name)
-        for row in [header, *[["Q", "good"]] * 5]:
+        for row in [header, *([question, "good"] for question in "VWXYZ")]:
             sheet.append(row)
+    figures = book.create_sheet("Times")
+    for row in [["Ticket", "Minutes", "Channel"], *([n, 7, "mail"] for n in range(9))]:
+        figures.append(row)
     book.save("book.xlsx")
     if title == "February":
         with pytest.raises(UserError, match=r"5 of the 10 rows.*sheet February"):
