@@ -86,7 +86,7 @@ def private_in_archive(
 
     `read` returns the content of a file, or nothing if the archive has no such file.
     """
-    root = PurePath(os.path.commonpath([file.parent for file in files] or ["."]))
+    root = PurePath(os.path.commonpath([file.parent for file in files] or [PurePath()]))
 
     @cache
     def rules_of(folder: PurePath) -> list[Rule]:
