@@ -120,13 +120,14 @@ class TaskConverter(RowConverter):
     def _question(self, cells: Cells, layout: Layout, origin: str) -> Conversation:
         """Returns all that the model reads before its answer."""
         choices = self._choices(cells, layout)
-        self._describe(tuple(dict.fromkeys(layout.used + (choices.columns if choices else ()))), ())
+        seen = tuple(dict.fromkeys(layout.used + (choices.columns if choices else ())))
+        self._describe(seen, ())
+        self._report.note_roles({name: "input" if name in seen else "reward" for name in cells})
         cells, remarks = checked_cells(cells, layout, nan_is_text=self._shapes.nan_is_text)
         lines = ""
         if choices:
-            shape = (*layout.inputs, str(layout.answer))
             numbers = self._shapes.answer_numbers
-            _, lines = with_choices(cells, shape, choices, numbers, DataReport(), origin)
+            _, lines = with_choices(cells, layout, choices, numbers, DataReport(), origin)
         content, column, lines = self._question_cells(cells, layout, choices, lines)
         chat, about_messages = read_question(content, column, origin, is_chat=layout.is_chat)
         self._shapes.template.require_readable(chat.messages)
