@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.membership import relay_ticket
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import PREFIX
+from p2pdiloco_bootstrap.membership.invite import PREFIX, read_invite
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
@@ -387,7 +387,10 @@ class BootstrapProcess(PagedDaemon):
         """Returns an invite of its own for each name."""
         signed = read_signed_spec(self.directory)
         assert signed
-        return OwnerFiles(self.directory, signed).invite_like(self.invite, name)
+        owner = Identity.load_or_create(self.directory.with_name("run.key"))
+        like = read_invite(self.invite)
+        files = OwnerFiles(self.directory, signed)
+        return files.default_invite(owner, like.bootstraps, like.expires_at, name)
 
 
 class RelayProcess(Daemon):

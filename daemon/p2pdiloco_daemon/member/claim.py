@@ -63,7 +63,6 @@ from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import note_page, noted_page
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import log_file_path, open_log_file
-from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.rollout_backends import require_backend
 
@@ -248,7 +247,6 @@ def _claim_directory(
     # A supervisor keeps this output in a log, which must not hold the token.
     url = page.url_with_token if options.supervisor_fd is None else page.url
     logger.info("the status page is at %s", url, extra=ESSENTIAL)
-    send_event("note", f"the status page is at {page.url}")
     if log_file_path():
         logger.info("the full log is in %s", log_file_path(), extra=ESSENTIAL)
     return InheritedFds(lock, listener, page), state

@@ -16,7 +16,6 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE
-from p2pdiloco_daemon.system.processes.command import send_event
 
 NOT_IN_ARGV = "not in argv"
 """The annotation of a field that is never written to a command line."""
@@ -151,7 +150,6 @@ class PeerOptions:
         if words:
             line = f"as at the last start: {shlex.join(words)} (--forget OPTION takes one back)"
             print(printable(line), file=sys.stderr, flush=True)
-            send_event("note", printable(line))
         return merged
 
     def _changed(self) -> set[str]:

@@ -31,12 +31,11 @@ _EVENT_CHARACTERS_MAX = 5000
 """The most characters of an event's text, which is more than any invite has. They fit into a line
 even if each is escaped as a surrogate pair."""
 
-EventKind = Literal["invite", "staying", "note", "warning", "error"]
+EventKind = Literal["invite", "staying", "warning", "error"]
 """What an event tells the supervisor:
 
     invite    a bootstrap peer is serving, and this is its invite
     staying   a bootstrap peer will keep running after its supervisor has ended
-    note      a node says something that its owner should see
     warning   a warning was logged
     error     the command fails
 """

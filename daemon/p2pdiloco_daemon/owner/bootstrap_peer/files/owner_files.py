@@ -29,7 +29,7 @@ from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderBody, OrderL
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
+from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_bootstrap.membership.relay_urls import is_url
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER, SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
@@ -197,17 +197,6 @@ class OwnerFiles:
             with logging_store_errors():  # A full disk must not keep the peer from serving.
                 self._record(key, name, expires_at)
         return self._signed_invite(owner, addresses, expires_at, key, name)
-
-    def invite_like(self, printed: str, name: str) -> str:
-        """Returns the invite of `name`, with the addresses and expiry of the invite `printed`.
-
-        The owner's key is read from where the bootstrap peer found it.
-        """
-        key_path = self.read().key_path
-        like = read_invite(printed)
-        assert key_path, "the bootstrap peer has started"
-        owner = Identity.load_or_create(Path(key_path))
-        return self.default_invite(owner, like.bootstraps, like.expires_at, name)
 
     def invitees(self) -> tuple[str, ...]:
         """Returns the names of the people who have a default invite that is not revoked."""

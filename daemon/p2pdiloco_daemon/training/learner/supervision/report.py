@@ -16,7 +16,6 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
 from p2pdiloco_daemon.system.disk_space import SaveFailure
 from p2pdiloco_daemon.system.processes.channel import ChannelError
-from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.processes.watchdog import STARTING, Activity
 from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Count, CountFollower, Meter
@@ -254,9 +253,7 @@ class LearnerReport(view.Learner):
                 self._take_routing(event)
             case messages.Fitted():
                 self.fit = _fit(event)
-                note = f"the learner computes in {self.fit.words} ({event.reason})"
-                logger.info("%s", note)
-                send_event("note", note)
+                logger.info("the learner computes in %s (%s)", self.fit.words, event.reason)
                 logger.info("training on %s, in %s", self.device, event.precision, extra=ESSENTIAL)
             case messages.Remarked():
                 logger.warning("%s", event.text)
