@@ -17,7 +17,7 @@ from p2pdiloco_daemon.system.log_file import LOG_FILE
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 TYPED = Executed(is_supervised=False)
-LINES_BEFORE_THE_INVITE_MAX = 12
+LINES_BESIDE_THE_INVITE_MAX = 12
 
 
 def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
@@ -45,8 +45,9 @@ def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
         assert anna.process.wait(PATIENCE_S) == 0, anna.words()
 
-    before = owner.words().partition(invite)[0].splitlines()
-    assert len(before) <= LINES_BEFORE_THE_INVITE_MAX, before
+    start = owner.words().partition("the status page is at")[0]
+    before = re.sub(r"invite for Anna.*\nnext: [^\n]*\n", "", start, flags=re.DOTALL).splitlines()
+    assert len(before) <= LINES_BESIDE_THE_INVITE_MAX, before
     labels = {line.partition(" ")[0] for line in before}
     assert {"model", "data", "reads", "learns", "device", "time"} <= labels
     assert any(re.match(r'reads +column question, such as ".*user', line) for line in before)

@@ -38,7 +38,7 @@ def test_a_dead_reward_stops_the_run_which_then_resumes(tmp_path: Path) -> None:
     words = command(tmp_path, "sum(ids) % 7")
     with ExitStack() as stack:
         owner = started(stack, tmp_path, "owner", words)
-        owner.line_starting("p2pdiloco:")  # The checks are over.
+        owner.line_starting("reached at ")  # The checks are over.
         (tmp_path / "outage").touch()
         error = "line 5: ConnectionError: the judge is down (in judge)"
         owner.until("the error on the page", lambda status: error in status["sentence"])
