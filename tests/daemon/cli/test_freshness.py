@@ -129,6 +129,16 @@ def test_a_bootstrap_peer_that_has_finished_alone_may_have_missed_the_end() -> N
     assert doubt(run.bootstrap_peer(4, is_finished=True, is_confirmed=True)) is None
 
 
+def test_the_owners_own_learner_continues_a_run_only_until_its_end() -> None:
+    run = SavedRun.named("a")
+    members = (MemberEntry(peer="owner", is_alive=True), MemberEntry(peer="anna"))
+    directory = run.bootstrap_peer(4, peer="owner", members=members)
+    with lock_directory(directory):
+        assert "the run continues" in doubt(directory)
+        run.order(directory, Finish())
+        assert "its 1 member may hold a newer one" in doubt(directory)
+
+
 def test_a_finished_model_is_not_final_once_the_end_is_moved() -> None:
     run = SavedRun.named("a")
     assert doubt(node := run.node(10, "finished")) is None

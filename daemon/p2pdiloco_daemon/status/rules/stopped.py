@@ -29,9 +29,10 @@ def finished(facts: Facts) -> Finding | None:
     detail = ONLY_SERVES if facts.only_serves else ""
     finding = Finding.of(Cause.FINISHED, f"The run is finished; {facts.ending}.", detail)
     if facts.is_unconfirmed:
+        who = "another member" if facts.is_bootstrap_peer else "the run's owner or another member"
         advice = (
-            "To get the final model, keep this node running until the run's owner or another "
-            "member is online, and export after that."
+            f"To get the final model, keep this node running until {who} is online, and export "
+            "after that."
         )
         return replace(finding, label="Unconfirmed", tone="warn", advice=advice)
     return replace(finding, tone="warn") if facts.disk_error else finding

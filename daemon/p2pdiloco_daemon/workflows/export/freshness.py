@@ -88,15 +88,17 @@ def why_not_final(source: LocalPeer, run: LocalRun) -> str | None:
 
 def _advice(source: LocalPeer, is_at_end: bool) -> str:
     """Returns advice on how to obtain a newer model than the one that `source` has."""
-    members = (read_members(source.directory) or MembersFile()).members
-    if source.is_running and (source.is_node or any(each.is_alive for each in members)):
+    known = read_members(source.directory) or MembersFile()
+    members = [each for each in known.members if each.peer != known.peer]
+    may_add_merges = members if is_at_end else known.members  # The owner may be training.
+    if source.is_running and (source.is_node or any(each.is_alive for each in may_add_merges)):
         return "the run continues, so export again once it is finished"
     if source.is_node:
         return "`p2pdiloco join` fetches what the others have learnt since, and resumes"
     fetch = "keep the bootstrap peer running" if source.is_running else "restart the bootstrap peer"
     doubt = "no member has confirmed it as the last. " if is_at_end else ""
     if not members:
-        return f"{doubt}no member has taken part yet"
+        return f"{doubt}no other member has taken part yet"
     return (
         f"{doubt}its {plural(len(members), 'member')} may hold a newer one: {fetch}, and have one "
         "of them run `p2pdiloco join`"
