@@ -364,6 +364,7 @@ class BootstrapProcess(PagedDaemon):
         Identity.load_or_create(root / "run.key")
         directory.with_suffix(".log").unlink(missing_ok=True)
         where = ["--dir", str(directory), "--listen", _listen_host(machine), "--port", str(port)]
+        where += ["--no-upnp"] if machine is LOOPBACK else []
         options = ["--status-port", "0", *([] if evaluates else ["--no-evaluate"]), *options]
         arguments = ["bootstrap", str(described), *where, *options]
         super().__init__(directory, arguments, machine, launcher)
