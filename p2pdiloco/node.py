@@ -61,6 +61,7 @@ _STEERING_EVENTS = (events.LearnerStarted, events.StepsDone, events.FragmentInst
 _ALLOWANCE_EVENTS = (
     *_STEERING_EVENTS,
     events.LearnerChanged,
+    events.OrdersFound,
     events.StateReached,
     events.RoundMerged,
     events.LoopEnded,
@@ -342,7 +343,7 @@ class Node:
         heartbeats = self.strategy.heartbeats
         self.ending.update()
         has_ending_changed = state.is_ending != was_ending
-        if state.config.autoscales and has_ending_changed:
+        if has_ending_changed:
             heartbeats.deadline = state.now  # The last rounds are waiting for this news.
         if self.start.update(heartbeats.is_due):
             heartbeats.deadline = state.now
@@ -365,6 +366,8 @@ class Node:
     def _poll(self) -> None:
         """Does the periodic work if a heartbeat is due, and lets the strategy advance."""
         strategy = self.strategy
+        if not strategy.heartbeats.is_due and self.ending.advance():
+            strategy.heartbeats.deadline = self.state.now
         is_heartbeat_due = strategy.heartbeats.is_due
         if is_heartbeat_due:
             self.ending.beat()

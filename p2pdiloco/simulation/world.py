@@ -131,7 +131,9 @@ class World(DataPlane):
         """Pauses or resumes the owner, whose node keeps running. That outlasts a restart."""
         machine.is_observer = is_paused
         if machine.node:
-            self.soon(machine, 0.0, partial(self._change_learner, machine))
+            # A stalled daemon first works off what its learner has reported, hence two turns.
+            change = partial(self._change_learner, machine)
+            self.soon(machine, 0.0, partial(self.soon, machine, 0.0, change))
 
     def _change_learner(self, machine: Machine) -> None:
         if machine.is_observer:

@@ -14,6 +14,7 @@ which is the bootstrap peer, then seals the model, so that members that return l
 A node remembers its partners however long they are silent; see `partners.py`.
 """
 
+from collections.abc import Collection
 from typing import Protocol
 
 from p2pdiloco.protocol.actions import PauseLearner
@@ -31,7 +32,7 @@ from p2pdiloco.protocol.wire import Heartbeat, Seal
 RECENT_PEERS_MAX = 16
 """A node compares its final model with those of this many members, the most recently heard."""
 LINGER_HEARTBEATS = 3
-"""Agreement must last for this many heartbeats, so that the other nodes see it too."""
+"""The longest wait, in heartbeats, for the others to show that they see the agreement too."""
 ABSENT_S = 30.0
 """How long a silent member is still waited for, so that a short outage leaves nobody behind."""
 STRAGGLERS_S = 120.0
@@ -167,15 +168,30 @@ class Ending:
             node.end.was_here_before = True
 
     def beat(self) -> None:
-        """Advances the end of the run by one heartbeat period."""
+        """Reviews the partners and the time limits. Call it once per heartbeat period."""
         node = self.node
         self.partners.beat()
         has_slept = node.now - self._beat_at > ABSENT_S * node.membership.slowness
         if has_slept and not self.is_finished:  # Nobody could be heard, so the waits start again.
             self._drained_at = node.now
         self._beat_at = node.now
-        if not node.is_ending:
-            return
+        self.advance()
+
+    def advance(self) -> bool:
+        """Moves on as far as the state allows, and returns whether that is news for the others."""
+        if not self.node.is_ending:
+            return False
+        before = self._announced
+        self._advance()
+        return self._announced != before
+
+    @property
+    def _announced(self) -> tuple[bool, bool, bool]:
+        node = self.node
+        return node.end.is_drained, node.is_confirmed, node.end.sealed_by == node.me
+
+    def _advance(self) -> None:
+        node = self.node
         if seal.has_lapsed(node):
             node.end.sealed_by = None
         obstacle = self._obstacle()
@@ -220,8 +236,8 @@ class Ending:
         """Compares our model with the other nodes', and finishes when no reason to wait is left.
 
         In this order, the node waits for members that do not hold our model yet, for missing
-        partners, for any node that could make the model final, and then for `LINGER_HEARTBEATS`.
-        Each wait has a time limit.
+        partners, for any node that could make the model final, and for the others to see the
+        agreement too. Each wait has a time limit.
         """
         node = self.node
         heads = self.node.heads
@@ -249,10 +265,23 @@ class Ending:
         elif self._looks_for_others():
             self._agreed_at = None
             self.explanation = "looking for other nodes that may hold a newer model"
-        elif self._agreed_at is None:
+        else:
+            self._linger(agreeing.values())
+
+    def _linger(self, agreeing: Collection[Heartbeat]) -> None:
+        """Finishes once the others see the agreement too, and our learner has taken the model.
+
+        Until then the learner may report steps that it has kept, which would be merged too. A
+        member that hears nobody, as after a restart, listens for the whole `LINGER_HEARTBEATS`.
+        """
+        node = self.node
+        if self._agreed_at is None:
             self._agreed_at = node.now
             self.explanation = "confirming the final model"
-        elif node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s:
+        is_taken = not node.learner_alive or all(r.installed == r.version for r in node.registers)
+        is_late = node.now >= self._agreed_at + LINGER_HEARTBEATS * node.membership.heartbeat_s
+        is_seen = all(h.is_confirmed for h in agreeing) if agreeing else node.config.is_owner
+        if is_late or (is_taken and is_seen):
             self._finish()
 
     @property
@@ -303,7 +332,7 @@ class Ending:
         if self.is_confirmed:
             return "other nodes have confirmed the final model"
         if self.is_final:
-            return "no other node is known to hold the final model"
+            return "this node has the final model"
         if seal.lacks_model(self.node):
             return "this node could not fetch the final model"
         doubt = f", and {self._missing_names()} may hold another" if self.missing else ""

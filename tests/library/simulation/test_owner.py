@@ -1,21 +1,28 @@
 """The owner's node trains like any member, and keeps following and sealing without a learner."""
 
+from collections import defaultdict
+
 import pytest
 from cases import exhaustive
 from seeds import seeds
 
+from p2pdiloco.protocol import events, membership
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.order_runs import (
     STRATEGIES,
     has_ended,
     simulate_train,
 )
-from p2pdiloco.simulation.runtime import Swarm
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, STEP_TOKENS, Swarm
 from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
 
+RARE_S = 10.0
+PROMPT_S = 1.5
+"""Enough for the arithmetic and the messages of each fragment's last merge, one after another."""
 KINDS = [
     "defaults",
     "gossip",
@@ -86,7 +93,7 @@ def test_an_owner_alone_seals_without_a_check_or_a_confirmation(is_paused: bool)
     world, owner, _ = started("defaults", num_machines=1)
     world.set_paused(owner, is_paused)
     world.owner.issue(Finish())
-    world.run(world.now + 8)
+    world.run(world.now + 2)
     assert owner.node.ending.is_final and owner.node.state.end.sealed_by == owner.name
     assert min(versions(owner)) > 0 and not world.model_checks.num_trials
 
@@ -100,3 +107,41 @@ def test_a_newcomer_takes_the_work_that_the_owner_has_trained_alone_at_once() ->
     world.run(25.0)
     assert friend.node.state.ready and min(versions(friend)) > 0
     assert owner.node.state.has_several_invites and friend.node.state.has_several_invites
+
+
+@pytest.mark.parametrize("step_s", [0.3, 20.0])
+@pytest.mark.parametrize("num_machines", [1, 2, exhaustive(3)])
+def test_neither_the_start_nor_the_end_waits_for_a_timer(
+    num_machines: int, step_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Heartbeats are made rare, so that only events can explain a prompt start and end."""
+    monkeypatch.setattr(membership, "HEARTBEAT_S", RARE_S)
+    monkeypatch.setattr(membership, "SUSPECT_MIN_S", 3 * RARE_S)
+    monkeypatch.setattr(membership, "SUSPECT_MAX_S", 15 * RARE_S)
+    swarm = Swarm(
+        num_machines=num_machines,
+        owner_trains=True,
+        wait_for=num_machines,
+        step_s=step_s,
+        network=Quality(delay_s=0.005, loss=0.0, duplicate=0.0),
+        state_bytes=10_000,
+        end_tokens=20 * num_machines * STEP_TOKENS,
+    )
+    world = World(1, swarm.with_defaults(100_000))
+    times: defaultdict[type, list[float]] = defaultdict(list)
+    handle = world.handle
+
+    def timed(machine: Machine, event: events.Event) -> None:
+        times[type(event)].append(world.now)
+        handle(machine, event)
+
+    monkeypatch.setattr(world, "handle", timed)
+    world.start_all()
+    learners = [machine.learner for machine in world.machines.values()]
+    while not all(learner.stepping for learner in learners):
+        world.run(world.now + 0.05)
+    assert world.now - max(times[events.LearnerStarted]) < PROMPT_S
+    while not world.node(GENESIS_DONOR).state.end.sealed_by:
+        assert world.now < 100 * step_s + 100
+        world.run(world.now + 0.05)
+    assert world.now - max(times[events.StepsDone]) < PROMPT_S

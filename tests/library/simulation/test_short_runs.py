@@ -99,7 +99,10 @@ def test_the_last_merges_follow_the_last_step_at_once(num_members: int) -> None:
     )
     world.start_all()
     idle_s = 0
-    while not all(machine.node and machine.node.state.is_ending for machine in machines):
+    while not all(
+        each.name in world.final_models or (each.node and each.node.state.is_ending)
+        for each in machines
+    ):
         assert world.now < 200, "the run has not ended"
         world.run(world.now + 1)
         idle_s += all(machine.learner.rests for machine in machines)

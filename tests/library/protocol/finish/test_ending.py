@@ -82,7 +82,7 @@ def test_the_nodes_that_are_waited_for_are_named() -> None:
 
 def test_a_node_alone_says_that_nobody_confirmed_its_model() -> None:
     script = ending()
-    assert finishes_after_s(script) > ALONE_S
+    assert finishes_after_s(script) >= ALONE_S
     assert script.node.ending.explanation.startswith("no other node could confirm")
 
 
