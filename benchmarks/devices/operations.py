@@ -51,14 +51,17 @@ from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
 from p2pdiloco_daemon.owner.drafting.locations import data_of
 from p2pdiloco_daemon.owner.preflight.build import build_run
-from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS, forecast, pace_of
+from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS, Group, forecast
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.outlook import gaming_gpus
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 OUTPUT = RESULTS / "device_operations"
 CARD = Device(free_bytes=23 * 10**9, fastest="bf16", traits=AMPERE)
+CARD_PARAMETER_TOKENS_PER_S = 1e13
+"""The assumed card trains a model of 135 M parameters on about 75,000 tokens per second."""
+CARD_OVERHEAD_S = 0.02
+"""Launching the kernels of a step takes about this long, however small they are."""
 UPLINK_MBIT = 20
 EXAMPLES_MIN = 32
 """So many are counted in each case, or one step if that has more."""
@@ -78,11 +81,13 @@ def batch_factors(spec: RunSpec, data: DataFacts) -> dict[str, int]:
     size = spec.genesis.num_parameters + spec.footprint.num_frozen_parameters
     steps_per_epoch = data.num_examples / spec.inner.batch_size
     step_tokens = data.num_targets / steps_per_epoch
-    gpus = gaming_gpus(spec, size, data.num_tokens / steps_per_epoch, step_tokens)
+    input_tokens = data.num_tokens / steps_per_epoch
+    step_s = CARD_OVERHEAD_S + size * input_tokens / CARD_PARAMETER_TOKENS_PER_S
+    gpus = Group(step_tokens=step_tokens, step_s=step_s, overhead_s=CARD_OVERHEAD_S)
     group = gpus.of(MEMBERS, UPLINK_MBIT)
     lengths = {
         f"{FINE_TUNING_EPOCHS} epochs": FINE_TUNING_EPOCHS * data.num_targets,
-        "an hour": round(MEMBERS * step_tokens * 3600 / pace_of(spec, group).step_s),
+        "an hour": round(MEMBERS * step_tokens * 3600 / forecast(spec, group).pace.step_s),
     }
     costs = {
         name: forecast(spec.model_copy(update={"end": EndSpec(tokens=tokens)}), group).cost

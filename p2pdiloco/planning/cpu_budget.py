@@ -52,7 +52,7 @@ class CpuBudget:
 
         It is at most `PERIOD_LONG_S`, because a node that stops loses its unmerged work.
         """
-        cheap_s = self.work.owner_s / ALONE_SHARE
+        cheap_s = self.work.member_s / ALONE_SHARE
         return self._bounded(min(cheap_s, alone_s / ALONE_PERIODS_MIN, PERIOD_LONG_S))
 
     def _bounded(self, period_s: float) -> float:

@@ -52,7 +52,7 @@ OPEN_PERIOD_MAX_S = 3600.0
 """A run without an end can make up for slow links, unless `MERGES_MIN` merges take about a day."""
 STEADY_S = 30.0
 """A verdict must hold for this long, which outlasts the first measurements of a new member."""
-WARNED_RUN_MIN_S = 120.0
+WARNED_RUN_MIN_S = 600.0
 """A shorter run gets no warning, because it ends sooner than its owner could start a better one."""
 ALL_CLEAR_MARGIN = 1.25
 """A warning is withdrawn only at this margin, so that a run at the limit does not flicker."""

@@ -98,11 +98,6 @@ class MergeWork:
         return own_s + shared_s / num
 
     @property
-    def owner_s(self) -> float:
-        """The time on the machine of `train`, where the bootstrap peer follows the merge too."""
-        return self.member_s + self.time_s(Stage.FOLLOW)
-
-    @property
     def delay_s(self) -> float:
         """The time that the arithmetic adds to a round, until a follower holds the merge."""
         checks_s = self.num_contributors * self.time_s(Stage.CHECK)

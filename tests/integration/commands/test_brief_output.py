@@ -56,7 +56,12 @@ def test_an_owner_and_a_friend_see_the_essentials_and_their_logs_have_the_rest(
     assert "--- after ---" in owner.words() and "try it: p2pdiloco sample" in owner.words()
 
     owners_log = (Path(status["directory"]) / LOG_FILE).read_text()
-    for detail in ("gaming GPUs", "no tensor is missing", "tensorboard", "this run needs about"):
+    for detail in (
+        "members like this one",
+        "no tensor is missing",
+        "tensorboard",
+        "this run needs about",
+    ):
         assert detail in owners_log and detail not in owner.words()
     assert invite not in owners_log
     for note in ("the status page is at", "the learner computes in"):

@@ -213,7 +213,7 @@ def test_the_same_run_is_signed_with_any_memory(monkeypatch: pytest.MonkeyPatch)
     text = "\n".join(unloaded.report.lines())
     assert text.startswith("verdict  the run can be signed; no step was tried")
     assert "(2 bytes are free)" in text and "it was not checked that" in text
-    assert "step     not tried" in text and "not rebuilt" in text and "4 gaming GPUs" in text
+    assert "step     not tried" in text and "not rebuilt" in text and "\nmerges " not in text
 
 
 @pytest.mark.parametrize("has_room", [True, exhaustive(False)])
@@ -324,10 +324,10 @@ def test_a_checkpoint_without_a_tokenizer_is_not_fed_bytes() -> None:
 def test_a_run_that_is_too_short_for_a_swarm_is_pointed_out() -> None:
     report = check(FULL.model_copy(update={"end": EndSpec(epochs=1)})).report
     assert report.warnings == []  # The nodes warn, once they have measured their links.
-    assert sum("the run is too short" in line for line in report.lines()) == 2
+    assert sum("the run is too short" in line for line in report.lines()) == 1
     verdict, swarm, *_ = report.lines()
     assert verdict == "verdict  the run can be trained"
-    assert swarm.endswith("are unlikely to beat one alone on any uplink")
+    assert swarm.endswith("are unlikely to beat one alone, because the run is too short")
     assert "\nmembers  GPU of 8, 12, 16, 24 GB: float32; " in "\n".join(report.lines())
 
 
@@ -399,7 +399,6 @@ def test_the_commands_work_from_any_directory(
     report = json.loads(capsys.readouterr().out)
     assert (report["task"], report["model"]["logit_difference"]) == ("chat", 0)
     assert [cost["uplink_mbit"] for cost in report["merges"]] == [5, 20, 100]
-    assert [each["members"] for each in report["outlook"]][1:] == ["gaming GPUs"]
 
     chats.write_text('{"foo": 1}\n')
     assert main(["check", spec, "--examples", "1"]) == 1

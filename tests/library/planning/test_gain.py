@@ -55,11 +55,11 @@ def test_the_warning_follows_only_what_lasts() -> None:
             told.append(steady.poor is not None)
         return told
 
-    assert not any(warned(19, 21) + warned(5, None))
+    assert not any(warned(19, 21) + warned(10, None))
     assert warned(19).index(True) == STEADY_S
     assert all(warned(19, 21) + warned(24) + warned(100, 19))
     assert not warned(26)[-1]
-    assert warned(5)[-1] and not warned(None)[-1]
+    assert warned(10)[-1] and not warned(None)[-1]
 
 
 def test_a_run_that_ends_before_anybody_could_react_is_not_warned() -> None:

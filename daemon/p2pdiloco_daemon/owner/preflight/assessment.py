@@ -12,14 +12,13 @@ from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning
 from p2pdiloco.recipes.inner import width_in
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed, training_shards
-from p2pdiloco_daemon.owner.preflight import outlook, report
+from p2pdiloco_daemon.owner.preflight import report
 from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
 from p2pdiloco_daemon.owner.preflight.first_step import FirstStep
-from p2pdiloco_daemon.owner.preflight.forecast import Group
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.machines import who_can_join
+from p2pdiloco_daemon.owner.preflight.run_forecast import RunForecast
 from p2pdiloco_daemon.owner.preflight.run_writing import Built
-from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.training.code_facts import CodeFacts
 from p2pdiloco_daemon.training.memory.estimates import disk_bytes, node_bytes
 
@@ -43,7 +42,7 @@ def assess(
     inputs: Inputs,
     *,
     tried: Tried | None,
-    time: TimeForecast | None,
+    forecast: RunForecast | None,
     code: CodeFacts | None,
     gguf: report.GgufFacts | None,
 ) -> report.Report:
@@ -51,12 +50,7 @@ def assess(
     step = tried.step.facts if tried else None
     model_facts = _model_facts(spec, built, inputs, tried)
     needs = _needs(spec, step.precision if step else "float32")
-    groups = _groups(spec, built, model_facts, step)
-    first_group = next(iter(groups.values()))
     warnings = _warnings(spec, built, inputs, tried)
-    prospects = []
-    if has_foreseeable_end(spec):
-        prospects = [outlook.prospect_of(spec, kind, group) for kind, group in groups.items()]
     return report.Report(
         name=spec.name,
         task=spec.task_name,
@@ -71,20 +65,13 @@ def assess(
         machines=who_can_join(spec, needs.download_bytes),
         machines_in_4bit=machines_in_4bit(spec),
         inner_steps=spec.sync.inner_steps,
-        merges=outlook.merge_costs(spec, first_group),
-        relayed_merge=outlook.relayed_cost(spec, first_group),
+        merges=forecast.merges if forecast else [],
         method=report.method_of(spec),
         end=report.end_of(spec),
-        time=time,
-        outlook=prospects,
+        time=forecast.time if forecast else None,
         gguf=gguf,
         warnings=[warning for warning in warnings if warning],
     )
-
-
-def has_foreseeable_end(spec: RunSpec) -> bool:
-    """Returns whether the run's duration can be predicted from the time of a step."""
-    return bool(spec.end_tokens) and not spec.traits.rolls_out
 
 
 def _warnings(spec: RunSpec, built: Built, inputs: Inputs, tried: Tried | None) -> list[str | None]:
@@ -98,35 +85,6 @@ def _warnings(spec: RunSpec, built: Built, inputs: Inputs, tried: Tried | None) 
     warnings.append(learning_rate_warning(spec, width_in(built.config.to_dict())))
     warnings.append(merge_rule_warning(spec))
     return warnings
-
-
-def step_tokens_of(spec: RunSpec, built: Built) -> float:
-    """Returns the tokens of a batch that count towards the run's end. In chats, only answers do."""
-    if spec.traits.marks_answers and built.data:
-        return spec.inner.batch_size * built.data.num_targets / built.data.num_examples
-    return spec.inner.batch_steps * spec.step_tokens_max
-
-
-def _groups(
-    spec: RunSpec, built: Built, model: report.ModelFacts, step: report.StepFacts | None
-) -> dict[str, Group]:
-    """Returns a group for each kind of member.
-
-    The first kind is this machine, if it took a test step. The last is an assumed gaming GPU.
-    """
-    step_tokens = step_tokens_of(spec, built)
-    input_tokens = step_tokens
-    if built.images:
-        input_tokens *= built.images.height * built.images.width / outlook.PIXELS_PER_TOKEN
-    elif built.data:
-        input_tokens *= built.data.num_tokens / built.data.num_targets
-    num_parameters = model.num_trained_parameters + model.num_frozen_parameters
-    gpus = {"gaming GPUs": outlook.gaming_gpus(spec, num_parameters, input_tokens, step_tokens)}
-    if step is None:
-        return gpus
-    kind = "machines" if step.device == "cpu" else "GPUs"
-    measured = Group(step_tokens=step_tokens, step_s=step.step_s, overhead_s=step.overhead_s)
-    return {f"{kind} like this one": measured} | gpus
 
 
 def _model_facts(

@@ -49,15 +49,8 @@ from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.owner.preflight import report
-from p2pdiloco_daemon.owner.preflight.assessment import (
-    Tried,
-    assess,
-    has_foreseeable_end,
-    step_tokens_of,
-)
+from p2pdiloco_daemon.owner.preflight.assessment import Tried, assess
 from p2pdiloco_daemon.owner.preflight.build import build_run
-from p2pdiloco_daemon.owner.preflight.durations import forecast_run, is_evaluated
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import keep_forecast
 from p2pdiloco_daemon.owner.preflight.first_step import take_first_step
 from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.owner.preflight.input_record import begin_record
@@ -75,6 +68,7 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     showing_load,
 )
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
+from p2pdiloco_daemon.owner.preflight.run_forecast import RunForecast, forecast_run
 from p2pdiloco_daemon.owner.preflight.run_writing import Built
 from p2pdiloco_daemon.owner.preflight.step_placement import (
     fit_on_cpu,
@@ -82,9 +76,8 @@ from p2pdiloco_daemon.owner.preflight.step_placement import (
     place_on_cpu,
     place_on_gpu,
 )
-from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import keep_unsigned_keys
-from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
+from p2pdiloco_daemon.owner.preflight.work_forecast import keep_work_forecast
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
@@ -165,31 +158,22 @@ def _build_and_try(
     if spec.data.source == "own":  # the owner's data was only a private sample
         shutil.rmtree(files.data, ignore_errors=True)
     forecast = _forecast(task, built, request, tried) if tried else None
-    found = assess(spec, built, inputs, tried=tried, time=forecast, code=code, gguf=gguf)
+    found = assess(spec, built, inputs, tried=tried, forecast=forecast, code=code, gguf=gguf)
     assert spec.genesis
     return report.Checked(genesis=spec.genesis, report=found)
 
 
-def _forecast(task: Task, built: Built, request: CheckRequest, tried: Tried) -> TimeForecast | None:
-    """Returns the forecast of the run's duration, if it has one, and stores that of its parts."""
-    spec = task.spec
-    if not (has_foreseeable_end(spec) and built.data):
-        keep_work_forecast(request.directory, WorkForecast.of_loading(tried.load_s))
-        return None
-    step_tokens = step_tokens_of(spec, built)
-    if is_evaluated(spec):
-        token_s = tried.step.facts.step_s / step_tokens
-        keep_forecast(spec, request.directory, token_s, task.score_tokens(), task.held_out_size())
-    work, forecast = forecast_run(
+def _forecast(task: Task, built: Built, request: CheckRequest, tried: Tried) -> RunForecast:
+    """Returns the forecast of the run, and stores that of its parts."""
+    forecast = forecast_run(
         task,
         built.data,
         tried.step,
         load_s=tried.load_s,
-        step_tokens=step_tokens,
         num_members=request.num_members,
         elapsed_s=max(0.0, time.time() - request.began_at),
     )
-    keep_work_forecast(request.directory, work)
+    keep_work_forecast(request.directory, forecast.work)
     return forecast
 
 

@@ -1,7 +1,7 @@
 """Forecasts how a group of members would train a run: its pace, its merges and its gain.
 
 `forecast` gives the nodes' own planners what a node of that group would measure. Every figure of
-the check that depends on a group comes from its result; see `outlook.py` and `durations.py`.
+the check that depends on a group comes from its result; see `run_forecast.py`.
 """
 
 import math
@@ -31,6 +31,7 @@ MEMBERS = 4
 """The size of a group, unless the owner expects another."""
 UPLINKS_MBIT = (5, 20, 100)
 """Typical uplinks of homes."""
+UPLINKS_TRIED_MBIT = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 ROUND_TRIPS_S = 0.2
 """The assumed duration of an adaptive round without its uploads and its arithmetic."""
 
@@ -72,8 +73,9 @@ class Pace(NamedTuple):
 
 
 class MergeCost(BaseModel):
-    """The cost of merging every fragment once."""
+    """The cost of merging every fragment once in a group, and what the group gains."""
 
+    num_members: int
     uplink_mbit: int
     payload_bytes: int
     merge_s: float
@@ -81,6 +83,8 @@ class MergeCost(BaseModel):
     """The fewest inner steps that take as long as the merges, at the measured time of a step. With
     adaptive rounds, it is the number of inner steps that the plan would choose."""
     batch_factor: int = 1
+    speed_up: float | None = None
+    """`GainEstimate.speed_up`, in a run for which that holds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,19 +100,12 @@ def forecast(spec: RunSpec, group: Group) -> Forecast:
     """Forecasts a built run by the plan of the fastest member, if that had the median uplink."""
     assert spec.genesis
     config = config_from_spec(spec, run_id="", me=PeerId(""))
-    pace = pace_of(spec, group)
+    pace = _pace_of(spec, group)
     measured = _measurements(config, group, pace)
     plan, payload_bytes, merge_s = _rounds(spec, config, measured)
     step_s = min(measured.steps_s)
     steps = plan.times.inner_steps if plan else math.ceil(merge_s / step_s)
     period_s = plan.period_s if plan else max(config.times.inner_steps, steps) * step_s
-    cost = MergeCost(
-        uplink_mbit=round(8e-6 * measured.own_uplink),
-        payload_bytes=payload_bytes,
-        merge_s=merge_s,
-        inner_steps_min=steps,
-        batch_factor=plan.batch_factor if plan else 1,
-    )
     speeds = [member.speed for member in group.members]
     density = plan.density if plan and spec.rounds.has_forecast else None
     gain = GainEstimate(
@@ -121,10 +118,32 @@ def forecast(spec: RunSpec, group: Group) -> Forecast:
         divides_batch=config.divides_batch,
         effective_members=effective_members_of(speeds),
     )
+    cost = MergeCost(
+        num_members=len(speeds),
+        uplink_mbit=round(8e-6 * measured.own_uplink),
+        payload_bytes=payload_bytes,
+        merge_s=merge_s,
+        inner_steps_min=steps,
+        batch_factor=plan.batch_factor if plan else 1,
+        speed_up=gain.speed_up,
+    )
     return Forecast(pace, cost, gain)
 
 
-def pace_of(spec: RunSpec, group: Group) -> Pace:
+def least_uplink_mbit(spec: RunSpec, group: Group) -> int | None:
+    """Returns the lowest of `UPLINKS_TRIED_MBIT` on which identical members are likely to gain."""
+    for mbit in UPLINKS_TRIED_MBIT:
+        if not forecast(spec, group.of(len(group.members), mbit)).gain.is_poor:
+            return mbit
+    return None
+
+
+def adapts(spec: RunSpec) -> bool:
+    """Returns whether `sync.adaptive` is set and has an effect."""
+    return spec.rounds.are_planned or follows_links(spec)
+
+
+def _pace_of(spec: RunSpec, group: Group) -> Pace:
     """Returns the part of the forecast that does not depend on the links."""
     throughput = sum(member.speed for member in group.members)
     num_batches = (spec.end_tokens or 0) / (throughput * group.step_tokens)
@@ -137,11 +156,6 @@ def pace_of(spec: RunSpec, group: Group) -> Pace:
     steps = rule.least_steps(cost, len(group.members), run_steps)
     paced_s = batch_steps * cost.mean_step_s(steps)
     return Pace(paced_s, num_batches * paced_s, steps)
-
-
-def adapts(spec: RunSpec) -> bool:
-    """Returns whether `sync.adaptive` is set and has an effect."""
-    return spec.rounds.are_planned or follows_links(spec)
 
 
 class _Rounds(NamedTuple):

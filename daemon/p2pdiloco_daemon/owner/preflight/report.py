@@ -19,18 +19,12 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED
 from p2pdiloco.display import duration, rough_duration
 from p2pdiloco.models.memory.fit import USABLE_SHARE, Precision
-from p2pdiloco.planning.gain import GAIN_MIN, rounded_down
+from p2pdiloco.planning.gain import rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco.strategies.gossip.settings import blocking_mix
-from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS, MergeCost, adapts
+from p2pdiloco_daemon.owner.preflight.forecast import MergeCost, adapts
 from p2pdiloco_daemon.owner.preflight.machines import Admission, gpus_that_join
-from p2pdiloco_daemon.owner.preflight.outlook import (
-    RELAY_MBIT,
-    UPLINKS_TRIED_MBIT,
-    Prospect,
-    SpeedUps,
-)
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
@@ -243,8 +237,7 @@ class Report(BaseModel):
     code: CodeFacts | None = None
     """What the test of the owner's own reward code has found, if an RL run has such code."""
     step: StepFacts | None
-    """The test step, or None if this machine cannot hold the model. Without a test step, the costs
-    of merges are estimated for gaming GPUs."""
+    """The test step, or None if this machine cannot hold the model."""
     length: LengthFacts | None = None
     """This is None if memory does not follow from a length that the owner can choose."""
     node: NodeNeeds
@@ -254,15 +247,11 @@ class Report(BaseModel):
     """The same with `rl.load_in_4bit`, if the run lacks that key and would gain by it."""
     inner_steps: int
     merges: list[MergeCost]
-    """The cost of merging every fragment once, on each of several uplinks."""
-    relayed_merge: MergeCost | None = None
-    """The cost of merges if all traffic passes through a relay with an uplink of `RELAY_MBIT`."""
+    """The merges of the expected group on each of several uplinks, if a step was tried."""
     method: Method
     end: EndFacts
     time: TimeForecast | None = None
     """How long `train` takes. It needs an end and a test step on real data, and RL has none."""
-    outlook: list[Prospect] = []
-    """The prospect of each kind of member. RL and runs without an end have none."""
     gguf: GgufFacts | None = None
     """What an export as GGUF will need, or None unless the run trains a language model."""
     warnings: list[str]
@@ -285,7 +274,6 @@ class Report(BaseModel):
             "end": [_end_line(self.end, "images" if self.images else "tokens")],
             "export": [self.gguf.line()] if self.gguf else [],
             "time": self.time.lines() if self.time else [],
-            "outlook": _outlook_lines(self.outlook),
             "warning": list(map(mark, self.warnings)),
         }
         rendered = []
@@ -298,7 +286,9 @@ class Report(BaseModel):
     def _verdict_lines(self) -> list[str]:
         head = "the run can be trained" if self.step else "the run can be signed; no step was tried"
         caveat = f"; see {plural(len(self.warnings), 'warning')} below" if self.warnings else ""
-        return [head + caveat, *map(_swarm_verdict, self.outlook[:1])]
+        if self.time and self.time.together.num_members > 1:
+            return [head + caveat, self.time.verdict()]
+        return [head + caveat]
 
     def _data_lines(self, mark: Mark) -> list[str]:
         if self.data is None:
@@ -317,8 +307,9 @@ class Report(BaseModel):
         return [f"with rl.load_in_4bit = true, {gpus_that_join(machines)}, {rows}"]
 
     def _merge_lines(self) -> list[str]:
-        kind = "members like this one" if self.step else "gaming GPUs"
-        members = f"{MEMBERS} {kind}"
+        if not self.merges or self.merges[0].num_members == 1:
+            return []
+        members = f"{self.merges[0].num_members} members like this one"
         if self.method.adaptive:
             return self._adaptive_merge_lines(members)
         return self._fixed_merge_lines(members)
@@ -328,14 +319,7 @@ class Report(BaseModel):
         bound = "exactly" if task_traits(self.task).rolls_out else "at least"
         head = f"{bound} {self.inner_steps} steps apart; with {members}:"
         rows = [(f"{each.uplink_mbit} Mbit/s", _adaptive_words(each)) for each in self.merges]
-        lines = [head, *_grouped(rows)]
-        if self.relayed_merge:
-            words = _adaptive_words(self.relayed_merge)
-            _, last_words = rows[-1]
-            if words == last_words:
-                words = "the same"
-            lines.append(f"through a relay at {RELAY_MBIT} Mbit/s: {words}")
-        return lines
+        return [head, *_grouped(rows)]
 
     def _fixed_merge_lines(self, members: str) -> list[str]:
         bound = "about" if self.method.density else "up to"
@@ -476,55 +460,8 @@ def _fixed_words(cost: MergeCost) -> str:
 def _adaptive_words(cost: MergeCost) -> str:
     size = decimal(cost.payload_bytes)
     batches = f", taken {cost.batch_factor} at a time" if cost.batch_factor > 1 else ""
-    return f"each contributes about {size} every {cost.inner_steps_min:,} steps{batches}"
-
-
-def _swarm_verdict(prospect: Prospect) -> str:
-    swarm = f"{MEMBERS} {prospect.members}"
-    least = prospect.uplink_mbit_min
-    if least is None:
-        return f"{swarm} are unlikely to beat one alone on any uplink"
-    return f"{swarm} need uplinks of roughly {least} Mbit/s to beat one alone"
-
-
-def _outlook_lines(prospects: list[Prospect]) -> list[str]:
-    head = f"a rough estimate of whether {MEMBERS} members beat one of them alone, in steps only:"
-    lines = []
-    for each in prospects:
-        # No group of any size would gain, so no forecast is shown.
-        if each.uplink_mbit_min is None:
-            lines.append(f"{each.members}: {_too_short(each)}")
-        else:
-            lines += [_prospect_line(each), *map(_forecast_line, each.forecasts)]
-    if any(each.forecasts and each.uplink_mbit_min for each in prospects):
-        lines.append("a swarm learns less from the same tokens; speed-ups are to the same loss")
-    return [head, *lines] if lines else []
-
-
-def _forecast_line(forecast: SpeedUps) -> str:
-    """Renders the speed-ups of one group size by uplink, and where training alone is better."""
-    factors = forecast.speed_ups
-    listing = ", ".join(f"{rounded_down(factor)} at {mbit}" for mbit, factor in factors.items())
-    verdict = f"speed-up {listing} Mbit/s"
-    too_slow = [mbit for mbit, factor in factors.items() if factor < 1 + GAIN_MIN]
-    if too_slow:
-        where = f" at {max(too_slow)} or less" if len(too_slow) < len(factors) else ""
-        verdict += f"; train alone{where}"
-    return f"  {forecast.num_members} take {duration(forecast.run_s)}: {verdict}"
-
-
-def _too_short(prospect: Prospect) -> str:
-    alone = "under a minute" if prospect.alone_s < 60 else f"about {duration(prospect.alone_s)}"
-    return f"one alone takes {alone}, so the run is too short to gain on any uplink"
-
-
-def _prospect_line(prospect: Prospect) -> str:
-    least = prospect.uplink_mbit_min
-    verdict = f"likely with uplinks of {least} Mbit/s or more"
-    if least and least > UPLINKS_TRIED_MBIT[0]:
-        verdict = f"unlikely with uplinks much below {least} Mbit/s"
-    times = f"{duration(prospect.run_s)}, one alone {duration(prospect.alone_s)}"
-    return f"{prospect.members} take about {times}: {verdict}"
+    gain = f"; speed-up {rounded_down(cost.speed_up)}" if cost.speed_up else ""
+    return f"each contributes about {size} every {cost.inner_steps_min:,} steps{batches}{gain}"
 
 
 def _model_lines(model: ModelFacts, images: ImageFacts | None) -> list[str]:

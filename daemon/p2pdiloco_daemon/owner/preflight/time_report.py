@@ -26,6 +26,14 @@ class TimeForecast(BaseModel):
         head = f"until the model is saved, on {self._device}, {_LEFT_OUT}:"
         return [head, *map(_phases, self._durations)]
 
+    def verdict(self) -> str:
+        """Says on which uplinks the group is likely to beat one of its members."""
+        kind = "machines" if self.num_threads else "GPUs"
+        group = f"{self.together.num_members} {kind} like this one"
+        if self.uplink_mbit_min is None:
+            return f"{group} are unlikely to beat one alone, because the run is too short"
+        return f"{group} need uplinks of roughly {self.uplink_mbit_min} Mbit/s to beat one alone"
+
     def summary(self) -> str:
         """Renders the totals, and how far they exceed the time left that the progress bar shows."""
         together = self.together

@@ -1,10 +1,14 @@
-"""Stores the times of a run's parts as the check has measured them, for `train --until`."""
+"""Stores the times of a run's parts as the check has measured them.
+
+The owner's node plans its deadline and its evaluations by them.
+"""
 
 from pathlib import Path
 
 from pydantic import BaseModel
 
 from p2pdiloco.planning.duration import Work
+from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.storage.files import read_json, write_json
 
 _FILE = "genesis/work-forecast.json"
@@ -35,3 +39,10 @@ def read_work_forecast(directory: Path) -> WorkForecast:
     There is none if this machine could not hold the model.
     """
     return read_json(directory / _FILE, WorkForecast) or WorkForecast.of_loading(0.0)
+
+
+def read_evaluated_work(directory: Path, spec: RunSpec) -> Work | None:
+    """Returns the work of the group that starts the run, or None if no evaluation is forecast."""
+    forecast = read_work_forecast(directory)
+    work = forecast.together if spec.sync.wait_for > 1 else forecast.alone
+    return work if work.standard_sample_s else None

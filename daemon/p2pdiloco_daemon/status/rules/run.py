@@ -11,8 +11,6 @@ from p2pdiloco_daemon.system.private_text import private
 UNLEARNT_STEPS = 5
 """The owner is told after this many consecutive RL steps without a gradient."""
 
-LITTLE_GAIN = "This swarm is unlikely to beat its fastest member."
-
 
 def reward_fails(facts: Facts) -> Finding | None:
     if facts.reward_failure is None:
@@ -99,7 +97,7 @@ def not_learning(facts: Facts) -> Finding | None:
 
 
 def little_gain(facts: Facts) -> Finding | None:
-    """Reports a swarm that, by estimate, is unlikely to beat its fastest member alone.
+    """Tells the owner of a swarm that is unlikely to beat its fastest member alone.
 
     With their own data, members train together for that data, and not for speed.
     """
@@ -111,7 +109,7 @@ def little_gain(facts: Facts) -> Finding | None:
     advice = remedies(could_use_adapter=facts.could_use_adapter, is_dominated=is_dominated)
     return Finding.of(
         Cause.LITTLE_GAIN,
-        LITTLE_GAIN,
+        "This swarm is unlikely to beat its fastest member.",
         f"By a rough estimate, {facts.poor_gain.reason}.",
-        f"The run's owner could {advice}.",
+        f"You could {advice}.",
     )

@@ -186,7 +186,7 @@ class Reporter:
             is_disk_full=bool(save_failure and save_failure.is_disk_full),
             is_model_unsaved=has_ended_on_bad_disk and not self.shell.has_saved_final_model,
             is_step_overdue=self.spec.traits.rolls_out and have_merges_stalled,
-            poor_gain=self._gain_warning.poor,
+            poor_gain=self._gain_warning.poor if self.node.config.is_owner else None,
             could_use_adapter=bool(self.spec.model.checkpoint and not self.spec.adapter),
         )
 

@@ -16,8 +16,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import EndSpec, GenesisSpec, Manifest, RunSpec, SyncSpec, TensorLayout
-from p2pdiloco_daemon.owner.preflight.forecast import Group
-from p2pdiloco_daemon.owner.preflight.outlook import merge_costs
+from p2pdiloco_daemon.owner.preflight.forecast import Group, forecast
 from p2pdiloco_daemon.owner.preflight.report import writes_of
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
 from p2pdiloco_daemon.system.memory import count_oom_kills, free_host_bytes
@@ -164,9 +163,9 @@ def test_only_memory_that_is_free_and_within_the_limit_spares_the_disk(
 
 def test_uploads_are_estimated_at_the_density_that_a_link_allows() -> None:
     fixed = SPEC.model_copy(update={"sync": SyncSpec(wire="sparse")})
-    group = Group(step_tokens=4096, step_s=1.0)
-    assert all(0.03 < cost.payload_bytes / NUM < 0.04 for cost in merge_costs(fixed, group))
-    slow, _, fast = merge_costs(NEW_RUN, group)
+    groups = [Group(step_tokens=4096, step_s=1.0).of(4, mbit) for mbit in (5, 100)]
+    assert all(0.03 < forecast(fixed, each).cost.payload_bytes / NUM < 0.04 for each in groups)
+    slow, fast = (forecast(NEW_RUN, each).cost for each in groups)
     assert slow.payload_bytes < fast.payload_bytes
     # The processor time of such large merges sets the period, whatever the link.
     assert slow.inner_steps_min == fast.inner_steps_min > NEW_RUN.sync.inner_steps

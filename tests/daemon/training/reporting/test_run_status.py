@@ -201,10 +201,9 @@ def watched(run: Reported, seconds: int, *peers: Any, **heartbeat: Any) -> str:
     return run.text()
 
 
-@pytest.mark.parametrize("is_owner", [False, True])
-def test_a_short_run_is_told_until_it_is_made_longer(is_owner: bool) -> None:
-    run = Reported(end_tokens=13_000, is_owner=is_owner, has_learner=not is_owner)
-    slow = {"step_s": 4.0, "tokens_per_s": 25.0}
+def test_a_short_run_is_told_until_it_is_made_longer() -> None:
+    run = Reported(end_tokens=13_000, is_owner=True, has_learner=False)
+    slow = {"step_s": 16.0, "tokens_per_s": 6.25}
     assert "unlikely" not in watched(run, 40, B, **slow)
     assert "unlikely" not in watched(run, 20, B, C, **slow)
     told = watched(run, 20, B, C, **slow)
@@ -215,10 +214,15 @@ def test_a_short_run_is_told_until_it_is_made_longer(is_owner: bool) -> None:
     assert "unlikely" not in watched(run, 40, B, C)
 
 
-def test_rough_speeds_give_no_verdict() -> None:
+def test_a_friend_is_not_told_what_only_the_owner_can_change() -> None:
     run = Reported(end_tokens=13_000)
-    assert "unlikely" not in watched(run, 60, B, C, step_s=4.0, speed=Speed(25.0, is_rough=True))
-    assert "unlikely" in watched(run, 60, B, C, step_s=4.0, speed=Speed(25.0, is_rough=False))
+    assert "unlikely" not in watched(run, 60, B, C, step_s=16.0, tokens_per_s=6.25)
+
+
+def test_rough_speeds_give_no_verdict() -> None:
+    run = Reported(end_tokens=13_000, is_owner=True)
+    assert "unlikely" not in watched(run, 60, B, C, step_s=16.0, speed=Speed(6.25, is_rough=True))
+    assert "unlikely" in watched(run, 60, B, C, step_s=16.0, speed=Speed(6.25, is_rough=False))
 
 
 @pytest.mark.parametrize(
@@ -227,7 +231,8 @@ def test_rough_speeds_give_no_verdict() -> None:
     ids=["slow", "fast", "not measured", "no end"],
 )
 def test_slow_links_are_told(end_tokens: int | None, uplink_mb_s: float, is_told: bool) -> None:
-    run = Reported(end_tokens=end_tokens, adaptive=Payloads(num_values=10**7, density=None))
+    payloads = Payloads(num_values=10**7, density=None)
+    run = Reported(end_tokens=end_tokens, adaptive=payloads, is_owner=True)
     run.reporter.storage.replica.fragments = [Stub(size=5 * 10**6)] * 2
     assert ("40 bits of uplink" in watched(run, 40, B, C, uplink_mb_s=uplink_mb_s)) == is_told
     assert run.metrics()['cause{cause="little_gain"}'] == is_told
@@ -362,7 +367,7 @@ def test_a_member_that_loads_is_in_no_count_of_those_who_train() -> None:
 def test_the_group_is_judged_only_once_all_who_are_here_train(newcomer: str) -> None:
     run = bootstrap_peer()
     run.order(Amendment(end_tokens=13_000))
-    slow = {"step_s": 4.0, "tokens_per_s": 25.0}
+    slow = {"step_s": 16.0, "tokens_per_s": 6.25}
     accounts = [whole_run.Account(peer=D, name="", is_joining=newcomer == "downloads")]
     run.reporter.owner_view.accounts = lambda: accounts
     for _ in range(60):
@@ -374,8 +379,8 @@ def test_the_group_is_judged_only_once_all_who_are_here_train(newcomer: str) -> 
 
 
 def test_members_with_their_own_data_are_not_told_to_train_alone() -> None:
-    run = Reported(end_tokens=13_000, shares_data=False)
-    assert "alone" not in watched(run, 60, B, C, step_s=4.0, tokens_per_s=25.0)
+    run = Reported(end_tokens=13_000, shares_data=False, is_owner=True)
+    assert "alone" not in watched(run, 60, B, C, step_s=16.0, tokens_per_s=6.25)
 
 
 def test_a_member_with_a_full_disk_is_finished_only_once_its_model_is_saved() -> None:

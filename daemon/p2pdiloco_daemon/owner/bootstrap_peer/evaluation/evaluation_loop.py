@@ -37,7 +37,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.preparation import Preparation
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.sample_sizes import SampleSizes
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 from p2pdiloco_daemon.system.waiting import Changes, first_of, is_set_within
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.shell.interface import Expected
@@ -70,7 +69,7 @@ class EvaluationLoop:
         node: Node,
         evaluator: Evaluator,
         model: ModelProcess,
-        forecast: EvaluationForecast | None = None,
+        forecast: Work | None = None,
         time_left_s: Callable[[], float] = lambda: math.inf,
         durations: Work | None = None,
     ) -> None:

@@ -8,7 +8,7 @@ from p2pdiloco.planning.evaluation import (
     expected_points,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import read_forecast
+from p2pdiloco_daemon.owner.preflight.work_forecast import read_evaluated_work
 from p2pdiloco_daemon.status.figures import plural
 
 
@@ -63,16 +63,16 @@ def _without_time(options: BootstrapPeerOptions) -> str | None:
             f"--patience {patience} cannot stop this run, since at most {COUNTED_MAX} evaluations "
             "count; choose a lower one"
         )
-    forecast = read_forecast(options.directory)
+    forecast = read_evaluated_work(options.directory, options.signed.spec)
     if forecast is None:
         return None
-    sample_share = curve_share(forecast.run_s, forecast.full_sample_s, forecast.held_out)
-    num_points = expected_points(forecast.run_s, sample_share * forecast.full_sample_s)
+    sample_share = curve_share(forecast.steps_s, forecast.standard_sample_s, forecast.held_out)
+    num_points = expected_points(forecast.steps_s, sample_share * forecast.standard_sample_s)
     if num_points <= patience:  # One evaluation finds the best model, and `patience` must follow.
         return _too_short(patience, num_points, "train for longer")
     if options.learner:
         return None
-    num_points = expected_points(forecast.run_s, CHILD_START_S + forecast.full_sample_s)
+    num_points = expected_points(forecast.steps_s, CHILD_START_S + forecast.standard_sample_s)
     if patience and num_points <= patience:
         return _too_short(patience, num_points, "train here too, with `p2pdiloco train`")
     return None

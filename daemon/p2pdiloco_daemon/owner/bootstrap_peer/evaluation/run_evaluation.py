@@ -34,7 +34,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import with_changes
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.rl import RlBootstrapWorkload
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import read_forecast
+from p2pdiloco_daemon.owner.preflight.work_forecast import read_evaluated_work
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult
@@ -97,7 +97,7 @@ class RunEvaluation:
         self._model = ModelProcess(spec, options.directory, process_options)
         self._work = CountFollower()
         """The progress of the evaluation that is under way."""
-        forecast = read_forecast(options.directory)
+        forecast = read_evaluated_work(options.directory, spec)
         work = options.time_limit.work if options.time_limit else None
         self._evaluations = EvaluationLoop(
             shell.node, self._evaluator, self._model, forecast, self._time_left_s, work

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable
 
 from p2pdiloco.node import Node
+from p2pdiloco.planning.duration import Work
 from p2pdiloco.planning.evaluation import (
     STANDARD_SAMPLE,
     UNATTENDED_RUN_S,
@@ -22,7 +23,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     ModelProcess,
 )
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 
 
 class SampleSizes:
@@ -33,7 +33,7 @@ class SampleSizes:
         node: Node,
         evaluator: Evaluator,
         model: ModelProcess,
-        forecast: EvaluationForecast | None,
+        forecast: Work | None,
         time_left_s: Callable[[], float],
     ) -> None:
         self._node = node
@@ -51,7 +51,7 @@ class SampleSizes:
         # No step has been taken yet from which the speed would follow.
         is_unpredicted = self._node.read.progress().awaits_start or not self._model.has_learner
         is_forecast_used = is_unpredicted and self._node.condition is not Condition.FINISHED
-        return self._forecast.full_sample_s if self._forecast and is_forecast_used else 0.0
+        return self._forecast.standard_sample_s if self._forecast and is_forecast_used else 0.0
 
     def for_curve(self) -> float | None:
         """Returns the share for each point of the curve.
@@ -96,7 +96,7 @@ class SampleSizes:
         """Estimates the run's length, or returns None while nothing tells it."""
         end_tokens = self._node.read.progress().end_tokens
         tokens_per_s = self._node.read.speed().tokens_per_s
-        estimates = [self._forecast.run_s] if self._forecast else []
+        estimates = [self._forecast.steps_s] if self._forecast else []
         if not end_tokens:  # The run has no planned end, so a usual length is assumed.
             estimates = [UNATTENDED_RUN_S]
         elif tokens_per_s:

@@ -42,7 +42,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
 from p2pdiloco_daemon.status.progress_line import losses_of
 from p2pdiloco_daemon.status.whole_run import Overview
@@ -517,7 +516,8 @@ def test_a_slow_process_does_not_inherit_the_sample_of_a_fast_learner(
 def test_the_wait_for_friends_evaluates_the_base_by_one_standard_sample_at_a_time(
     chats: LongChats, run_s: float, on_curve: int, on_result: int
 ) -> None:
-    chats.forecast = EvaluationForecast(run_s=run_s, full_sample_s=chats.standard_sample_s)
+    idle = WorkForecast.of_loading(0.0).alone
+    chats.forecast = replace(idle, steps_s=run_s, standard_sample_s=chats.standard_sample_s)
     chats.progress.awaits_start = True
     chats.progress.end_tokens = 10**6
     chats.members = [(None, SimpleNamespace(step_s=0, is_loaded=True, tokens_per_s=0))]

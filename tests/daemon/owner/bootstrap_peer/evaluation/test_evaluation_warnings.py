@@ -9,7 +9,7 @@ import pytest
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_warnings as module
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_warnings import evaluation_warnings
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import keep_forecast
+from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of, with_flags
 
 
@@ -18,8 +18,8 @@ def train_for(run_s: float, directory: Path, patience: int | None) -> BootstrapP
     options = with_flags(
         replace(options_of(FOLLOWED, directory), learner=Mock()), patience=patience
     )
-    token_s = run_s / 100
-    keep_forecast(options.signed.spec, directory, token_s, round(2 * 13 / token_s))
+    work = replace(WorkForecast.of_loading(0.0).alone, steps_s=run_s, standard_sample_s=13.0)
+    keep_work_forecast(directory, WorkForecast(alone=work, together=work))
     return options
 
 

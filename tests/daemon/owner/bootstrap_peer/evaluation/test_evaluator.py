@@ -44,7 +44,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
 from p2pdiloco_daemon.owner.bootstrap_peer.files import scores
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, curves_path
-from p2pdiloco_daemon.owner.preflight.evaluation_forecast import EvaluationForecast
 from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
 from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
@@ -102,7 +101,7 @@ class Run:
         self.has_learner = False
         self.is_paused = False
         self.held_out = UNKNOWN_SIZE
-        self.forecast: EvaluationForecast | None = None
+        self.forecast: Work | None = None
         self.time_left_s: Callable[[], float] = lambda: math.inf
         self.work: Work | None = None
         self.fails_at: str | None = None

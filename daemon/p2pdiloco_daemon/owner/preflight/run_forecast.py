@@ -1,4 +1,6 @@
-"""Gathers what `planning.duration` needs to forecast a run, from the timings of the check."""
+"""Forecasts a run from the timings of the check, for members that are like this machine."""
+
+from typing import NamedTuple
 
 from p2pdiloco.learn.layout import usual_prefix
 from p2pdiloco.planning.answers import (
@@ -14,13 +16,26 @@ from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.owner.preflight.first_step import FirstStep
-from p2pdiloco_daemon.owner.preflight.forecast import Group, forecast
-from p2pdiloco_daemon.owner.preflight.outlook import least_uplink_mbit
+from p2pdiloco_daemon.owner.preflight.forecast import (
+    UPLINKS_MBIT,
+    Group,
+    MergeCost,
+    forecast,
+    least_uplink_mbit,
+)
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.learner.answers import TIMED_TOKENS, sample_prompts
+
+
+class RunForecast(NamedTuple):
+    merges: list[MergeCost]
+    """The merges of the expected group, on each of `UPLINKS_MBIT`."""
+    work: WorkForecast
+    time: TimeForecast | None
+    """None if the run's duration does not follow from the time of a step."""
 
 
 def forecast_run(
@@ -29,20 +44,23 @@ def forecast_run(
     step: FirstStep,
     *,
     load_s: float,
-    step_tokens: float,
     num_members: int,
     elapsed_s: float,
-) -> tuple[WorkForecast, TimeForecast]:
-    """Forecasts the run's parts and their sum, alone and with `num_members` like this machine."""
+) -> RunForecast:
+    """Forecasts the run's merges, parts and duration, alone and with `num_members`."""
     spec = task.spec
+    step_tokens = _step_tokens(spec, data)
     group = Group(
         step_tokens=step_tokens,
         step_s=step.facts.step_s,
         overhead_s=step.facts.overhead_s,
         shares_cores=(step.facts.num_threads or 0) >= usable_cores(),
     )
-    evaluates = is_evaluated(spec)
-    targets_per_token = data.num_targets / data.num_tokens if data else 1.0
+    merges = [forecast(spec, group.of(num_members, mbit)).cost for mbit in UPLINKS_MBIT]
+    if not (spec.end_tokens and data) or spec.traits.rolls_out:
+        return RunForecast(merges, WorkForecast.of_loading(load_s), None)
+    evaluates = spec.traits.has_held_out and spec.data.source != "own"
+    targets_per_token = data.num_targets / data.num_tokens
 
     def work_with(size: int) -> Work:
         expected = forecast(spec, group.of(size))
@@ -55,7 +73,7 @@ def forecast_run(
             warm_up_s=step.warm_up_s,
             steps_s=pace.run_s,
             period_s=expected.gain.period_s,
-            merge_s=MergeWork(expected.gain.num_values, DENSITY_MAX, size).owner_s,
+            merge_s=MergeWork(expected.gain.num_values, DENSITY_MAX, size).member_s,
             answers_s=_answers_s(task, answers_budget_s(pace.run_s), reading_s, step.token_s),
             trained_answers_s=_answers_s(
                 task, trained_answers_budget_s(pace.run_s), reading_s, step.token_s
@@ -68,17 +86,20 @@ def forecast_run(
         )
 
     work = WorkForecast(alone=work_with(1), together=work_with(num_members))
-    return work, TimeForecast(
+    time = TimeForecast(
         alone=forecast_duration(work.alone),
         together=forecast_duration(work.together),
         num_threads=step.facts.num_threads,
         uplink_mbit_min=least_uplink_mbit(spec, group.of(num_members)),
     )
+    return RunForecast(merges, work, time)
 
 
-def is_evaluated(spec: RunSpec) -> bool:
-    """Returns whether the run carries held-out data, on which the owner's machine evaluates it."""
-    return spec.traits.has_held_out and spec.data.source != "own"
+def _step_tokens(spec: RunSpec, data: DataFacts | None) -> float:
+    """Returns the tokens of a batch that count towards the run's end. In chats, only answers do."""
+    if spec.traits.marks_answers and data:
+        return spec.inner.batch_size * data.num_targets / data.num_examples
+    return spec.inner.batch_steps * spec.step_tokens_max
 
 
 def _answers_s(task: Task, budget_s: float, reading_s: float, writing_s: float) -> float:

@@ -15,11 +15,15 @@ from p2pdiloco.spec import (
     TensorLayout,
 )
 from p2pdiloco.spec.section import AWAITS_RECIPE
-from p2pdiloco_daemon.owner.preflight.forecast import Group, forecast
-from p2pdiloco_daemon.owner.preflight.outlook import gaming_gpus, merge_costs, prospect_of
+from p2pdiloco_daemon.owner.preflight.forecast import (
+    UPLINKS_MBIT,
+    Group,
+    forecast,
+    least_uplink_mbit,
+)
 
 NUM, STEP_TOKENS = 135_000_000, 4096
-CARDS = gaming_gpus(RunSpec(name="a"), NUM, STEP_TOKENS, STEP_TOKENS)
+CARDS = Group(step_tokens=STEP_TOKENS, step_s=NUM * STEP_TOKENS / 1e13)
 CARD_S = CARDS.step_s
 SLOW_CARDS = Group(step_tokens=STEP_TOKENS, step_s=1.0)
 
@@ -37,26 +41,24 @@ def run_of(tokens: int) -> RunSpec:
 
 def test_shorter_runs_and_faster_members_need_faster_links() -> None:
     def least(tokens: int, step_s: float) -> int | None:
-        return prospect_of(run_of(tokens), "cards", replace(CARDS, step_s=step_s)).uplink_mbit_min
+        return least_uplink_mbit(run_of(tokens), replace(CARDS, step_s=step_s))
 
     assert [least(tokens, CARD_S) for tokens in (20 * NUM, NUM, 10**6)] == [2, 50, None]
     assert least(NUM, 100 * CARD_S) == 1
 
 
 def test_only_a_short_run_falls_short_on_a_typical_uplink() -> None:
-    long, short = (
-        prospect_of(run, "cards", CARDS).shortfall for run in (run_of(20 * NUM), run_of(NUM))
-    )
-    assert long is None and short and "17 bits" in short
+    long, short = (forecast(run_of(tokens), CARDS.of(4, 5)).gain for tokens in (20 * NUM, NUM))
+    assert not long.is_poor and short.is_poor and "17 bits" in short.reason
 
 
-def test_a_prospect_can_be_of_any_group() -> None:
-    pair = prospect_of(run_of(NUM), "cards", CARDS.of(2))
-    assert pair.run_s == pair.alone_s / 2
+def test_a_forecast_can_be_of_any_group() -> None:
+    alone, pair = (forecast(run_of(NUM), CARDS.of(size)).pace for size in (1, 2))
+    assert pair.run_s == alone.run_s / 2
 
 
 def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch() -> None:
-    slow, usual, fast = merge_costs(run_of(20 * NUM), CARDS)
+    slow, usual, fast = (forecast(run_of(20 * NUM), CARDS.of(4, m)).cost for m in UPLINKS_MBIT)
     for cost in (slow, usual):
         share = 8 * cost.payload_bytes / (cost.inner_steps_min * CARD_S * cost.uplink_mbit * 1e6)
         assert 0.1 < share < 0.3
@@ -83,33 +85,35 @@ def adapter_run(steps: int, **sync: object) -> RunSpec:
 
 
 def test_the_forecast_grows_with_members_and_uplinks_and_stays_below_their_number() -> None:
-    prospect = prospect_of(adapter_run(600), "cards", SLOW_CARDS)
-    assert prospect.alone_s == 2400 and [f.run_s for f in prospect.forecasts] == [1200, 600, 300]
-    for each in prospect.forecasts:
-        assert 1 < each.speed_ups[5] < each.speed_ups[20] <= each.speed_ups[100] < each.num_members
-    at_20 = [each.speed_ups[20] for each in prospect.forecasts]
-    assert at_20 == sorted(at_20) and prospect.shortfall is None
+    run, sizes = adapter_run(600), (2, 4, 8)
+    times_s = [forecast(run, SLOW_CARDS.of(size)).pace.run_s for size in (1, *sizes)]
+    assert times_s == [2400, 1200, 600, 300]
+    at_20 = []
+    for size in sizes:
+        slow, usual, fast = (forecast(run, SLOW_CARDS.of(size, m)).cost for m in UPLINKS_MBIT)
+        assert 1 < slow.speed_up < usual.speed_up <= fast.speed_up < size
+        at_20.append(usual.speed_up)
+    assert at_20 == sorted(at_20) and not forecast(run, SLOW_CARDS.of(4, 5)).gain.is_poor
 
 
 def test_the_forecast_takes_the_batch_that_the_overhead_calls_for() -> None:
     run, group = adapter_run(600), replace(SLOW_CARDS, overhead_s=0.9)
-    prospect = prospect_of(run, "cards", group)
-    assert prospect.alone_s == pytest.approx(2400 * (0.1 + 0.9 * 4 / 32))
+    alone_s = forecast(run, group.of(1)).pace.run_s
+    assert alone_s == pytest.approx(2400 * (0.1 + 0.9 * 4 / 32))
     expected = forecast(run, group)
     assert expected.cost.batch_factor == 16
-    assert prospect.run_s == expected.pace.run_s > prospect.alone_s / 4
+    assert expected.pace.run_s > alone_s / 4
 
 
 def test_a_run_that_is_too_short_for_slow_links_names_faster_ones() -> None:
     run = adapter_run(40)
-    prospect = prospect_of(run, "cards", SLOW_CARDS)
-    assert "0.8 times the fastest machine's speed" in str(prospect.shortfall)
-    assert prospect.uplink_mbit_min and prospect.uplink_mbit_min > 5
+    assert "0.8 times the fastest machine's speed" in forecast(run, SLOW_CARDS.of(4, 5)).gain.reason
+    assert least_uplink_mbit(run, SLOW_CARDS) > 5
 
 
 def test_other_runs_get_no_forecast_that_was_not_fitted_to_them() -> None:
     for run in (run_of(20 * NUM), adapter_run(600, wire="int8")):
-        assert prospect_of(run, "cards", SLOW_CARDS).forecasts == []
+        assert forecast(run, SLOW_CARDS).cost.speed_up is None
 
 
 def test_gossip_is_forecast_with_the_batch_that_its_nodes_would_take() -> None:
