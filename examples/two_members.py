@@ -29,8 +29,6 @@ THREADS = max(1, (os.cpu_count() or 1) // 2)
 TRAIN = [
     *("train", str(FOLDER / "chats.toml")),
     *("--model", "HuggingFaceTB/SmolLM2-135M-Instruct", "--data", str(FOLDER / CHATS.name)),
-    # With larger batches, five chats would be over after too few merges to settle the model.
-    *("--batch-size", "1"),
     *("--invite", "anna", "--wait-for", "2", "--listen", "127.0.0.1", "--threads", str(THREADS)),
 ]
 JOIN_OPTIONS = [

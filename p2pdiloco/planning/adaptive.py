@@ -28,6 +28,7 @@ from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import link_budget, scaling
 from p2pdiloco.planning.broadcast import highest_rate
 from p2pdiloco.planning.cpu_budget import CpuBudget
+from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.planning.link_budget import DENSITY_MAX as DENSITY_MAX
 from p2pdiloco.planning.link_budget import DENSITY_MIN as DENSITY_MIN
 from p2pdiloco.planning.link_budget import PERIOD_LONG_S, LinkBudget, mbit_s_of, sparse_bytes
@@ -53,7 +54,8 @@ the higher density gains.
 DIVIDED_MIN_S = 2.0
 """A divided batch shortens the period as long as `DENSITY_FILLED` fits, but only to this time.
 
-Each round also costs processor time and disk writes.
+Each round also costs processor time and disk writes. A run that would get fewer than `MERGES_MIN`
+that way has shorter periods.
 """
 PACE_SHARE = 1 / 2
 """The fastest learners that together have this share of the throughput set the pace."""
@@ -424,7 +426,8 @@ def _shortest_period_s(steps_s: float, scale: Scale, room_s: float) -> float:
     far as `DIVIDED_MIN_S` and the links require. The links have room for a round every `room_s`.
     """
     updates_s = scale.pace_least_steps * steps_s
-    return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, DIVIDED_MIN_S)))
+    cheap_s = min(DIVIDED_MIN_S, scale.run_s / MERGES_MIN)
+    return max(updates_s, min(scale.batch_steps * steps_s, max(room_s, cheap_s)))
 
 
 def _merge_bound(sync_s: float) -> tuple[float, str]:

@@ -14,7 +14,11 @@ import math
 from dataclasses import dataclass
 
 UPDATES_PER_RUN_MIN = 48
-"""A batch exceeds the spec's only if the learner still gets this many updates in the run."""
+"""A learner's batch is small enough for this many updates in the run, if one step allows that.
+
+Members that share a short run thus take smaller batches in place of fewer updates. A period is
+counted in updates, so this also gives the run its merges: a dozen for an adapter.
+"""
 OVERHEAD_SHARE_MAX = 0.25
 """Without a critical batch, the fixed cost may take this share of an update's time."""
 
@@ -49,7 +53,7 @@ class BatchRule:
         """
         if math.isinf(cost.overhead_s):
             return self.batch_steps
-        most = self.most_steps(run_steps)
+        most = self._steps_allowed(run_steps)
         steps = 1
         while 2 * steps <= most and self._gains_by_doubling(steps, cost, members):
             steps *= 2
@@ -57,7 +61,11 @@ class BatchRule:
 
     def most_steps(self, run_steps: float) -> int:
         """Returns the upper bound on `least_steps`, which also applies to what a peer claims."""
-        return max(self.batch_steps, int(min(self.critical_steps, run_steps / UPDATES_PER_RUN_MIN)))
+        return max(self.batch_steps, self._steps_allowed(run_steps))
+
+    def _steps_allowed(self, run_steps: float) -> int:
+        useful_steps = max(self.batch_steps, self.critical_steps)
+        return int(min(useful_steps, run_steps / UPDATES_PER_RUN_MIN))
 
     def _gains_by_doubling(self, steps: int, cost: UpdateCost, members: float) -> bool:
         if not self.critical_steps:

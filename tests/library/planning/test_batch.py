@@ -35,9 +35,9 @@ def test_the_batch_grows_with_the_overhead_and_falls_with_the_members(cost, batc
 
 
 @given(COSTS, st.floats(0, LONG_RUN))
-def test_a_batch_beyond_that_of_the_spec_leaves_the_run_its_updates(cost, run_steps) -> None:
+def test_a_batch_leaves_the_run_its_updates(cost, run_steps) -> None:
     steps = RULE.least_steps(cost, 1.0, run_steps)
-    assert steps <= RULE.batch_steps or run_steps / steps >= UPDATES_PER_RUN_MIN
+    assert steps == 1 or run_steps / steps >= UPDATES_PER_RUN_MIN
 
 
 def test_a_learner_that_cannot_measure_its_overhead_takes_the_batch_of_the_spec() -> None:

@@ -67,16 +67,16 @@ def test_the_costs_are_those_of_a_plan_that_fills_the_link_and_scales_the_batch(
     assert fast.inner_steps_min > usual.inner_steps_min, "larger merges take more processor time"
 
 
-def adapter_run(steps: int, **sync: object) -> RunSpec:
-    """Rank 8 on a model of 8 B, for so many steps of each of four members."""
+def adapter_run(steps: int, size: int = 21 * 10**6, **sync: object) -> RunSpec:
+    """Returns a run of `steps` for each of four members, by default rank 8 on a model of 8 B."""
     model, end = ModelSpec(checkpoint="base"), EndSpec(tokens=4 * steps * STEP_TOKENS)
     tables = {"name": "a", "model": model, "adapter": AdapterSpec(), "sync": sync, "end": end}
     spec = with_defaults(RunSpec.model_validate(tables, context=AWAITS_RECIPE))
-    tensors = tuple(TensorLayout(name=f"t{i}", shape=(1_750_000,)) for i in range(12))
+    tensors = tuple(TensorLayout(name=f"t{i}", shape=(size // 12,)) for i in range(12))
     digests = ("0" * 64,) * spec.sync.num_fragments
     return spec.with_genesis(
         GenesisSpec(
-            num_parameters=21 * 10**6,
+            num_parameters=size,
             tensors=tensors,
             state_digests=digests,
             manifest=Manifest(task="text"),
@@ -109,6 +109,13 @@ def test_a_run_that_is_too_short_for_slow_links_names_faster_ones() -> None:
     run = adapter_run(40)
     assert "0.8 times the fastest machine's speed" in forecast(run, SLOW_CARDS.of(4, 5)).gain.reason
     assert least_uplink_mbit(run, SLOW_CARDS) > 5
+
+
+@pytest.mark.parametrize("step_s", [0.5, 4.0, 60.0])
+@pytest.mark.parametrize("steps", [12, 20, 50, 150])
+def test_a_short_run_gets_a_dozen_merges_at_any_speed(steps: int, step_s: float) -> None:
+    group = Group(step_tokens=STEP_TOKENS, step_s=step_s, overhead_s=step_s / 2)
+    assert forecast(adapter_run(steps, 2_400_000), group).gain.num_merges > 11.9
 
 
 def test_other_runs_get_no_forecast_that_was_not_fitted_to_them() -> None:

@@ -91,7 +91,7 @@ def test_unequal_members_end_with_one_model_that_has_the_work_of_each(tmp_path: 
 
 
 def test_members_of_0_5_divide_the_batch_as_far_as_their_devices_stay_busy(tmp_path: Path) -> None:
-    swarm = swarm_of(tmp_path, inner=INNER_OF_0_5)
+    swarm = swarm_of(tmp_path, inner=INNER_OF_0_5, end=EndSpec(tokens=10**5 * TOKENS_PER_STEP))
 
     async def scenario() -> list[int]:
         members = zip(members_of(swarm, 3), (0.1, 0.25, 2.0), strict=True)
