@@ -32,7 +32,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.text import TextTask
 from p2pdiloco_daemon.owner.preflight.report import StepFacts
-from p2pdiloco_daemon.training.learner.answers import sample_prompts, time_token
+from p2pdiloco_daemon.training.learner.answers import time_token
 
 CHECK_NODE = "check"
 """The node key of the test step, which seeds the order of its examples."""
@@ -108,8 +108,7 @@ def take_first_step(
         warm_up_s = time.perf_counter() - began_at
         updates = Updates(trainer, unit, short, clock)
         loss, batch = updates.test_and_time(spec.inner.batch_size, overhead_s, not num_threads)
-        has_answers = has_data and spec.traits.has_held_out and sample_prompts(task)
-        token_s = time_token(model, clock) if has_answers else 0.0
+        token_s = time_token(model, clock) if short and spec.traits.has_held_out else 0.0
     facts = StepFacts(
         loss=loss,
         step_s=batch.step_s,
