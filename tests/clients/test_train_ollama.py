@@ -11,12 +11,14 @@ from tiny_checkpoint import write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, free_port
 from benchmarks.harness.model_servers import Ask, ollama_server
-from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.workflows.export.ollama import model_id
 
 pytestmark = [pytest.mark.loopback, pytest.mark.exhaustive, pytest.mark.timeout(900)]
+
+SERVED = "Ctrl-C stops"
+"""The last line that `train` prints before the training."""
 
 
 @pytest.fixture
@@ -68,7 +70,7 @@ def test_one_command_ends_with_a_model_that_runs_and_keeps_the_earlier_one(
     assert {each["name"] for each in ask_ollama("api/tags")["models"]} == names
 
     said = output_of(*job, "--seed=1", "--ollama=sums", "--gguf=q5_0")
-    assert "sums will be kept" in said.partition(PREFIX)[0]
+    assert "sums will be kept" in said.partition(SERVED)[0]
     assert f"kept as sums:earlier-{first_id}" in said
     assert asyncio.run(model_id(f"sums:earlier-{first_id}")) == first_id
     assert ask_ollama("api/show", {"model": "sums"})["details"]["quantization_level"] == "Q5_0"
@@ -82,7 +84,7 @@ def test_one_command_finishes_the_job_if_ollama_went_away_during_the_training(
             patch.setenv("OLLAMA_HOST", address)
             owner = stack.enter_context(start(*job, "--wait-for=2", "--ollama=late"))
             stack.callback(owner.kill)
-            assert any(line.startswith(PREFIX) for line in owner.stdout)
+            assert any(line.startswith(SERVED) for line in owner.stdout)
         assert main(["start"]) == 0
         said = owner.stdout.read()
         assert owner.wait() == 1, said

@@ -197,7 +197,7 @@ def test_train_chooses_a_length_and_resumes_with_it_when_less_is_free(
     train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = train()
-    first.line_starting(PREFIX)
+    first.line_starting("Ctrl-C stops")
     before = first.words()
     first.leave()
     length = read_spec_file(tmp_path / "long.toml").data.sequence_length
@@ -213,11 +213,11 @@ def test_train_chooses_a_length_and_resumes_with_it_when_less_is_free(
 @pytest.mark.loopback
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_train_stops_before_the_invite_and_the_length_that_it_names_trains(
+def test_train_stops_before_it_signs_and_the_length_that_it_names_trains(
     train: Train, tmp_path: Path
 ) -> None:
     said = output_of(train("--max-length", str(LENGTH), "--device", DEVICE), exit_code=2)
-    assert not re.search(rf"{PREFIX}\S", said), "an invite was printed"
+    assert not any(tmp_path.rglob("run.spec")), "the run was signed"
     [length] = lengths_in(said)
     output_of(train("--max-length", str(length)))
     assert (tmp_path / "long-2-model/model.safetensors").exists()

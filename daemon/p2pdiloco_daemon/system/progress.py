@@ -21,8 +21,10 @@ from typing import Final, NamedTuple
 
 from rich import progress as bars
 from rich.console import Console, Group, RenderableType
+from rich.control import Control
 from rich.filesize import decimal
 from rich.progress_bar import ProgressBar
+from rich.segment import ControlType
 from rich.table import Column, Table
 from rich.text import Text
 
@@ -281,6 +283,13 @@ def live_line() -> Iterator[Callable[[str | LiveBar], bool]]:
         yield show
     finally:
         show("")
+
+
+def erase_bar_of_child() -> None:
+    """Clears the terminal's current line, in which a child process may have drawn its bar."""
+    erasing = Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2))
+    with suppress(OSError):  # the terminal was closed
+        Console(stderr=True).control(erasing)
 
 
 def _wrapped(text: str) -> Text:

@@ -17,6 +17,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.lobby import Lobby
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of
 from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.owner.preflight.launch import OnBase
+from p2pdiloco_daemon.system.progress import erase_bar_of_child
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, Detail, is_brief
 from p2pdiloco_daemon.system.waiting import in_background
 
@@ -74,6 +75,7 @@ async def _serve(peer: BootstrapPeer, lobby: Lobby, addresses: InviteAddresses, 
 async def _invite(options: BootstrapPeerOptions, addresses: InviteAddresses) -> Invitation:
     audience = await addresses.first_audience()
     invites = await addresses.invites(audience)
+    erase_bar_of_child()
     options.say(Detail(messages.invitation(options, invites, audience)))
     if is_brief():
         options.say(messages.brief_invitation(options, invites, audience))
@@ -86,4 +88,5 @@ async def _greet(peer: BootstrapPeer, greeted: set[str]) -> None:
         if entry.is_joining and entry.peer not in greeted:
             greeted.add(entry.peer)
             label = label_of(entry.peer, entry.invite_name, entry.name)
+            erase_bar_of_child()
             logger.info("member %s has joined, and waits for the run", label, extra=ESSENTIAL)
