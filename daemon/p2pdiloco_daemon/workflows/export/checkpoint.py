@@ -23,6 +23,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.thinking import thinking_off
+from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
 from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import CARD_FILE, GeneralChats, Outcome, write_card
@@ -75,7 +76,7 @@ from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.succession import earlier_folders, run_files_of
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.progress import EXAMPLE, Progress, progress_bar
+from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.upgrade.old_files import in_todays_form

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from p2pdiloco.data.records import Progress
 from p2pdiloco.export.card import Outcome, write_card
 from p2pdiloco.export.conventions import SYSTEM_FILE
 from p2pdiloco.export.origin import Origin
@@ -22,7 +23,7 @@ from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.system.processes.weights_file import mapped_anchors
-from p2pdiloco_daemon.system.progress import BYTE, Count, Progress
+from p2pdiloco_daemon.system.progress import BYTE, Count
 from p2pdiloco_daemon.workflows.export import checkpoint
 from p2pdiloco_daemon.workflows.export.hints import hints_for
 from p2pdiloco_daemon.workflows.export.launch import WRITE, WriteRequest, Written

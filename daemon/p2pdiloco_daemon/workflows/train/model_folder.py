@@ -127,7 +127,8 @@ class ModelFolder:
             folder = await asyncio.to_thread(self._begin, result)
             written = await writer.write(result, folder)
             self._warnings = written.warnings
-        elif self.path and await asyncio.to_thread(self._is_as_we_left_it):
+        elif await asyncio.to_thread(self._is_as_we_left_it):
+            assert self.path
             written = await writer.write_card(result, self.path)
         else:
             return Written()

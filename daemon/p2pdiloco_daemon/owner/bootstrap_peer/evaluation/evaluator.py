@@ -195,8 +195,8 @@ class Evaluator:
                 raise UserError("the best model's file is damaged; `export --newest` has the last")
         else:
             anchors, _ = await self._anchors_of(states)
-        scored = scored and self._scores.fullest_score(scored)
-        base = scored and self._scores.base_for(scored)
+        scored = self._scores.fullest_score(scored) if scored else None
+        base = self._scores.base_for(scored) if scored else None
         return RunResult(
             anchors=anchors,
             end=self._position_of(states),
@@ -204,7 +204,7 @@ class Evaluator:
             is_earlier=is_earlier,
             scored=scored,
             base_loss=base.loss if base else None,
-            general=scored and self._scores.general_of(scored),
+            general=self._scores.general_of(scored) if scored else None,
         )
 
     @property

@@ -125,7 +125,8 @@ class ModelProcess:
     def sentence(self) -> str | None:
         """Says where the node evaluates, for the status page."""
         if isinstance(self._learner, NoLearner):
-            return self._learner.value
+            sentence: str | None = self._learner.value
+            return sentence
         if self._learner.is_failing:
             return _INSTEAD
         return _BETWEEN_STEPS if self._learner.is_up else NoLearner.STARTING.value
