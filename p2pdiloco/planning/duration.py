@@ -10,8 +10,8 @@ from p2pdiloco.planning.evaluation import UNKNOWN_SIZE, HeldOutSize, forecast_ev
 
 CONNECTING_S = 5.0
 """The time in which the bootstrap peer and the node start their networks and meet, in any run."""
-CLOSING_S = 8.0
-"""The time in which the nodes confirm the final model and leave, which takes a few heartbeats."""
+CLOSING_S = 3.0
+"""The time in which the nodes confirm the final model, and `train` completes its card and exits."""
 IDLE_CORES = 0.07
 """The share of a core that a node and a bootstrap peer take between merges, in any run."""
 EXPORT_LOADS = 2
