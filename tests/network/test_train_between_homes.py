@@ -53,6 +53,7 @@ def test_friends_fine_tune_together_although_one_stays_relayed(
         invite = owner.line_starting(PREFIX)
         assert read_invite(invite).relays == relay.urls
         assert "anybody; a relay has answered" in owner.line_starting("who can use it")
+        owner.line_starting("reached at ")  # The run is signed.
         assert "sees addresses and volumes" in owner.words()
 
         found = doctor(homes["ann"], tmp_path, invite)

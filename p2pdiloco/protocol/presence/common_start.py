@@ -77,7 +77,7 @@ class CommonStart:
         away = {m.peer: "offline" for m, _ in heard if not m.alive(node.now)}
         names_by_stage: dict[str, list[str]] = {}
         for peer, stage in {**loading, **away, **self.invites.stages}.items():
-            if peer not in loaded:
+            if peer not in loaded and peer != node.config.me:
                 names_by_stage.setdefault(stage, []).append(self._name(peer))
         ready = node.is_loaded + len(loaded)
         parts = [f"{ready} of {num} members {'is' if ready == 1 else 'are'} ready"]

@@ -32,7 +32,7 @@ def test_train_and_a_friend_reach_the_export(
         stack.callback(owner.end)
         friend = NodeProcess(tmp_path / "friend", owner.line_starting(PREFIX), launcher=EXECUTED)
         stack.callback(friend.end)
-        status = owner.until("merges", lambda status: status["completion"]["tokens_merged"])
+        status = owner.until("merges", lambda s: (s["completion"] or {}).get("tokens_merged"))
         mapped = [each.path for each in psutil.Process(friend.process.pid).memory_maps()]
         assert not any("memfd:" in path for path in mapped), "the node took Linux's paths"
         owner.children()

@@ -60,7 +60,7 @@ def test_the_owner_pauses_and_limits_the_machine_from_the_runs_page(tmp_path: Pa
     with ExitStack() as stack:
         browser = stack.enter_context(required_browser())
         owner = started(stack, tmp_path, "owner", command(tmp_path, "--epochs", "100000"))
-        owner.until("merges", lambda status: status["completion"]["tokens_merged"])
+        owner.until("merges", lambda status: (status["completion"] or {}).get("tokens_merged"))
         page = stack.enter_context(opened(browser, owner.page_with_token))
         learners = page.locator("#members-sum")
         expect(learners).to_have_text("1 learner")
@@ -69,7 +69,7 @@ def test_the_owner_pauses_and_limits_the_machine_from_the_runs_page(tmp_path: Pa
         page.get_by_role("button", name="Pause 2 hours").click()
         expect(page.locator("#own-pause")).to_contain_text("Paused until")
         expect(learners).to_have_text("0 learners")
-        assert owner.get()["control"] is None, "the bootstrap peer itself is not paused"
+        assert owner.get()["state"] == "following", "only the learner is paused"
 
         page.locator("summary", has_text="Limits").click()
         page.get_by_label("Upload", exact=True).fill("fast")

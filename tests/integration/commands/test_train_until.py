@@ -22,7 +22,7 @@ def length(completions, **kwargs):
 
 
 def is_shortened(status: JsonObject) -> bool:
-    return 0 < (status["completion"]["end_tokens"] or 0) < PLANNED
+    return 0 < ((status["completion"] or {}).get("end_tokens") or 0) < PLANNED
 
 
 def test_a_refused_deadline_is_corrected_and_then_outlasts_a_kill(tmp_path: Path) -> None:

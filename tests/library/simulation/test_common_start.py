@@ -128,6 +128,7 @@ def test_the_owner_is_told_of_a_member_that_has_sent_no_heartbeat() -> None:
     world, (anna, _, carl, _) = waiting()
     first = observer(world)
     stages = {anna.name: "ready to start", carl.name: "preparing data"}
+    stages[first.name] = "ready to start"  # The owner does not wait for herself.
     world.handle(first, events.InvitesListed({carl.name: "carl"}, (), stages))
     world.run(world.now + 2)
     assert "2 of 3 members are ready; carl is preparing data. " in first.node.state.awaited
