@@ -113,7 +113,9 @@ class Column:
         self.num_distinct = len(set(self.values))
         self.repeats = 2 * self.num_distinct <= len(self.values)
         """Whether at most half of its values are distinct, as with classes."""
-        self.is_filled = 2 * len(self.values) > len(rows)
+        num_empty_lists = sum(row.get(name) == [] for row in rows)
+        self.is_filled = 2 * (len(self.values) + num_empty_lists) > len(rows)
+        """Whether most rows have a value. An empty list says that no label applies."""
         self.is_named_prompt = name in REQUESTS or (about_pictures and self._asks)
         self.is_named_answer = names_an_answer(name)
         self.is_answer = self.is_named_answer or (self.repeats and self.num_distinct > 1)

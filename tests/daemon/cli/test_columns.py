@@ -198,6 +198,11 @@ def test_labels_in_few_rows_are_a_doubt() -> None:
     assert "--completion-column label" in doubted({"text": TEXTS, "label": ["a"] * 9 + [""] * 31})
 
 
+def test_empty_lists_of_labels_are_no_doubt() -> None:
+    WRITERS["t.jsonl"](Path("t.jsonl"), {"text": TEXTS, "labels": [["a", "b"]] * 9 + [[]] * 31})
+    assert taught(None, name="t.jsonl")[-1] == [TEXTS[-1], "[]"]
+
+
 def test_a_column_of_objects_that_may_hold_the_answer_is_a_doubt() -> None:
     table: Table = {"question": TEXTS, "article": OTHERS, "sql": [{"select": i} for i in IDS]}
     Path("t.json").write_text(json.dumps(objects(table)))
