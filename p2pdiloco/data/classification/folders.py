@@ -22,7 +22,7 @@ from pathlib import Path
 
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, note_named
 from p2pdiloco.data.paths import Search, glob_root, locate, shown, skipped_lines
-from p2pdiloco.data.records import Change, DataReport, ImageRecord, ImageSource
+from p2pdiloco.data.records import Change, DataReport, ImageRecord, ImageSource, Omission
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
 from p2pdiloco.files import splits as split_names
@@ -75,7 +75,7 @@ def folder_images(
         folders = [_ClassFolder(folder.path, "train") for folder in folders]
     used = [folder for folder in folders if folder.split in (TRAIN, held_out)]
     for unused in sorted({folder.path.parent for folder in set(folders) - set(used)}):
-        report.skip(f"not needed, since the folder {held_out} is held out", shown(unused))
+        report.skip(Omission(f"not needed, since the folder {held_out} is held out"), shown(unused))
     records = (
         ImageRecord(path, folder.label, shown(path), folder.split == held_out)
         for folder in used
@@ -279,7 +279,7 @@ class _FolderLayout:
         visible = []
         for name in self._search.names(folder, ()):
             if exclusions.is_hidden(name):
-                self._report.skip(exclusions.HIDDEN, shown(folder / name))
+                self._report.skip(Omission(exclusions.HIDDEN), shown(folder / name))
             elif not self._search.leaves_out(folder / name):
                 visible.append(folder / name)
         return self._folders_among(visible)

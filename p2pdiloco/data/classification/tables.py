@@ -15,7 +15,7 @@ from p2pdiloco.data.checks.split_doubts import unsettled_column
 from p2pdiloco.data.classification.folders import class_name
 from p2pdiloco.data.column_names import SPLIT_COLUMNS
 from p2pdiloco.data.hub import explained, is_selection, local_files
-from p2pdiloco.data.marks import mark_meaning, truth
+from p2pdiloco.data.marks import mark_meaning, read_marks
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
 from p2pdiloco.data.row_splits import flagged_split, split_of_row
@@ -93,9 +93,7 @@ def _images_of(
     held_out = [others[split] for split in preferred_first(others)[:1]]
     for split in splits:
         if split not in (*training, *held_out):
-            report.skip(
-                "a split that is neither trained on nor held out", shown(f"{name}, {split}")
-            )
+            report.note_split(split, shown(name))
     tables = {
         split: _Table(splits[split], shown(f"{name}, {split}"), data, report, is_local)
         for split in (*training, *held_out)
@@ -133,6 +131,8 @@ class _Table:
             self._rows = rows.select_columns(used)
             if isinstance(features[self._image], datasets.Image):
                 self._rows = self._rows.cast_column(self._image, datasets.Image(decode=False))
+        left_out = (name for name in features if name not in used)
+        report.note_roles(dict.fromkeys(left_out, "left out"))
         names = getattr(features[self._label], "names", None)
         self.names = None if names is None else [class_name(name) for name in names]
 
@@ -146,7 +146,8 @@ class _Table:
                 if split in other_splits[1:]:
                     self._report.note_split(split, origin)
                     continue
-                if not self._is_learnt(row):
+                marks = read_marks({column_name(name): row[name] for name in self._marks})
+                if not all(marks.values()):
                     self._report.skip("a row that is marked not to be learnt", origin)
                     continue
                 label = self._class_of(row[self._label])
@@ -167,10 +168,6 @@ class _Table:
             if flagged_split(name) and name not in known:
                 raise unsettled_column(name)
         return [name for name in unused if column_name(name) in known]
-
-    def _is_learnt(self, row: Mapping[str, Any]) -> bool:
-        said = {name: truth(row[name]) for name in self._marks}
-        return all(said[name] in (None, mark_meaning(column_name(name))) for name in said)
 
     def _other_splits(self) -> list[str]:
         """Returns the evaluation splits that the rows name, unless there are no other rows."""

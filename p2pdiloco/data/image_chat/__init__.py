@@ -14,7 +14,7 @@ docs/reference/pictures.md describes the formats. These are the names for other 
 `picture.py`
     A `Picture` is a scaled JPEG without metadata. `load_picture` makes one from a file or bytes.
 `detection.py`
-    `find_pictures` tells from a sample whether data has pictures, and guesses a table's columns.
+    `find_pictures` tells from a sample whether data has pictures, and finds their column.
 
 Those four need neither torch nor transformers. The others do:
 

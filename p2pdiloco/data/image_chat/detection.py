@@ -11,8 +11,7 @@ from dataclasses import replace
 from p2pdiloco.data.classification.folders import is_named_like_image
 from p2pdiloco.data.column_names import CHOSEN, CLASS_NAME
 from p2pdiloco.data.image_chat.folders import picture_folder
-from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION
-from p2pdiloco.data.image_chat.rows import PICTURE_COLUMNS
+from p2pdiloco.data.image_chat.rows import DEFAULT_QUESTION, PICTURE_COLUMNS
 from p2pdiloco.data.image_chat.sample import PictureSample, picture_sample
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.tables.columns import (

@@ -52,16 +52,8 @@ class PictureReader(TaskReader):
         progress: Progress | None = None,
         start: int = 0,
     ) -> Iterator[tuple[int, Record]]:
-        data = self._data
         return read_picture_sources(
-            sources,
-            data,
-            report,
-            progress,
-            start,
-            side_max=self._side_max,
-            question=data.question,
-            marks=self._marks,
+            sources, self._data, report, progress, start, side_max=self._side_max, marks=self._marks
         )
 
     def identity(self, record: Record) -> JsonValue:

@@ -24,9 +24,6 @@ from p2pdiloco.data.sources import Source, list_sources
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
-DEFAULT_QUESTION = "Describe this picture."
-"""What the model is asked about the pictures of a table that has no questions."""
-
 ROWS_SURVEYED = 200
 """The rows in a sample of the data. They are few, because each picture is decoded."""
 
@@ -38,19 +35,15 @@ def read_picture_chats(
     progress: Progress | None = None,
     *,
     side_max: int,
-    question: str | None = None,
 ) -> Iterator[PictureChat]:
     """Yields the chats lazily, in file order. The spec's relative paths begin at `base`.
 
-    Pictures are scaled to a longest side of at most `side_max` pixels. `question` replaces
-    `DEFAULT_QUESTION`. Rows that are left out are noted in `report`. UserError is raised if most
-    rows of a file are unusable, or if there is no chat at all.
+    Pictures are scaled to a longest side of at most `side_max` pixels. Rows that are left out are
+    noted in `report`. UserError is raised if most rows of a file are unusable, or if there is no
+    chat at all.
     """
     sources = list_picture_sources(data, base, report)
-    numbered = read_picture_sources(
-        sources, data, report, progress, side_max=side_max, question=question
-    )
-    for _, chat in numbered:
+    for _, chat in read_picture_sources(sources, data, report, progress, side_max=side_max):
         yield chat
 
 
@@ -86,11 +79,10 @@ def read_picture_sources(
     start: int = 0,
     *,
     side_max: int,
-    question: str | None = None,
     marks: TemplateMarks = NO_TEMPLATE,
 ) -> Iterator[tuple[int, PictureChat]]:
     """Like `read_picture_chats` for `sources[start:]`, with the index of each chat's source."""
-    shapes = PictureShapes(data, question or DEFAULT_QUESTION, marks)
+    shapes = PictureShapes(data, marks)
     reader = _PictureReader(data, shapes, report, progress, side_max)
     for index, chat in reader.numbered(sources, start):
         assert isinstance(chat, PictureChat)

@@ -19,6 +19,9 @@ from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
+DEFAULT_QUESTION = "Describe this picture."
+"""What the model is asked about the pictures of a table that has no questions."""
+
 PICTURE_COLUMNS = ("images", "image")
 """The names that the formats of TRL, LLaMA-Factory and LLaVA give the column of pictures."""
 
@@ -52,11 +55,12 @@ class PictureShapes(Shapes):
 
     takes_pictures = True
 
-    def __init__(self, data: DataSpec, question: str, marks: TemplateMarks = NO_TEMPLATE) -> None:
+    def __init__(self, data: DataSpec, marks: TemplateMarks = NO_TEMPLATE) -> None:
         self.is_size_confirmed = data.image_size is not None
         self.is_table = bool(data.image_column and data.completion_column)
         """Whether every row must have a picture. Chats may be mixed with those of text only."""
-        self.question = question if self.is_table and not data.prompt_column else ""
+        has_no_questions = self.is_table and not data.prompt_column
+        self.question = (data.question or DEFAULT_QUESTION) if has_no_questions else ""
         prompt = data.image_column if self.question else data.prompt_column
         keys = {"prompt_column": prompt, "class_names": True}
         super().__init__(data.model_copy(update=keys), marks)
@@ -69,7 +73,7 @@ class PictureShapes(Shapes):
             )
 
     def without_names(self) -> "PictureShapes":
-        return PictureShapes(self._unnamed, self.question, self.template)
+        return PictureShapes(self._unnamed, self.template)
 
     def mismatch(self, names: Collection[str]) -> str:
         if self.named:

@@ -2,7 +2,7 @@
 
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION
+from p2pdiloco.data.image_chat.rows import DEFAULT_QUESTION
 from p2pdiloco.models import presets, probes
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.images.picture_tower import split_off_tower, tower_of

@@ -331,12 +331,14 @@ def test_flags_and_marks_in_a_table_of_images_are_never_ignored(tmp_path: Path) 
         "label": ["a", "b"] * 4,
         "is_valid": [False] * 6 + [True] * 2,
         "weight": [0] + [1] * 7,
+        "camera": ["mine"] * 8,
     }
     pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "rows.parquet")
     with pytest.raises(UserError, match=r"data\.split_column=is_valid"):
         Written(tmp_path, "rows.parquet")
     written = Written(tmp_path, "rows.parquet", split_column="is_valid")
     assert (written.counts, written.held_out_counts()) == ({"a": 2, "b": 3}, {"a": 1, "b": 1})
+    assert written.report.left_out_line() == "camera"
 
 
 @pytest.mark.usefixtures("tables")

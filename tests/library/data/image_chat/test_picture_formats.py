@@ -18,7 +18,8 @@ from pyarrow import ipc, parquet
 from p2pdiloco.data.checks.dropped_data import dropped_data_warnings
 from p2pdiloco.data.image_chat.chat import PICTURE_MARK, PictureChat, with_parts
 from p2pdiloco.data.image_chat.detection import LABEL_QUESTION, find_pictures
-from p2pdiloco.data.image_chat.reader import DEFAULT_QUESTION, read_picture_chats
+from p2pdiloco.data.image_chat.reader import read_picture_chats
+from p2pdiloco.data.image_chat.rows import DEFAULT_QUESTION
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tables.survey import DataSurvey
@@ -82,8 +83,8 @@ class Read:
 
     def __init__(self, path: str, question: str | None = None, **keys: Any) -> None:
         self.report = DataReport()
-        data = spec(path, **keys)
-        chats = read_picture_chats(data, Path(), self.report, side_max=16, question=question)
+        data = spec(path, question=question, **keys)
+        chats = read_picture_chats(data, Path(), self.report, side_max=16)
         self.chats = list(chats)
         self.texts = [spelt_out(each) for each in self.chats]
 
