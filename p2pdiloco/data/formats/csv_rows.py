@@ -90,8 +90,8 @@ def csv_layout(head: str, ending: str, shapes: Shapes) -> CsvLayout | None:
     """
     csv.field_size_limit(max(csv.field_size_limit(), ROW_CHARACTERS_MAX))
     lines = [f"{line}\n" for line in head.split("\n")]
-    usual, *others = "\t,;|" if ending == ".tsv" else ",\t;|"
-    delimiters = [usual, *(each for each in others if each in head)]
+    usual = "\t" if ending == ".tsv" else ","
+    delimiters = [usual, *(each for each in ",\t;|" if each != usual and each in head)]
     if sep_line := _SEP_LINE.match(head):
         delimiters = [sep_line[1]]
         lines[0] = "\n"
