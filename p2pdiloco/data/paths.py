@@ -10,7 +10,7 @@ from pathlib import Path, PurePath
 from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, note_named
 from p2pdiloco.data.limits import FILES_MAX, TooManyError
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import DataReport, Omission
 from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
@@ -58,7 +58,7 @@ def find_files(
     for path in found:
         identity = _identity(path)
         if identity in files:
-            report.skip("the same file a second time", shown(path))
+            report.skip(Omission("the same file a second time"), shown(path))
         else:
             files[identity] = path
     return list(files.values())
@@ -156,7 +156,7 @@ def _data_files_among(
     metadata = exclusions.metadata_names(file.name for file in found)
     metadata.pop(Path(pattern).name, None)
     left_out: dict[PurePath, tuple[str, PurePath]] = {
-        file: (metadata[file.name], file) for file in found if file.name in metadata
+        file: (Omission(metadata[file.name]), file) for file in found if file.name in metadata
     }
     for file in sorted(beside_conversations(found, first_bytes)):
         left_out[file] = (BESIDE_CONVERSATIONS, file)
@@ -164,7 +164,7 @@ def _data_files_among(
         remaining = [file for file in found if file not in left_out]
         left_out |= by_products(remaining, os.listdir)
     for cause, place in dict.fromkeys(left_out.values()):
-        report.skip_file(cause, shown(place))
+        report.skip(cause, shown(place))
     for path, (cause, _) in left_out.items():
         if cause in MAY_BE_DATA:
             report.files.add_lost(cause, os.path.getsize(path))
@@ -238,9 +238,9 @@ class Search:
                 continue
             path = folder / name
             if exclusions.is_hidden(name) and not part.startswith("."):
-                self._report.skip(exclusions.HIDDEN, shown(path))
+                self._report.skip(Omission(exclusions.HIDDEN), shown(path))
             elif has_splits and not self._reads_split(name):
-                self._report.skip(f'not part of data.split "{self._split}"', shown(path))
+                self._report.skip(Omission(f'not part of data.split "{self._split}"'), shown(path))
             elif os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
                 if not self.leaves_out(path):
                     yield from self._in_folder(path, remaining_parts)
@@ -277,8 +277,9 @@ class Search:
 
     def _entries(self, folder: Path, parts: tuple[str, ...]) -> list[os.DirEntry[str]]:
         visit = (_identity(folder), parts)
+        cause: str
         if visit in self._visited:
-            cause = "the same folder a second time"
+            cause = Omission("the same folder a second time")
         elif _is_peer_directory(folder):
             cause = exclusions.PEER_DIRECTORY
         elif len(folder.parts) > FOLDER_DEPTH_MAX:

@@ -318,7 +318,7 @@ class FileReader(ABC, Generic[R]):
             packed_bytes = 0
             member = f"{place}/{shown(path)}"
             if isinstance(content, str):  # The string is the cause for skipping this file.
-                self._report.skip_file(content, member)
+                self._report.skip(content, member)
                 if content in MAY_BE_DATA:
                     self._report.files.add_lost(content, num_bytes)
                 continue

@@ -246,7 +246,7 @@ class ImageExample:
 
 
 class Omission(str):
-    """A converter's remark on what it leaves out by design. A plain string is a warning."""
+    """A remark on what is left out by design. A plain string is a warning."""
 
 
 class Change(str):
@@ -259,6 +259,8 @@ class Note:
 
     count: int = 0
     places: list[str] = field(default_factory=list)
+    is_intended: bool = False
+    """Whether it is an `Omission`, and so is no fault of the data."""
 
 
 @dataclass(slots=True)
@@ -449,11 +451,8 @@ class DataReport:
                 self.roles[key] = role
 
     def skip(self, cause: str, place: str) -> None:
+        """Notes a file or row as skipped. That is a problem unless the cause is an `Omission`."""
         _add_note(self.skipped, cause, place)
-
-    def skip_file(self, cause: str, place: str) -> None:
-        """Notes a file as skipped, or as left out on purpose if the cause is an `Omission`."""
-        _add_note(self.left_out if isinstance(cause, Omission) else self.skipped, str(cause), place)
 
     def skip_bad_row(self, cause: str, place: str) -> None:
         self.skip(cause, place)
@@ -528,7 +527,7 @@ class DataReport:
             "warning": self.warnings,
         }
         lines = [
-            f"{kind}: {what}: {_places(note)}"
+            f"{'left out' if note.is_intended else kind}: {what}: {_places(note)}"
             for kind, notes in kinds.items()
             for what, note in notes.items()
         ]
@@ -549,9 +548,10 @@ class DataReport:
         return names
 
     def left_out_line(self) -> str:
-        """Returns all that is left out on purpose: columns, nested fields and parts of rows."""
+        """Returns all that is left out on purpose: columns, fields, rows and files."""
         names = ", ".join([*self.columns_with("left out"), *self.unused_fields])
-        parts = [f"{what} ({note.count:,})" for what, note in self.left_out.items()]
+        notes = self.left_out | {c: note for c, note in self.skipped.items() if note.is_intended}
+        parts = [f"{what} ({note.count:,})" for what, note in notes.items()]
         exports = self.exports.summary() if self.exports.total else ""
         return "; ".join(filter(None, [names, *parts, exports]))
 
@@ -563,8 +563,9 @@ class DataReport:
         return "; ".join(parts) if len(self.roles) > 1 else ""
 
     def problems(self) -> list[str]:
-        """Returns a sentence for each kind of data that was skipped or is warned of."""
-        skipped = [f"skipped: {cause}: {_places(note)}" for cause, note in self.skipped.items()]
+        """Returns a sentence for each kind of data that could not be used or is warned of."""
+        faults = {cause: note for cause, note in self.skipped.items() if not note.is_intended}
+        skipped = [f"skipped: {cause}: {_places(note)}" for cause, note in faults.items()]
         warned = [f"{what}: {_places(note)}" for what, note in self.warnings.items()]
         return [*skipped, *warned]
 
@@ -577,7 +578,7 @@ def add_notes(notes: dict[str, Note], later: Mapping[str, Note]) -> None:
 
 def _add_note(notes: dict[str, Note], what: str, *places: str, count: int = 1) -> None:
     key = what if what in notes or len(notes) < NOTES_MAX else "other"
-    note = notes.setdefault(key, Note())
+    note = notes.setdefault(str(key), Note(is_intended=isinstance(key, Omission)))
     note.count += count
     note.places += places[: PLACES_MAX - len(note.places)]
 

@@ -12,6 +12,7 @@ from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversatio
 from p2pdiloco.data.formats.unpacking import OFFICE, UnpackedSize, naming_damage
 from p2pdiloco.data.ignored import PRIVATE, private_in_archive
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
+from p2pdiloco.data.records import Omission
 from p2pdiloco.files import exclusions
 from p2pdiloco.files.by_products import by_products
 from p2pdiloco.files.splits import splits_of_files
@@ -73,11 +74,13 @@ class Archive:
         for path, member in self._members.items():
             names_by_folder[path.parent].append(path.name)
             if any(exclusions.is_hidden(part) for part in path.parts if part != ".."):
-                causes[path] = exclusions.HIDDEN
+                causes[path] = Omission(exclusions.HIDDEN)
             elif peers and peers.intersection(path.parents):
                 causes[path] = f"part of {exclusions.PEER_DIRECTORY}"
-            elif cause := exclusions.private_name(path.name) or metadata.get(path.name):
+            elif cause := exclusions.private_name(path.name):
                 causes[path] = cause
+            elif path.name in metadata:
+                causes[path] = Omission(metadata[path.name])
             elif not member.is_regular:
                 causes[path] = _LINK
 

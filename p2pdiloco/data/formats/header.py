@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import NoText, Row, column_name
 from p2pdiloco.data.limits import RowError
-from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.records import DataReport, Omission
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
 
@@ -25,7 +25,7 @@ TITLE_ROWS_MAX = 20
 HEAD_ROWS = 100
 """The number of rows by which those are judged."""
 
-ABOVE_HEADER = "a line above the header"
+ABOVE_HEADER = Omission("a line above the header")
 
 COVERED = NoText("", "a part of a merged cell that begins in another column")
 
@@ -91,7 +91,7 @@ def named_rows(
         elif not any(map(str.strip, cells)):
             continue
         elif shapes.has_header and is_header(cells):
-            report.skip("the header a second time", origin)
+            report.skip(Omission("the header a second time"), origin)
         elif is_all_named and len(cells) == len(names):
             yield origin, dict(zip(names, cells, strict=True))
         else:

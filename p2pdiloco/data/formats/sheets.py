@@ -56,7 +56,7 @@ def sheets(
     for sheet in book.worksheets:
         where = f"{place}, sheet {shown(sheet.title)}"
         if sheet not in visible:
-            report.skip("a hidden sheet", where)
+            report.skip(Omission("a hidden sheet"), where)
             continue
         rows = _filled_rows(sheet, where, report, size)
         head = list(islice(rows, HEAD_ROWS))
@@ -66,7 +66,7 @@ def sheets(
         notes = _note_columns(head, shapes)
         header, num_above = _header(head, notes, sheet.max_column or 0, shapes)
         for column in notes:
-            report.skip("a merged note beside the table", f"{where}, column {column + 1}")
+            report.skip(Omission("a merged note beside the table"), f"{where}, column {column + 1}")
         hidden = notes | _columns_left_out(head[0].hidden_columns, header, shapes, where, report)
         header = header._replace(titles=_shown(header.titles, 0, hidden))
         body = chain(head[num_above:], rows)

@@ -15,7 +15,7 @@ from transformers import PreTrainedTokenizerBase
 from p2pdiloco.data.checks.refusals import require_few_bad_rows
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.paths import shown
-from p2pdiloco.data.records import DataReport, Example, Record
+from p2pdiloco.data.records import DataReport, Example, Omission, Record
 from p2pdiloco.data.sources import Source, evaluation_sources, file_sources, of_split
 from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizing.examples import num_characters, to_examples
@@ -68,7 +68,7 @@ class Validation:
         remaining = []
         for source in sources:
             if source.kind == "file" and Path(source.name).resolve() in validation_paths:
-                report.skip("held out by data.eval_paths", shown(source.name))
+                report.skip(Omission("held out by data.eval_paths"), shown(source.name))
             else:
                 remaining.append(source)
         if not remaining:

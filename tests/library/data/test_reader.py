@@ -22,6 +22,7 @@ import zstandard
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pyarrow import ipc, parquet
+from pydantic import TypeAdapter
 
 from p2pdiloco.data.formats import json_rows, unpacking
 from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX
@@ -594,3 +595,16 @@ def test_padding_at_its_end_does_not_let_a_bomb_unpack_further(
     content = lines(*ROWS).encode() + filler * (1_500_000 // len(filler))
     with pytest.raises(UserError, match="times its size"):
         read(write(packer(content + random.Random(0).randbytes(2 << 20))))
+
+
+def test_what_is_left_out_on_purpose_is_one_line_and_no_problem(tmp_path: Path) -> None:
+    (tmp_path / ".DS_Store").write_bytes(b"\0")
+    (tmp_path / "README.md").write_text("Our questions.")
+    (tmp_path / "a.csv").write_text("Our questions\n\nquestion,answer\nWhy?,So.\n")
+    data = DataSpec(source="files", paths=(".", "a.csv"))
+    report = DataReport()
+    assert len(list(read_records(data, tmp_path, report))) == 1
+    sent = TypeAdapter(DataReport).validate_json(TypeAdapter(DataReport).dump_json(report))
+    assert sent.problems() == []
+    for what in ("hidden", "description", "a second time", "above the header"):
+        assert what in sent.left_out_line()

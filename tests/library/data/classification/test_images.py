@@ -141,8 +141,12 @@ def test_an_untidy_folder_is_read_and_what_is_skipped_is_named(tmp_path: Path) -
     written = Written(tmp_path, "photos")
     assert written.counts == {"Bär": 9, "cat": 12, "dog": 9}
     assert written.held_out_counts() == {"Bär": 1, "cat": 1, "dog": 1}
-    for name in ("half.jpg", "._A.JPG", "__MACOSX", "gone.png", "loop", ": empty", "README"):
-        assert any(name in line for line in written.notes.split("\n") if line.startswith("skip"))
+    for kind, names in {
+        "skipped": ("half.jpg", "gone.png", ": empty", "README"),
+        "left out": ("._A.JPG", "__MACOSX", "loop"),
+    }.items():
+        lines = "\n".join(line for line in written.report.lines() if line.startswith(kind))
+        assert all(name in lines for name in names)
     assert look_like_images(["photos"], tmp_path)
 
 
