@@ -93,7 +93,8 @@ class Table:
             texts = [str(row[other]) for other in others if not is_blank(row.get(other))]
             value = str(row[name]).strip()
             has_first = any(" " in text and text in value for text in texts[:1])
-            return has_first or any(value in text for text in texts)
+            is_transcript = len(texts) > 1 and all(text.strip() in value for text in texts)
+            return has_first or is_transcript or any(value in text for text in texts)
 
         rows = [row for row in self.rows if not is_blank(row.get(name))][:COMPARED_ROWS_MAX]
         return 2 * sum(map(is_repeat, rows)) > len(rows)

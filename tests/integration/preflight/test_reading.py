@@ -37,7 +37,7 @@ def write(row: object) -> None:
 @pytest.mark.parametrize(
     ("row", "change", "text"),
     [
-        (MMLU, "options are taken apart", r"Which?\n\nA. red\nB. blue"),
+        (MMLU, "choices are shown with their marks", r"Which?\n\nA. red\nB. blue"),
         (chat_with({"hull": "red"}), "result is written as JSON", '{"hull": "red"}'),
         (chat_with({"type": "text", "text": "hull", "size": 3}), "parts of a message", "hull"),
         (chat_with([{"type": "text", "text": "hull", "size": 3}]), "content[].size", "hull"),
@@ -68,7 +68,7 @@ def test_the_summary_shows_the_example_with_its_marks(
     assert main(["check", "run.toml", "--json"]) == 0
     report = Report.model_validate_json(capsys.readouterr().out)
     rows = summary_rows(report, read_spec_file(Path("run.toml")))
-    assert "options are taken apart" in rows["changed"]
+    assert "choices are shown with their marks" in rows["changed"]
     assert "Which boat? " * 12 + r"\n\nA. red\nB. blue" in rows["example"]
     assert "choices" not in "".join(summary_warnings(report))
 
