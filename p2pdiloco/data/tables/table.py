@@ -93,7 +93,8 @@ class Table:
             texts = [str(row[other]) for other in others if not is_blank(row.get(other))]
             value = str(row[name]).strip()
             has_first = any(" " in text and text in value for text in texts[:1])
-            return has_first or any(value in text for text in texts)
+            is_transcript = len(texts) > 1 and all(text.strip() in value for text in texts)
+            return has_first or is_transcript or any(value in text for text in texts)
 
         rows = [row for row in self.rows if not is_blank(row.get(name))][:COMPARED_ROWS_MAX]
         return 2 * sum(map(is_repeat, rows)) > len(rows)
@@ -113,7 +114,9 @@ class Column:
         self.num_distinct = len(set(self.values))
         self.repeats = 2 * self.num_distinct <= len(self.values)
         """Whether at most half of its values are distinct, as with classes."""
-        self.is_filled = 2 * len(self.values) > len(rows)
+        num_empty_lists = sum(row.get(name) == [] for row in rows)
+        self.is_filled = 2 * (len(self.values) + num_empty_lists) > len(rows)
+        """Whether most rows have a value. An empty list says that no label applies."""
         self.is_named_prompt = name in REQUESTS or (about_pictures and self._asks)
         self.is_named_answer = names_an_answer(name)
         self.is_answer = self.is_named_answer or (self.repeats and self.num_distinct > 1)

@@ -141,8 +141,12 @@ def test_an_untidy_folder_is_read_and_what_is_skipped_is_named(tmp_path: Path) -
     written = Written(tmp_path, "photos")
     assert written.counts == {"Bär": 9, "cat": 12, "dog": 9}
     assert written.held_out_counts() == {"Bär": 1, "cat": 1, "dog": 1}
-    for name in ("half.jpg", "._A.JPG", "__MACOSX", "gone.png", "loop", ": empty", "README"):
-        assert any(name in line for line in written.notes.split("\n") if line.startswith("skip"))
+    for kind, names in {
+        "skipped": ("half.jpg", "gone.png", ": empty", "README"),
+        "left out": ("._A.JPG", "__MACOSX", "loop"),
+    }.items():
+        lines = "\n".join(line for line in written.report.lines() if line.startswith(kind))
+        assert all(name in lines for name in names)
     assert look_like_images(["photos"], tmp_path)
 
 
@@ -331,12 +335,14 @@ def test_flags_and_marks_in_a_table_of_images_are_never_ignored(tmp_path: Path) 
         "label": ["a", "b"] * 4,
         "is_valid": [False] * 6 + [True] * 2,
         "weight": [0] + [1] * 7,
+        "camera": ["mine"] * 8,
     }
     pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / "rows.parquet")
     with pytest.raises(UserError, match=r"data\.split_column=is_valid"):
         Written(tmp_path, "rows.parquet")
     written = Written(tmp_path, "rows.parquet", split_column="is_valid")
     assert (written.counts, written.held_out_counts()) == ({"a": 2, "b": 3}, {"a": 1, "b": 1})
+    assert written.report.left_out_line() == "camera"
 
 
 @pytest.mark.usefixtures("tables")
