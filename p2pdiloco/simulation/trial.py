@@ -28,10 +28,10 @@ WATCHED_S = 10.0
 """Period after recovery in which no learner may block."""
 SETTLE_S = 15.0
 TERMS_MIN = 8
-SHARE_MAX = 0.9
+SHARE_MAX = 0.8
 """The largest share of the merges that one machine may make. Each term is drawn anew, so a fair
-election gives one machine eight of ten terms now and then. The check needs `TERMS_MIN` terms,
-because in fewer one machine may win them all by chance."""
+election exceeds it in a rare seed. The check needs `TERMS_MIN` terms, because in fewer one machine
+may win them all by chance."""
 STEP_S = 1.0
 """The interval between recovery checks, which let a simulation run end before its time limit."""
 
