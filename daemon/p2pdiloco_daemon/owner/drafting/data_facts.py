@@ -42,6 +42,8 @@ from p2pdiloco_daemon.training.column_choice.columns import (
     with_other_tables,
 )
 
+_SURVEYING = "fitting the settings to the data"
+
 
 def inspect_data(
     options: DraftOptions, model: ModelFacts | None, file: Path, *, must_settle: bool
@@ -104,10 +106,11 @@ def survey_tokens(
         if "transformers" in sys.modules:
             from p2pdiloco_daemon.owner.preflight.survey import survey
 
-            return survey(request)
-        forkserver = get_forkserver()
+            with timer(_SURVEYING):
+                return survey(request)
+        forkserver = get_forkserver()  # Its children would inherit a timer that is running.
         timeouts = Timeouts(total_s=SURVEY_S)
-        with interruptible():
+        with timer(_SURVEYING), interruptible():
             return asyncio.run(call_in_child(SURVEY, request, timeouts, forkserver=forkserver))
     except (ChildFailed, OSError) as error:
         if import_failure(error):

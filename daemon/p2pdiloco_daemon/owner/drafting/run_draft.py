@@ -25,7 +25,6 @@ from p2pdiloco_daemon.owner.drafting.pictures import TEXT_ALONE
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
-from p2pdiloco_daemon.system.progress import timer
 
 
 def draft_run(
@@ -54,8 +53,7 @@ def draft_run(
     if os.path.lexists(file) or not (model and model.config):
         return choose_draft(options, name, model, data)
     try:
-        with timer("fitting the settings to the data"):
-            tokens = survey_tokens(draft, file.parent, fixed_keys(options), get_forkserver)
+        tokens = survey_tokens(draft, file.parent, fixed_keys(options), get_forkserver)
         data = replace(data, tokens=tokens)
     except UserError as error:
         if must_settle and draft.traits.takes_pictures and not options.task:
