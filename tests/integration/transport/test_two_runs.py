@@ -144,6 +144,22 @@ def test_two_runs_exchange_nothing_but_the_spec(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+def test_a_member_who_has_not_heard_of_the_signing_is_refused_without_blame(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with (
+            serving(tmp_path / "owner", FIRST) as owner,
+            serving(tmp_path / "early", SECOND, owner.address) as early,
+        ):
+            monkeypatch.setattr(early.gate, "run", None)
+            monkeypatch.setattr(early.gate, "shares_run", lambda _peer: True)
+            assert await status_of(early, owner, "/v1/file/0") == 403
+            assert not owner.gate.refusals
+
+    asyncio.run(main())
+
+
 def test_the_latest_valid_spec_is_fetched_and_ends_a_running_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

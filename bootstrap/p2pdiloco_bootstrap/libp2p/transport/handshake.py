@@ -99,7 +99,9 @@ class Handshakes:
         """Returns why a request from `peer` is refused, and counts the refusal. None admits it."""
         outcome = await self._outcome(peer, in_run)
         refusal = Refusal.MISSING if isinstance(outcome, OSError) else outcome
-        if refusal:
+        # A member without a spec cannot know that the owner has just signed one.
+        is_early = refusal is Refusal.OTHER_RUN and self.gate.runs[peer] is None
+        if refusal and not is_early:
             self.gate.count(peer, refusal)
         return refusal
 
