@@ -10,7 +10,6 @@ import pytest
 import torch
 from command_lines import train_options
 
-from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p import host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions, p2pd_arguments
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
@@ -26,7 +25,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
 from p2pdiloco_daemon.relay.directory import remembered_settings
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE
 from p2pdiloco_daemon.workflows.attach.owner import new_run
-from p2pdiloco_daemon.workflows.train import job
 
 ON, OFF = "-natPortMap=1", "-natPortMap=0"
 
@@ -94,12 +92,9 @@ def test_a_node_keeps_the_choice_through_a_pause(line: str, flag: str) -> None:
 
 
 def test_train_and_the_service_pass_it_to_their_node() -> None:
-    def of_train(*words: str) -> list[str]:
-        options = train_options(["train", *words])
-        return job._join_options(options, Path(), RunSpec(name="a"), Path("node")).to_argv()
-
-    assert ON in of_node(*of_train()) and OFF in of_node(*of_train("--no-upnp"))
-    assert "--forget=no-upnp" in of_train("--forget", "no-upnp")
+    assert not train_options(["train"]).peer.no_upnp
+    assert train_options(["train", "--no-upnp"]).peer.no_upnp
+    assert "no-upnp" in train_options(["train", "--forget", "no-upnp"]).peer.forget
     assert OFF in of_node(*service._options(NODE, Path(), ["--no-upnp"]))
 
 

@@ -68,6 +68,7 @@ from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.upgrade.run_file import current_keys
 from p2pdiloco_daemon.upgrade.successor import continue_run
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
+from p2pdiloco_daemon.workflows.export.launch import Repository
 from p2pdiloco_daemon.workflows.train.export import FinalExport
 from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
@@ -228,7 +229,7 @@ async def _require_exports(export: FinalExport, peer: "BootstrapPeerOptions") ->
         await asyncio.to_thread(_announce_push, export.repository, spec, peer.directory)
 
 
-def _announce_push(repository: str, spec: RunSpec, directory: Path) -> None:
+def _announce_push(repository: Repository, spec: RunSpec, directory: Path) -> None:
     from p2pdiloco_daemon.workflows.export.disclosure import what_an_export_reveals
     from p2pdiloco_daemon.workflows.export.push import require_repository
 
