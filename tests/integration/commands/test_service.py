@@ -55,7 +55,8 @@ def test_the_service_takes_over_survives_a_crash_and_respects_leave(tmp_path: Pa
         assert command == [*installed_by_0_2_0, str(notes), str(directory), *options]
 
         def log_in() -> subprocess.Popen[bytes]:
-            service = stack.enter_context(subprocess.Popen(command, env={"HOME": str(tmp_path)}))
+            environment = {"HOME": str(tmp_path), "P2PDILOCO_RELAYS": "none"}
+            service = stack.enter_context(subprocess.Popen(command, env=environment))
             stack.callback(service.kill)
             return service
 
