@@ -81,7 +81,7 @@ class Learning:
         if not await control.allows_memory(needs.host_bytes_min):
             return False
         self._offloaded_bytes = await require_resources_to_join(
-            self._spec, options.compute, options.directory, options.forkserver
+            self._spec, options.compute, options.directory, options.forkserver, options.preloader.free
         )
         host_bytes = needs.host_bytes + self._offloaded_bytes
         return not self._offloaded_bytes or await control.allows_memory(host_bytes)
@@ -98,6 +98,7 @@ class Learning:
             limit,
             control.threads,
             self._offloaded_bytes,
+            self.options.preloader.free,
         )
         self._cache_bytes = cache.num_bytes
         return cache
@@ -153,6 +154,7 @@ class Learning:
             write_limit=shell.storage.disk.write_limit,
             worker=self.options.compute.worker(self._spec),
             forkserver=self.options.forkserver,
+            preloader=self.options.preloader,
         )
         if self._scripts is None:
             return running_learner(options, on_event, node.worker)

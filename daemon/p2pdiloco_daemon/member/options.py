@@ -17,6 +17,7 @@ from p2pdiloco_daemon.storage.peer_options import NOT_IN_ARGV, PeerOptions, Reme
 from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
+from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
 
 PrecisionChoice = Literal["auto", "float32", "bf16", "fp16", "4bit"]
@@ -116,6 +117,8 @@ class NodeOptions:
     """Why the node has taken the CPU although the machine has a GPU."""
     forkserver: Forkserver | None = None
     """The forkserver that starts learners and rollout workers quickly, if there is one."""
+    preloader: Preloader = field(default_factory=Preloader, compare=False)
+    """Under `train`, the check's process waits here to become the first learner."""
 
     @property
     def directory(self) -> Path:

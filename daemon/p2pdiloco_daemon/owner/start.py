@@ -203,6 +203,7 @@ async def signed_run(
             partial(_keep_length, file.path),
             run.membership_id,
             on_base,
+            peer.preloader,
         )
         with logging_store_errors():
             await asyncio.to_thread(note_given_keys, file.draft, directory)

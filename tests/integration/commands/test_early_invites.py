@@ -17,9 +17,11 @@ from benchmarks.harness.daemons import (
     NodeProcess,
     PagedDaemon,
     free_port,
+    is_running,
     wait_until,
 )
 from p2pdiloco_bootstrap.membership.invite import PREFIX
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.preflight.launch import DRAFT_CHECK
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
@@ -124,3 +126,18 @@ def test_a_friend_waits_out_an_owner_who_is_stopped_before_signing(
     owner = tries.start("--epochs", "1")
     assert owner.process.wait(PATIENCE_S) == 0, owner.words()
     assert anna.process.wait(PATIENCE_S) == 0, anna.words()
+
+
+@pytest.mark.exhaustive
+def test_the_check_becomes_the_learner_and_a_pause_frees_its_model(tries: Tries) -> None:
+    owner = tries.start("--epochs", "1000")
+    check = tries.hold_check(owner)
+    check.resume()
+    directory = owner.until("its learner", lambda status: "1 of 2" in status["sentence"])[
+        "directory"
+    ]
+    wait_until("the check to be the learner", lambda: owner.learner() == check)
+    assert main(["pause", "--dir", directory]) == 0
+    wait_until("its end", lambda: not is_running(check))
+    assert main(["resume", "--dir", directory]) == 0
+    wait_until("a new learner", owner.learner)

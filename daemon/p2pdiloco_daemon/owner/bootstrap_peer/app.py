@@ -92,7 +92,10 @@ async def run_bootstrap_peer(
     # The supervisor is the process that started this peer. Its end stops the peer, except with
     # `outlasts`, where `_lingering` watches it instead.
     with stop_signals(None if options.outlasts else options.flags.supervisor_fd) as stop:
-        await run_until(stop, _serve(options, prepare, stop, companion))
+        try:
+            await run_until(stop, _serve(options, prepare, stop, companion))
+        finally:
+            await options.preloader.end()
 
 
 async def _serve(
@@ -237,7 +240,7 @@ def _why_not_following(options: BootstrapPeerOptions) -> str | None:
     if options.flags.no_follow:
         return "it was started with --no-follow"
     try:
-        require_resources_to_follow(options.signed.spec, options.directory)
+        require_resources_to_follow(options.signed.spec, options.directory, options.preloader.free)
     except UserError as error:
         return str(error)
     return None

@@ -21,6 +21,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
 from p2pdiloco_daemon.owner.install_line import OwnSource, find_own_source
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.training.shell.finish import export_command
 
 
@@ -71,6 +72,11 @@ class BootstrapPeerOptions:
         """The run, for the parts that start once it is signed."""
         assert isinstance(self.run, SignedSpec)
         return self.run
+
+    @property
+    def preloader(self) -> Preloader:
+        """The place of the check's process, which stays empty if this node does not train."""
+        return self.learner.preloader if self.learner else Preloader()
 
     @property
     def directory(self) -> Path:

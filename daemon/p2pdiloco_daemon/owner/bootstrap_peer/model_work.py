@@ -65,7 +65,7 @@ class ModelWork:
             await first_of(self._work(), control.until(lambda: control.must_stop))
             await control.end()
         self.means_to_train = False
-        await self._evaluating.use(NoLearner.NONE)
+        await self._do_without_learner(NoLearner.NONE)
 
     def stage(self) -> StageReport:
         """Returns this node's stage and result, as a member would report them.
@@ -87,11 +87,16 @@ class ModelWork:
         control = self._control
         pause = control.status.pause
         assert pause
-        await self._evaluating.use(NoLearner.PAUSED)
+        await self._do_without_learner(NoLearner.PAUSED)
         logger.info(
             "this machine neither trains nor evaluates. %s", pause.sentence, extra=ESSENTIAL
         )
         await control.until(lambda: control.status.pause != pause)
+
+    async def _do_without_learner(self, why: NoLearner) -> None:
+        """Frees the model that the check has left for a learner, and tells the evaluation."""
+        await self._peer.options.preloader.end()
+        await self._evaluating.use(why)
 
     async def _take_limits(self) -> None:
         """Applies the limits on threads and memory to the merges and to the evaluation."""
@@ -115,7 +120,7 @@ class ModelWork:
         self.means_to_train = learning is not None
         while learning and self.means_to_train:
             if not self._needs_learner():
-                await self._evaluating.use(NoLearner.NONE)
+                await self._do_without_learner(NoLearner.NONE)
                 await shell.changes.until(self._needs_learner)
             try:
                 await self._learn(learning)
@@ -125,7 +130,7 @@ class ModelWork:
                 self._give_up(failure.error)
             if self._control.must_stop:
                 return
-        await self._evaluating.use(NoLearner.NONE)
+        await self._do_without_learner(NoLearner.NONE)
         await asyncio.Event().wait()
 
     def _needs_learner(self) -> bool:

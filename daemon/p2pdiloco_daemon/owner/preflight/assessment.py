@@ -20,6 +20,7 @@ from p2pdiloco_daemon.owner.preflight.machines import who_can_join
 from p2pdiloco_daemon.owner.preflight.run_forecast import RunForecast
 from p2pdiloco_daemon.owner.preflight.run_writing import Built
 from p2pdiloco_daemon.training.code_facts import CodeFacts
+from p2pdiloco_daemon.training.learner.child.preloaded import Preloaded
 from p2pdiloco_daemon.training.memory.estimates import disk_bytes, node_bytes
 
 BALANCING_WARNED = 0.1
@@ -34,6 +35,8 @@ class Tried:
     step: FirstStep
     balancing_weight: float
     load_s: float
+    preloaded: Preloaded | None = None
+    """The tested model, if the owner's learner is to go on with it."""
 
 
 def assess(

@@ -7,14 +7,19 @@ There are two cases. If the whole model was loaded on the CPU for the build, `Bu
 original logits. An adapter on a language model is built without the values of its frozen base, so
 the base is first loaded here, and its logits without the adapter are the reference. If no device
 can hold that base, the run may still be signed, with a warning.
+
+Under `train`, a process that has loaded that base on the learner's device does not exit after its
+reply, but becomes the first learner.
 """
 
 import gc
+import os
 import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout, suppress
+from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -82,10 +87,14 @@ from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.processes.allocator import trim_heap
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.training.learner.child import process as learner
+from p2pdiloco_daemon.training.learner.child.preloaded import Preloaded, await_descriptors
+from p2pdiloco_daemon.training.learner.fitting import measure_device
 
 _UNCHECKED = (
     "The names and shapes of its tensors are right, but it was not checked that its weights are "
@@ -103,18 +112,22 @@ _NOT_FINITE_IN_FP16 = (
 
 
 def try_draft(
-    request: CheckRequest, on_base: Callable[[BaseFiles], None] | None = None
+    request: CheckRequest,
+    on_base: Callable[[BaseFiles], None] | None = None,
+    keep: Callable[[Preloaded], None] = lambda _: None,
 ) -> report.Checked:
     """Builds and tests the run in the request's directory. Raises UserError if it cannot train.
 
     If the owner's node needs a shorter length and may choose one, the run is built again with it.
     If that build fails or loses most of the answers, the draft keeps its length.
+
+    `keep` gets the tested model, if the request wants it for a learner.
     """
     machine = OwnMachine(request.hardware)
     attempt = request
     while True:  # The length falls with each try, and is restored at most once.
         try:
-            return _build_and_try(attempt, machine, on_base)
+            return _build_and_try(attempt, machine, on_base, keep)
         except TooLong as shorter:
             draft = with_length(request.draft, shorter.length)
             attempt = request.model_copy(update={"draft": draft})
@@ -131,7 +144,10 @@ def try_draft(
 
 
 def _build_and_try(
-    request: CheckRequest, machine: OwnMachine, on_base: Callable[[BaseFiles], None] | None
+    request: CheckRequest,
+    machine: OwnMachine,
+    on_base: Callable[[BaseFiles], None] | None,
+    keep: Callable[[Preloaded], None],
 ) -> report.Checked:
     segments = _segments_folder(request)
     files = RunFiles.in_directory(request.directory)
@@ -160,7 +176,14 @@ def _build_and_try(
     forecast = _forecast(task, built, request, tried) if tried else None
     found = assess(spec, built, inputs, tried=tried, forecast=forecast, code=code, gguf=gguf)
     assert spec.genesis
-    return report.Checked(genesis=spec.genesis, report=found)
+    free_before = None
+    # After an overflow, the model is not the one that a first learner would load.
+    if tried and tried.preloaded and not machine.avoids_fp16:
+        keep(tried.preloaded)
+        free_unused_memory(tried.step.facts.device)
+        trim_heap()
+        free_before = replace(machine.free, limit_bytes=None)  # The node applies its own limit.
+    return report.Checked(genesis=spec.genesis, report=found, free_before=free_before)
 
 
 def _forecast(task: Task, built: Built, request: CheckRequest, tried: Tried) -> RunForecast:
@@ -262,6 +285,10 @@ def _try_with_placement(
     If `precision` is None, it uses the precision that a member would choose.
     """
     task = open_task(spec, RunFiles.in_directory(request.directory))
+    before = None
+    loads_base = built.original_logits is None
+    if loads_base and placement.device == request.preloader_device and not workload.generates:
+        before = measure_device(spec, placement.device, threads=1)
     began_at = time.perf_counter()
     with showing_load():
         if built.original_logits is not None:  # They came from the CPU, so the new logits must too.
@@ -289,13 +316,14 @@ def _try_with_placement(
     if placement.device == "cpu":
         node = request.hardware.node or OwnNode()
         num_threads = node.num_threads or spare_threads(usable_cores())
+    fit = placement.fit or fit_on_cpu(spec, placement, precision)
     with timer("taking a test step"):
         step = take_first_step(
             spec,
             task.files,
             model,
             placement.device,
-            placement.fit or fit_on_cpu(spec, placement, precision),
+            fit,
             has_data=built.data is not None,
             num_threads=num_threads,
         )
@@ -309,7 +337,12 @@ def _try_with_placement(
                 model = task.policy(held, placement.device)
         with timer("generating a test answer"):
             workload.try_generating(spec, model, placement.device)
-    return Tried(difference, step, balancing_weight, load_s)
+    preloaded = None
+    # No learner computes in float32 on weights that are held in 16 bits, as `load_model` may.
+    if before and (precision != "float32" or placement.precision == "float32"):
+        assert precision
+        preloaded = Preloaded(model, replace(fit, precision=precision), before)
+    return Tried(difference, step, balancing_weight, load_s, preloaded)
 
 
 def _segments_folder(request: CheckRequest) -> Path | None:
@@ -357,8 +390,22 @@ def _as_user_errors(directory: Path) -> Iterator[None]:
         ) from error
 
 
-if __name__ == "__main__":
+def _main() -> None:
+    """Answers the call, and then becomes the learner if the check has kept its model."""
     quiet_libraries()
     torch.set_num_threads(1)
+    control_fd = os.dup(int(sys.argv[1]))  # `serve` closes its own.
+    kept: list[Preloaded] = []
     with redirect_stdout(sys.stderr):
-        serve(DRAFT_CHECK, try_draft)
+        serve(DRAFT_CHECK, partial(try_draft, keep=kept.append))
+    if not kept:
+        return
+    with open(os.devnull, "wb") as nothing:  # The caller waits for the end of our output.
+        os.dup2(nothing.fileno(), 2)
+    fds = await_descriptors(control_fd, learner.__name__)
+    if fds:
+        learner.run_process(fds, kept[0])
+
+
+if __name__ == "__main__":
+    _main()

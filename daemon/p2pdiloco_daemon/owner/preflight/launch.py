@@ -32,6 +32,7 @@ from p2pdiloco_daemon.system.processes.call import (
 )
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
+from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 
 OUT_OF_MEMORY = (
     "there is not enough memory for this model; describe a smaller one, close other programs, or "
@@ -85,6 +86,8 @@ class CheckRequest(BaseModel):
     hardware: Hardware = ANY_HARDWARE
     began_at: float = Field(default_factory=time.time)
     """The Unix time of the owner's command, from which that forecast counts."""
+    preloader_device: str | None = None
+    """If the base is tested on this device, the process keeps it and waits to become a learner."""
 
 
 OnBase = Callable[[BaseFiles], Awaitable[None]]
@@ -149,14 +152,27 @@ async def require_gguf(directory: Path, forkserver: Forkserver | None = None) ->
 
 
 async def check_draft(
-    request: CheckRequest, forkserver: Forkserver | None = None, on_base: OnBase | None = None
+    request: CheckRequest,
+    forkserver: Forkserver | None = None,
+    on_base: OnBase | None = None,
+    preloader: Preloader | None = None,
 ) -> Checked:
-    """Builds and tests the run in a child process. Raises UserError if it cannot be trained."""
-    request = request.model_copy(update={"began_at": psutil.Process().create_time()})
+    """Builds and tests the run in a child process. Raises UserError if it cannot be trained.
+
+    If that process can become the owner's learner, it is left running in `preloader`.
+    """
+    place = preloader or Preloader()
+    began_at = psutil.Process().create_time()
+    request = request.model_copy(update={"began_at": began_at, "preloader_device": place.device})
     try:
         with queuing_children():
             return await call_in_child(
-                DRAFT_CHECK, request, on_progress=on_base, forkserver=forkserver, shares_stderr=True
+                DRAFT_CHECK,
+                request,
+                on_progress=on_base,
+                forkserver=forkserver,
+                shares_stderr=True,
+                keep=lambda child, checked: place.keep(child, checked.free_before),
             )
     except UserError as error:
         raise UserError(private(error)) from error

@@ -39,7 +39,7 @@ class OwnMachine:
         self.options = _compute_options(hardware)
         gpu_bytes = {gpu: free_bytes_on(gpu) for gpu in resources.gpus_of(self.options)}
         limit_bytes = self._node.limit_bytes if self._node else None
-        self._free = resources.free_memory(gpu_bytes, limit_bytes)
+        self.free = resources.free_memory(gpu_bytes, limit_bytes)
         self.num_cores = (self._node.num_threads if self._node else None) or usable_cores()
         """The cores that may prepare the data, for which the owner waits."""
         self.avoids_fp16 = False
@@ -66,15 +66,15 @@ class OwnMachine:
         traits = learner_traits(resources.ProbeRequest(devices, config_sizes(spec).head_size))
         if self.avoids_fp16:
             traits = traits.without_fp16()
-        return replace(resources.capacity_of(self.options, self._free), traits=traits)
+        return replace(resources.capacity_of(self.options, self.free), traits=traits)
 
     def length_max(self, spec: RunSpec, wanted: int | None = None) -> int | None:
         """Returns `Capacity.length_max`, if possible with room for the bootstrap peer."""
         if wanted and self._chosen_length:
             wanted = min(wanted, self._chosen_length)
         alone = self.capacity(spec)
-        host_bytes = self._free.host_bytes - DAEMON_FIXED_BYTES - daemon_bytes(spec)
-        beside_peer = replace(alone, free=replace(self._free, host_bytes=host_bytes))
+        host_bytes = self.free.host_bytes - DAEMON_FIXED_BYTES - daemon_bytes(spec)
+        beside_peer = replace(alone, free=replace(self.free, host_bytes=host_bytes))
         return beside_peer.length_max(spec, wanted) or alone.length_max(spec, wanted)
 
     def require_fit(self, spec: RunSpec) -> list[str]:

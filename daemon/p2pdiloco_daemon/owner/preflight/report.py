@@ -18,6 +18,7 @@ from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED
 from p2pdiloco.display import duration, rough_duration
+from p2pdiloco.models.memory.capacity import FreeMemory
 from p2pdiloco.models.memory.fit import USABLE_SHARE, Precision
 from p2pdiloco.planning.gain import rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
@@ -335,6 +336,8 @@ class Checked(BaseModel):
 
     genesis: GenesisSpec
     report: Report
+    free_before: FreeMemory | None = None
+    """If the check's process waits to become the learner, the memory that was free before it."""
 
 
 def from_chats(num_rows: int, num_examples: int) -> str:

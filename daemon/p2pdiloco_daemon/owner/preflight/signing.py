@@ -28,6 +28,7 @@ from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 SIGNED_SPEC_FILE = "run.spec"
@@ -53,6 +54,7 @@ async def prepare_run(
     on_shortened: Callable[[int], None] = lambda _: None,
     membership_id: str | None = None,
     on_base: OnBase | None = None,
+    preloader: Preloader | None = None,
 ) -> SignedSpec:
     """Returns the signed run in `directory`, after building it from the draft if there is none.
 
@@ -66,7 +68,7 @@ async def prepare_run(
     request = CheckRequest(
         draft=draft, directory=directory, base=base, num_members=num_members, hardware=hardware
     )
-    genesis, report = await build_draft(request, forkserver, on_base)
+    genesis, report = await build_draft(request, forkserver, on_base, preloader)
     genesis = genesis.model_copy(update={"membership_id": membership_id})
     if isinstance(report, Report) and report.length and report.length.chosen:
         draft = with_length(draft, report.length.chosen)
@@ -83,7 +85,10 @@ def sign_spec(run: RunSpec, owner: Identity) -> SignedSpec:
 
 
 async def build_draft(
-    request: CheckRequest, forkserver: Forkserver | None = None, on_base: OnBase | None = None
+    request: CheckRequest,
+    forkserver: Forkserver | None = None,
+    on_base: OnBase | None = None,
+    preloader: Preloader | None = None,
 ) -> tuple[GenesisSpec, AnyReport]:
     """Builds the run in the request's directory. Raises UserError if it cannot be trained."""
     if request.draft.model.module:
@@ -93,7 +98,7 @@ async def build_draft(
         return await asyncio.to_thread(
             build_module_run, request.draft, request.base, request.directory
         )
-    checked = await check_draft(request, forkserver, on_base)
+    checked = await check_draft(request, forkserver, on_base, preloader)
     return checked.genesis, checked.report
 
 

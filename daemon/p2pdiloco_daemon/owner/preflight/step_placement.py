@@ -25,6 +25,7 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     free_bytes_on,
 )
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
+from p2pdiloco_daemon.system.gpu_allocator import expand_segments
 from p2pdiloco_daemon.training.learner.fitting import measure_device
 
 
@@ -34,6 +35,7 @@ def place_on_gpu(spec: RunSpec, machine: OwnMachine, wanted: Precision | None) -
     gpu = options.device
     if not free_bytes_on(gpu):
         raise NoRoom(f"{gpu} has no free memory")
+    expand_segments(gpu)
     device = measure_device(spec, gpu, threads=1)
     device = replace(device, traits=prepare_attention(gpu, config_sizes(spec).head_size))
     fit = plan_fit(spec, device, options.preferences.model_copy(update={"precision": wanted}))

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from typing import IO, Generic, TypeVar
+from typing import IO, Any, Generic, TypeVar
 
 from pydantic import TypeAdapter
 
@@ -102,6 +102,7 @@ async def call_in_child(
     stdin: IO[bytes] | None = None,
     shares_stderr: bool = False,
     watchdog: Watchdog | None = None,
+    keep: Callable[[Child[Any], Reply], bool] | None = None,
 ) -> Reply:
     """Calls `function` in a new child, and returns the reply once the child has ended.
 
@@ -109,17 +110,23 @@ async def call_in_child(
     the progress to it. A `forkserver` saves the child its imports. With `shares_stderr`, the child
     writes to our stderr. Raises UserError for any P2PDilocoError in the child, and ChildFailed for
     other failures. An error of `on_progress` is raised unchanged.
+
+    If `keep` returns True for the reply, it has taken over the child, which is left running. Such a
+    child must share our stderr.
     """
     child = await _start(function.module, forkserver, stdin, shares_stderr)
     reading = asyncio.create_task(child.read_stderr(), name=function.module)
     deadline = asyncio.timeout(timeouts.total_s)
+    is_kept = False
     try:
         # A request may hold a run spec, whose meaning depends on which of its keys are set.
         child.send(_Message("request", _encode(function.request, request, exclude_unset=True)))
         with suppress(_NoReply):
             async with deadline:
-                reply = _receive_reply(function, child, timeouts, on_progress)
-                return await (_unless_hung(reply, child, watchdog) if watchdog else reply)
+                coming = _receive_reply(function, child, timeouts, on_progress)
+                reply = await (_unless_hung(coming, child, watchdog) if watchdog else coming)
+                is_kept = keep is not None and keep(child, reply)
+                return reply
         # The child has left without a reply. It gets time to exit, so that its status is its own.
         await child.ends_within(EXIT_S)
     except TimeoutError:
@@ -127,9 +134,10 @@ async def call_in_child(
             raise
         raise ChildFailed(f"no answer within {timeouts.total_s:.0f} s") from None
     finally:
-        child.kill()
-        child.writer.close()
-        await child.ends_within(EXIT_S)
+        if not is_kept:
+            child.kill()
+            child.writer.close()
+            await child.ends_within(EXIT_S)
         await asyncio.wait((reading,), timeout=EXIT_S)
     code = child.process.returncode
     stderr = child.stderr_tail.decode(errors="replace").strip()

@@ -56,17 +56,26 @@ class Choice(NamedTuple):
     """The device as it was before the model was loaded."""
 
 
-def choose_fit(spec: RunSpec, start: Start, prefix_tokens: int = 0, tree_tokens: int = 0) -> Choice:
+def choose_fit(
+    spec: RunSpec,
+    start: Start,
+    prefix_tokens: int = 0,
+    tree_tokens: int = 0,
+    before: Device | None = None,
+) -> Choice:
     """Measures the device, and returns the fit for this learner with the reason in words.
 
     Each earlier learner that ran out of memory makes the fit smaller. If an earlier learner
-    overflowed fp16, this whole process avoids fp16.
+    overflowed fp16, this whole process avoids fp16. If the process holds the model already, the
+    free memory is that of `before`, the device as it was without the model.
 
     The ranks of a group must call this together, each with its own device. All get the same fit.
     """
     avoid_fp16(start.avoids_fp16)
     allocator_warning = expand_segments(start.device)
     device = measure_device(spec, start.device, start.threads)
+    if before:
+        device = replace(device, free_bytes=before.free_bytes, host_bytes=before.host_bytes)
     host_bytes = 0 if start.host_ran_out else min(device.host_bytes, start.budget_bytes)
     device = replace(
         device, prefix_tokens=prefix_tokens, tree_tokens=tree_tokens, host_bytes=host_bytes

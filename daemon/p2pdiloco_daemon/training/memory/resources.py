@@ -127,14 +127,20 @@ def free_memory(gpu_bytes: Mapping[str, int], limit_bytes: int | None = None) ->
 
 
 async def require_resources_to_join(
-    spec: RunSpec, options: ComputeOptions, directory: Path, forkserver: Forkserver | None = None
+    spec: RunSpec,
+    options: ComputeOptions,
+    directory: Path,
+    forkserver: Forkserver | None = None,
+    free: FreeMemory | None = None,
 ) -> int:
     """Checks each GPU, the host's memory, and a new node's disk, and logs the figures.
 
-    Returns the least RAM that the learner needs for what does not fit its GPU.
+    Returns the least RAM that the learner needs for what does not fit its GPU. If the model is
+    loaded already, `free` must be the memory that was free before.
     """
-    gpu_bytes = {gpu: await free_gpu_bytes(gpu) for gpu in gpus_of(options)}
-    free = await asyncio.to_thread(free_memory, gpu_bytes)
+    if free is None:
+        gpu_bytes = {gpu: await free_gpu_bytes(gpu) for gpu in gpus_of(options)}
+        free = await asyncio.to_thread(free_memory, gpu_bytes)
     capacity = await _probed(capacity_of(options, free), spec, options, forkserver)
     shortage = capacity.shortage(spec)
     if shortage:
@@ -231,11 +237,13 @@ def write_cache_to_join(
     limit_bytes: int | None,
     threads: int = 1,
     offloaded_bytes: int = 0,
+    free: FreeMemory | None = None,
 ) -> WriteCache:
     """Sizes a member's write cache from the memory that is free and within the limit.
 
     A learner on the CPU keeps room for its fastest fit. Any other learner keeps room for the
-    optimizer moments that it saves, and for its `offloaded_bytes`. The call blocks.
+    optimizer moments that it saves, and for its `offloaded_bytes`. `require_resources_to_join`
+    explains `free`. The call blocks.
     """
     assert spec.genesis
     needs = memory_to_join(spec, options)
@@ -247,8 +255,8 @@ def write_cache_to_join(
     if not needs.num_ranks_on_host:
         room = MOMENTS_BYTES_PER_PARAMETER * spec.genesis.num_parameters
         room += round(offloaded_bytes / USABLE_SHARE)
-    free = free_host_bytes() + DAEMON_FIXED_BYTES
-    allowed = free if limit_bytes is None else min(free, limit_bytes)
+    host_bytes = (free or free_memory({})).host_bytes
+    allowed = host_bytes if limit_bytes is None else min(host_bytes, limit_bytes)
     return _write_cache(spec, max(0, allowed - needs.host_bytes - room))
 
 
@@ -276,9 +284,15 @@ def _write_cache(spec: RunSpec, spare_bytes: int) -> WriteCache:
     return cache
 
 
-def require_resources_to_follow(spec: RunSpec, directory: Path) -> None:
-    """Checks a bootstrap peer's memory and disk by a member's higher estimates. The call blocks."""
-    _require_host_memory(daemon_bytes(spec), free_host_bytes())
+def require_resources_to_follow(
+    spec: RunSpec, directory: Path, free: FreeMemory | None = None
+) -> None:
+    """Checks a bootstrap peer's memory and disk by a member's higher estimates.
+
+    `require_resources_to_join` explains `free`. The call blocks.
+    """
+    host_bytes = (free or free_memory({})).host_bytes - DAEMON_FIXED_BYTES
+    _require_host_memory(daemon_bytes(spec), host_bytes)
     _require_disk(spec, directory)
 
 

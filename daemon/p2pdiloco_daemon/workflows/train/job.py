@@ -63,6 +63,7 @@ from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
 from p2pdiloco_daemon.training.compute_options import require_servable
+from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.training.rollout_backends import require_backend
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.upgrade.run_file import current_keys
@@ -286,7 +287,9 @@ def _learner(flags: JoinOptions, spec: RunSpec, forkserver: Forkserver | None) -
     require_compatible_devices(flags)
     learner = node_options(flags, forkserver, chosen_devices(flags))
     require_suitable(learner, spec)
-    return learner
+    if learner.compute.more_devices:  # Ranks are forked, which a process that has computed cannot.
+        return learner
+    return replace(learner, preloader=Preloader(learner.compute.device))
 
 
 def _keep_learner(learner: NodeOptions, spec: RunSpec) -> None:

@@ -42,14 +42,15 @@ _PLACE = ChildFunction(
 )
 
 
-async def obstacles_of(spec: RunSpec, device: str) -> Obstacles:
+async def obstacles_of(spec: RunSpec, device: str, *, is_loaded: bool = False) -> Obstacles:
+    """Finds the obstacles. While the model `is_loaded`, the room for it cannot be measured."""
     if not (spec.traits.has_held_out or spec.traits.rolls_out):
         return Obstacles(spec.traits.why_not_evaluated)
     if spec.data.source == "own":
         return Obstacles(
             "the members keep their data to themselves, and evaluate the final model on it"
         )
-    return Obstacles(no_room=await _why_no_room(spec, device))
+    return Obstacles(no_room=None if is_loaded else await _why_no_room(spec, device))
 
 
 async def _why_no_room(spec: RunSpec, device: str) -> str | None:

@@ -59,7 +59,8 @@ logger = logging.getLogger(__name__)
 async def find_obstacles(options: BootstrapPeerOptions) -> Obstacles:
     if options.flags.no_evaluate:
         return Obstacles("this peer was started with --no-evaluate")
-    return await obstacles_of(options.signed.spec, options.device)
+    is_loaded = options.preloader.free is not None
+    return await obstacles_of(options.signed.spec, options.device, is_loaded=is_loaded)
 
 
 class RunEvaluation:

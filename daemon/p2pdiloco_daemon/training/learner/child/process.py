@@ -16,7 +16,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import astuple, dataclass, replace
 from functools import partial
@@ -68,6 +68,7 @@ from p2pdiloco_daemon.training.learner.child.heartbeat import (
 )
 from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, configure
 from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
+from p2pdiloco_daemon.training.learner.child.preloaded import Preloaded
 from p2pdiloco_daemon.training.learner.child.shared_model import SharedModel
 from p2pdiloco_daemon.training.learner.child.stopwatch import queued_clock
 from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
@@ -108,7 +109,28 @@ class _Descriptors(NamedTuple):
     threads: int
 
 
-def main(control_fd: int, memory_fd: int, threads_fd: int) -> None:
+def run_process(fds: Sequence[int], preloaded: Preloaded | None = None) -> None:
+    """Runs `main`, and turns its errors into the exit codes that the daemon knows."""
+    control_fd, memory_fd, threads_fd = fds
+    enable_stack_dumps()
+    try:
+        main(control_fd, memory_fd, threads_fd, preloaded)
+    except NotFiniteError as error:
+        os.write(2, f"{error}\n".encode())
+        os._exit(OVERFLOW_CODE)
+    except (P2PDilocoError, MemoryError) as error:
+        # A lack of memory has its own exit code, which makes the next learner smaller, down to 4
+        # bits.
+        if not lacks_memory(error):
+            sys.exit(str(error))
+        os.write(2, f"{error}\n".encode(errors="replace"))
+        # A normal exit unloads torch, and the daemon would not wait that long.
+        os._exit(OUT_OF_MEMORY_CODE)
+
+
+def main(
+    control_fd: int, memory_fd: int, threads_fd: int, preloaded: Preloaded | None = None
+) -> None:
     """Runs one learner, and returns when it is told to stop or the daemon is gone."""
     # Ctrl-C is left to the daemon, which then stops the learner in an orderly way.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -119,8 +141,10 @@ def main(control_fd: int, memory_fd: int, threads_fd: int) -> None:
     with suppress(EOFError):
         start = receive_start(control)
         control.beat()  # The daemon times the load from here.
-        run = _run_group if start.more_devices else _run_alone
-        run(start, control, fds)
+        if start.more_devices:
+            _run_group(start, control, fds)
+        else:
+            _run_alone(start, control, fds, preloaded)
 
 
 def receive_start(control: LearnerSocket) -> Start:
@@ -169,13 +193,18 @@ def _as_memory_error() -> Iterator[None]:
 
 
 @_as_memory_error()
-def _run_alone(start: Start, control: LearnerSocket, fds: _Descriptors) -> None:
+def _run_alone(
+    start: Start, control: LearnerSocket, fds: _Descriptors, preloaded: Preloaded | None
+) -> None:
     with heartbeats(control.beat):
         spec, task = open_run(start)
-        choice = choose_fit(spec, start, *_shared_tokens(task))
+        before = preloaded.before if preloaded else None
+        choice = choose_fit(spec, start, *_shared_tokens(task), before)
         fit = choice.fit
-        with counting_load(control):
-            model = task.fitted_model(fit, start.device)
+        model = preloaded.take(fit, start.device) if preloaded else None
+        if model is None:
+            with counting_load(control):
+                model = task.fitted_model(fit, start.device)
         if spec.traits.has_sequences and overflows_fp16(model, fit.precision):
             # This is raised now, before an evaluation can report NaN.
             raise NotFiniteError("the model overflows fp16")
@@ -386,17 +415,4 @@ def _describe_devices(start: Start) -> str:
 
 
 if __name__ == "__main__":
-    enable_stack_dumps()
-    try:
-        main(*map(int, sys.argv[1:]))
-    except NotFiniteError as error:
-        os.write(2, f"{error}\n".encode())
-        os._exit(OVERFLOW_CODE)
-    except (P2PDilocoError, MemoryError) as error:
-        # A lack of memory has its own exit code, which makes the next learner smaller, down to 4
-        # bits.
-        if not lacks_memory(error):
-            sys.exit(str(error))
-        os.write(2, f"{error}\n".encode(errors="replace"))
-        # A normal exit unloads torch, and the daemon would not wait that long.
-        os._exit(OUT_OF_MEMORY_CODE)
+    run_process([int(each) for each in sys.argv[1:]])

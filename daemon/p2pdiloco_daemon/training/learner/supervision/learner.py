@@ -58,6 +58,7 @@ from p2pdiloco_daemon.training.learner.messages import (
 from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE
 from p2pdiloco_daemon.training.learner.supervision.delivery import Delivery, Transfers, Weights
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
+from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 
 __all__ = ["Learner", "LearnerEvent", "LearnerOptions", "Ready", "running_learner"]
 
@@ -145,6 +146,7 @@ class LearnerOptions:
     threads: int = 1
     """The number of torch threads. On a busy machine, two are slower than one."""
     forkserver: Forkserver | None = None
+    preloader: Preloader = field(default_factory=Preloader)
     budget_bytes: int = UNLIMITED
     """See `messages.Start` for this field and the next two."""
     write_limit: int | None = None
@@ -431,7 +433,8 @@ class Learner(Supervisor[Command, Message]):
 
     async def _start_child(self) -> Child[Command]:
         with self.thread_host.connecting() as requests_fd:
-            return await start_child(
+            waiting = await self._options.preloader.start(self.name, [self._memory_fd, requests_fd])
+            return waiting or await start_child(
                 self.name,
                 self.module,
                 self._threads,
