@@ -81,7 +81,11 @@ class Learning:
         if not await control.allows_memory(needs.host_bytes_min):
             return False
         self._offloaded_bytes = await require_resources_to_join(
-            self._spec, options.compute, options.directory, options.forkserver, options.preloader.free
+            self._spec,
+            options.compute,
+            options.directory,
+            options.forkserver,
+            options.preloader.free,
         )
         host_bytes = needs.host_bytes + self._offloaded_bytes
         return not self._offloaded_bytes or await control.allows_memory(host_bytes)
