@@ -175,6 +175,7 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
     try:
         if target.directory and target.has_joined:
             words = remembered_options(target.directory)
+        if target.directory and (target.has_joined or target.is_owners):
             target = _with_controls(target, target.directory)
     except UserError as error:
         target = replace(target, problem=target.problem or str(error))
@@ -202,7 +203,7 @@ def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None
     # Choosing a run may wait for the user and so has no deadline. Test the disk with one first.
     within(DISK_S, local_peers)
     with suppress(NoRunError):
-        return take_directory(wanted, Need.NODE, Purpose.READ)
+        return take_directory(wanted, Need.LEARNER, Purpose.READ)
     return data
 
 

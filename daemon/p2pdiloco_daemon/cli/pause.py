@@ -16,7 +16,8 @@ def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     parser = commands.add_parser(
         "pause",
         description="The node saves, tells its peers and frees its memory. It then uses no "
-        "network, and only serves its status page. The pause outlasts a restart.",
+        "network, and only serves its status page. The owner's node goes on serving the members. "
+        "The pause outlasts a restart.",
     )
     parser.add_argument(
         "until",
@@ -35,7 +36,7 @@ def run(arguments: argparse.Namespace) -> int:
         read_instant(until, time.time(), None)  # Report a mistake before looking for a node.
     target = find_target(arguments.port, arguments.dir, arguments.wanted_run)
     target, control = send_request(target, "pause", {"until": until})
-    print(control.pause.sentence if control.pause else "The node is leaving, or the pause is over.")
+    print(control.pause.sentence if control.pause else "The pause is over already.")
     if target.page is None:
         print(f"This holds from the next start of {target}, which is not running.")
     return exit_code(control)

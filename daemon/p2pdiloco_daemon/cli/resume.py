@@ -33,7 +33,8 @@ def run(arguments: argparse.Namespace) -> int:
         if pause.cause in ("hours", "battery"):
             print("To run now all the same, resume again.")
     elif target.page is None:
-        print(f"Not paused, but {target} is not running; start it with `p2pdiloco join`.")
+        command = "train" if target.is_owners else "join"
+        print(f"Not paused, but {target} is not running; start it with `p2pdiloco {command}`.")
     else:
         print("The node resumes.")
     return exit_code(control)

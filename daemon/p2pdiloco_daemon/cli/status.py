@@ -128,7 +128,10 @@ def brief(own: JsonObject, whole: JsonObject) -> list[str]:
     """
     if whole["remaining"]:  # The node may be finished, but this machine is not.
         own = whole
+    # The owner's node follows the run during a pause, which its sentence therefore does not name.
+    pause = None if whole["state"] == "paused" else (whole["control"] or {}).get("pause")
     rows = [
+        ("paused", pause["sentence"] if pause else None),
         *_advice(own),
         *_verdicts(whole),
         ("whole run", None if whole is own else whole["sentence"]),

@@ -232,6 +232,8 @@ class Controller:
         The call returns once the change is on disk. If saving failed, the status has a `problem`.
         """
         async with self._changed:
+            if self.has_left and action in ("pause", "resume"):
+                raise UserError("this node has left the training; start it again to take part")
             before = self.state.record
             after = after_request(before, action, fields, self._situation(), self._machine)
             if self._needs_restart(after.limits) and not self.must_stop:

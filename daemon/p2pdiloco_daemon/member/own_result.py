@@ -271,9 +271,8 @@ class OwnResult:
             logger.warning("the result will lack the scores before training: %s", error)
             return None
         if is_base:
-            baseline = baseline.model_copy(
-                update={"responses": await self._base_responses(anchors)}
-            )
+            responses = await self._base_responses(anchors)
+            baseline = _Baseline.model_validate(dict(baseline) | {"responses": responses})
         with logging_store_errors():
             await asyncio.to_thread(write_json, self._folder / BASELINE_FILE, baseline)
         return baseline

@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from datetime import date
 from pathlib import Path
 
+from pydantic import RootModel
+
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.credentials import NEVER
@@ -34,16 +36,19 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, OwnerFiles
 from p2pdiloco_daemon.storage.directories import used_node_directories
-from p2pdiloco_daemon.storage.files import write_json, write_whole
+from p2pdiloco_daemon.storage.files import read_json, write_json, write_whole
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
 _MARKER = ".p2pdiloco-train"
 _BOOTSTRAP_TRAFFIC_FILE = "bootstrap-traffic.json"
+_ADDRESSES_FILE = "peers.json"
 _OWN_DATA_FILES = ("own-paths.json", "own-shards.json")
 _NETWORK_FLAGS = ("--port", "--listen", "--base", "--no-upnp", "--announce", "--via", "--tunnel")
 """The options by which the second peer found the first. They say nothing about learning."""
+
+_Addresses = RootModel[dict[str, list[str]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +74,7 @@ class SecondPeer:
     def stage(self, staged: Path) -> None:
         """Writes the limits, the learner's options and the own data into the successor's files."""
         self._stage_traffic(staged)
+        self._stage_addresses(staged)
         if self.invite:
             file = OwnerFiles(self.owners, self.signed).read()
             invites = tuple(each for each in file.invites if each.key != self.invite)
@@ -111,6 +117,17 @@ class SecondPeer:
             for each in roster.entries
         )
         return replace(roster, entries=entries)
+
+    def _stage_addresses(self, staged: Path) -> None:
+        """Forgets the second peer's address, so that the owner's node does not miss it."""
+        known = read_members(self.owners) or MembersFile()
+        seconds = {
+            each.peer for each in known.members if self.invite and each.invite == self.invite
+        }
+        addresses = read_json(self.owners / _ADDRESSES_FILE, _Addresses)
+        if addresses:
+            others = {peer: each for peer, each in addresses.root.items() if peer not in seconds}
+            write_json(staged / _ADDRESSES_FILE, _Addresses(others))
 
     def _stage_traffic(self, staged: Path) -> None:
         """Adds up the counts of both peers, which were held to one limit."""

@@ -24,7 +24,12 @@ from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import demo, goodput_plot, simulate
 from p2pdiloco_daemon.cli import main as main_module
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.network.ports import collides_with_loopback, host_and_port, require_free
+from p2pdiloco_daemon.network.ports import (
+    collides_with_loopback,
+    host_and_port,
+    listen_host_and_port,
+    require_free,
+)
 from p2pdiloco_daemon.status.view import (
     JsonObject,
     NodeState,
@@ -296,6 +301,11 @@ def test_the_port_of_the_page_is_free_on_another_address() -> None:
 def test_a_node_may_listen_on_ipv6() -> None:
     assert host_and_port("0.0.0.0:4001") == ("0.0.0.0", 4001)
     assert host_and_port("[::1]:4001") == ("::1", 4001)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_join_listens_on_an_address_alone_as_train_does(host: str) -> None:
+    assert listen_host_and_port(host) == (host, 0)
     told = r"port 0 on 2001:db8::7 cannot be used \((Cannot assign|Address family not supported by)"
     with pytest.raises(UserError, match=told):
         require_free("2001:db8::7", 0, "--listen")

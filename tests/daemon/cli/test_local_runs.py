@@ -82,6 +82,15 @@ def test_the_owners_node_is_paused_like_a_members_once_it_trains(words: list[str
     assert load_record(owners).standing.is_paused and not load_record(members).standing.is_paused
 
 
+def test_doctor_leaves_the_device_to_an_owners_node_that_runs(capsys: Output) -> None:
+    owners = MONDAY.bootstrap_peer()
+    (owners / LEARNER_OPTIONS_FILE).parent.mkdir(exist_ok=True)
+    remember_options(owners, [], LEARNER_OPTIONS_FILE)
+    with lock_directory(owners):
+        assert main(["doctor", "--device"]) == 2
+    assert "run `p2pdiloco pause` first" in capsys.readouterr().err
+
+
 def test_leaving_does_not_promise_the_owner_that_join_brings_her_back(capsys: Output) -> None:
     owners = MONDAY.bootstrap_peer()
     assert main(["leave"]) == 0 and load_record(owners).ended == "left"

@@ -253,6 +253,19 @@ def test_a_node_that_starts_anew_does_not_say_that_it_leaves(tmp_path: Path) -> 
     asyncio.run(scenario(started(tmp_path)))
 
 
+@pytest.mark.parametrize("action", ["pause", "resume"])
+def test_a_node_that_has_left_does_not_pretend_to_pause_or_resume(
+    action: str, tmp_path: Path
+) -> None:
+    async def scenario(control: Controller) -> None:
+        async with control.watching():
+            await control.act("leave", {})
+            with pytest.raises(UserError, match="has left"):
+                await control.act(action, {})
+
+    asyncio.run(scenario(started(tmp_path)))
+
+
 def test_a_limit_on_writes_restarts_the_node_and_is_kept(tmp_path: Path) -> None:
     async def scenario(control: Controller) -> None:
         async with control.watching():

@@ -4,6 +4,7 @@
 """
 
 import errno
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -194,6 +195,8 @@ def test_the_owners_node_takes_over_from_the_second_peer_of_train(
     assert Tally(run.directory).tokens[members.peer] > 0
     assert "owner" not in [each.name for each in OwnerFiles(run.directory, signed).read().invites]
     assert contents(second) == before
+    known = json.loads((run.directory / "peers.json").read_bytes())
+    assert known.keys() <= {each.peer for each in members.members}
 
 
 def test_the_owners_own_data_goes_on_and_counts_once(

@@ -12,7 +12,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.files import read_small
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use
+from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, joined_run
 from p2pdiloco_daemon.storage.own_paths import remembered_paths
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
@@ -28,6 +28,8 @@ class Target:
     run: NodeDirectory | None = None
     """The run, or None if no run is known. Its directory need not exist."""
     has_joined: bool = False
+    is_owners: bool = False
+    """Whether the directory is that of the owner's node, which joins nobody."""
     spec: RunSpec | None = None
     certificate: bytes = b""
     is_running: bool = False
@@ -44,7 +46,11 @@ class Target:
 
     @property
     def is_paused(self) -> bool:
-        return self.status is not None and self.status["state"] == "paused"
+        if self.status is None:
+            return False
+        if self.is_owners:  # It follows the run during a pause.
+            return self.status["control"]["pause"] is not None
+        return bool(self.status["state"] == "paused")
 
 
 def read_target(directory: Path | None, invite: Invite | None) -> Target:
@@ -63,6 +69,8 @@ def read_target(directory: Path | None, invite: Invite | None) -> Target:
             target = replace(target, run=target.run or joined, has_joined=True)
             target = replace(target, is_running=is_in_use(directory))
             target = _with_files(target, joined)
+        elif directory and not invite and (directory / SPEC_FILE).exists():
+            target = replace(target, is_owners=True, is_running=is_in_use(directory))
     except UserError as error:
         return replace(target, problem=str(error))
     return target
@@ -93,6 +101,11 @@ def run_finding(target: Target, now: float) -> Finding:
     if target.problem:
         text, _, advice = target.problem.partition("; ")
         return Finding("run", Level.PROBLEM, text, advice or "fix that, and try again")
+    if target.is_owners and target.status:
+        return _state_finding(target.status["run"]["name"], target.status)
+    if target.is_owners:
+        state = "starting" if target.is_running else "stopped"
+        return Finding("run", Level.OK, f"the owner's node in {target.directory} is {state}")
     if target.run is None:
         return Finding("run", Level.SKIPPED, "no run is joined; `doctor INVITE` checks the rest")
     name = target.spec.name if target.spec else target.run.membership_id[:16]
