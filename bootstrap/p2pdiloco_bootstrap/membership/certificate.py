@@ -89,7 +89,7 @@ class Certificate:
     """
 
     membership_id: Annotated[str, Field(max_length=64, alias="run_id")]
-    """It is packed as `run_id`, being the id of the run that founded the membership."""
+    """It is packed under the key `run_id`."""
     links: Annotated[tuple[ChainLink, ...], Field(min_length=1, max_length=LINKS_MAX)]
 
     @property

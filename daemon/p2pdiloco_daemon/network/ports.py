@@ -6,7 +6,6 @@ import ipaddress
 import re
 import socket
 from collections.abc import Sequence
-from contextlib import suppress
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
@@ -55,8 +54,8 @@ def listen_host(text: str) -> str:
 
 
 def listen_host_and_port(text: str) -> tuple[str, int]:
-    """Parses the HOST:PORT to listen on. With an address alone, any free port is taken."""
-    with suppress(argparse.ArgumentTypeError):
+    """Parses the HOST:PORT to listen on. With an IPv4 address alone, any free port is taken."""
+    if re.fullmatch(r"[0-9]+(\.[0-9]+){3}", text):
         return listen_host(text), 0
     host, port = host_and_port(text)
     return listen_host(host), port

@@ -75,7 +75,7 @@ class Run:
     """Hex digest of the signed run spec. Until the node has the spec, it is `membership_id`."""
     name: str
     membership_id: str = ""
-    """The id for which invites are made: that of the first run of these members."""
+    """The id for which invites are made. All runs of these members share it."""
     task: str | None = None
     is_script: bool = False
     """Whether the members train the model in scripts of their own."""

@@ -91,7 +91,7 @@ class LocalPeer:
     """A node or a bootstrap peer on this machine.
 
     The ids and `name` are those of its run, and are empty if the directory does not have them yet.
-    A node that has no spec yet is taken to be in the run that founded its membership.
+    A node that has no spec yet has the id of its membership in place of a run's.
     """
 
     directory: Path

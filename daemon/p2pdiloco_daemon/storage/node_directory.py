@@ -7,7 +7,7 @@ DIR/run.spec        the signed spec, once it was fetched
 DIR/certificate.bin its membership; see `p2pdiloco_daemon.storage.admission`
 DIR/orders.log      the owner's orders; see `order_file.py`
 
-`join.json` has the membership's id under `run_id`, as it is the id of the run that founded it.
+`join.json` has the membership's id under the key `run_id`.
 """
 
 import json

@@ -303,9 +303,8 @@ def test_a_node_may_listen_on_ipv6() -> None:
     assert host_and_port("[::1]:4001") == ("::1", 4001)
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
-def test_join_listens_on_an_address_alone_as_train_does(host: str) -> None:
-    assert listen_host_and_port(host) == (host, 0)
+def test_join_listens_on_an_address_alone_as_train_does() -> None:
+    assert listen_host_and_port("127.0.0.1") == ("127.0.0.1", 0)
     told = r"port 0 on 2001:db8::7 cannot be used \((Cannot assign|Address family not supported by)"
     with pytest.raises(UserError, match=told):
         require_free("2001:db8::7", 0, "--listen")

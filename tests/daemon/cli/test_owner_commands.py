@@ -199,9 +199,9 @@ def test_an_invite_names_the_last_seen_members_also_for_those_without_a_tunnel(
 
 
 def test_an_invite_names_no_member_that_would_be_of_no_use(new_run: Run) -> None:
-    *_, revoked, useful = with_members(
-        new_run, {"invite_name": "owner"}, {"accusation": "x"}, {}, {}
-    )
+    own, _, revoked, useful = with_members(new_run, {}, {"accusation": "x"}, {}, {})
+    known = read_members(new_run.files.directory)
+    write_members(new_run.files.directory, known.model_copy(update={"peer": own}))
     new_run.files.issue(new_run.files.orders(), new_run.owner, Revocation((revoked,)))
     assert read_invite(new_run.say("invite")).contacts == (Contact(useful, LAN[:2]),)
 

@@ -1,5 +1,6 @@
 """A bootstrap peer keeps its directory, port and options, and no other run gets in its way."""
 
+import asyncio
 import re
 import socket
 from pathlib import Path
@@ -15,6 +16,7 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli import bootstrap
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.owner import start as peer
+from p2pdiloco_daemon.owner.bootstrap_peer.before_signing import Prepare
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
@@ -46,9 +48,14 @@ def start(folder: str, line: str = f"--listen {LOCAL}") -> BootstrapPeerOptions:
     """Does all that `bootstrap` does before it serves."""
     words = ["bootstrap", f"{folder}/run.toml", *line.split()]
     arguments = build_parser(["bootstrap"]).parse_args(words)
-    with patch.object(peer, "serve") as serve:
+    prepared = []
+
+    def sign(options: BootstrapPeerOptions, prepare: Prepare) -> None:
+        prepared.append(asyncio.run(prepare(options, None)))
+
+    with patch.object(peer, "serve", sign):
         bootstrap.run(arguments)
-    return serve.call_args.args[0]
+    return prepared[0]
 
 
 def test_runs_of_one_name_have_a_directory_each_and_find_it_again() -> None:

@@ -110,6 +110,7 @@ def test_a_node_a_bootstrap_peer_and_a_relay_each_have_a_service(
 ) -> None:
     first, relay = tmp_path / "first", data_directory() / "relay"
     (first / "first-peer").mkdir(parents=True)
+    (first / "run.spec").touch()
     remember_bootstrap_peer(first)
     relay.mkdir()
     (relay / "relay.json").write_text("{}")

@@ -114,6 +114,7 @@ def test_another_peer_is_answered_over_the_network(
     boot: BootstrapProcess, node: NodeProcess
 ) -> None:
     url = peer_url(node.get()["peer_id"], COMPLETIONS_PATH)
+    run_id = node.get()["run"]["id"]
     question = {"prompt": "In the ", "max_tokens": 8, "stream": True}
 
     async def ask_as_peer(directory: Path) -> str:
@@ -123,7 +124,7 @@ def test_another_peer_is_answered_over_the_network(
         )
         orders = empty_log(invite.membership_id, invite.owner)
         gate = Gate(me, invite.owner, invite.certificate_for(me.peer_id), orders)
-        gate.hold(HeldRun(invite.membership_id, 0))
+        gate.hold(HeldRun(run_id, 0))
         options = HostOptions(
             identity_path=directory / "key",
             listen=("127.0.0.1", 0),

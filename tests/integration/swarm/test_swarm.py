@@ -125,7 +125,7 @@ def test_what_cannot_be_is_refused_with_a_sentence_and_harms_nobody(swarm: Swarm
     owner = f"in use by another p2pdiloco daemon (process {first.process.pid})"
     assert owner in refused["directory"].words()
     assert f"{first.port}" in refused["port"].words() and "--port" in refused["port"].words()
-    ours = first.get()["run"]["id"]
+    ours = first.get()["run"]["membership_id"]
     assert f"belongs to run {ours}, the invite is to run {'0' * 32}" in refused["invite"].words()
     assert "choose another directory with --dir" in refused["invite"].words()
     assert first.sockets()

@@ -20,6 +20,7 @@ class Recorder(asyncio.Protocol):
     def __init__(self) -> None:
         self.received = bytearray()
         self.is_paused = False
+        self.has_received = asyncio.Event()
         self.ended = asyncio.Event()
 
     def connection_made(self, transport: asyncio.Transport) -> None:
@@ -27,6 +28,7 @@ class Recorder(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.received += data
+        self.has_received.set()
 
     def pause_writing(self) -> None:
         self.is_paused = True
@@ -72,6 +74,7 @@ def test_reading_is_held_back_until_the_cap_is_lifted() -> None:
         async with capped_pair() as (throttle, ours, (_, writer)):
             writer.write(BODY)
             writer.close()
+            await ours.has_received.wait()
             await throttle.download(200_000)
             assert 0 < len(ours.received) < len(BODY) / 4
             throttle.set_cap(None)

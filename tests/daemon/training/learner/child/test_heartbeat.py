@@ -108,7 +108,7 @@ def test_a_compilation_is_announced_and_keeps_its_graph_whole(
 def test_the_daemon_hears_the_count_of_a_load(line: Line, tmp_path: Path) -> None:
     model = load_model(AutoModelForCausalLM, CONFIG)
     model.save_pretrained(tmp_path)
-    with heartbeat.heartbeats(line.control.beat), process._counting_load(line.control):
+    with heartbeat.heartbeats(line.control.beat), process.counting_load(line.control):
         load_model(AutoModelForCausalLM, tmp_path)
     report = LearnerReport()
     counts = []
