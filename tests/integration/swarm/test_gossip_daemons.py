@@ -118,7 +118,7 @@ def test_a_new_run_measures_its_uplinks_and_ends_with_the_mean_of_its_members(sw
     assert main(["finish", "--dir", str(swarm.root / "boot")]) == 0
     for node in nodes:
         wait_until("the last mix", partial(_has_said, node, "averaged with 1 of 1 partners"))
-        wait_until("the end", partial(_has_said, node, "on this machine are known to hold the"))
+        wait_until("the end", partial(_has_said, node, "other nodes have confirmed the final"))
 
 
 def _has_said(node: NodeProcess, words: str) -> bool:

@@ -88,7 +88,8 @@ def test_the_last_work_is_merged(strategy: str) -> None:
     for totals, machine in zip(after, world.machines.values(), strict=False):
         assert totals.pending <= num_late * machine.learner.tokens_per_step
     for earlier, later in zip(before, after, strict=True):
-        assert later.merged > earlier.merged and later.rejected == earlier.rejected
+        assert later.merged > earlier.merged or earlier.merged == later.processed
+        assert later.rejected == earlier.rejected
         assert {**later.lost, OVERLAP: 0} == {**earlier.lost, OVERLAP: 0}
 
 
