@@ -140,6 +140,8 @@ class Measurements:
     """The step times of the learners that compute on all cores, so that merges hold them up."""
     alone_s: float = 0.0
     """For how long the swarm has had just one learner."""
+    has_nobody_to_send_to: bool = False
+    """Whether this is the owner's node, and no other node is online."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -469,6 +471,8 @@ def _density(
     own = measured.own_uplink
     if density is None:
         return None, "the run's codec is dense"
+    if not own and measured.has_nobody_to_send_to:  # Sparser merges would only lag behind.
+        return DENSITY_MAX, "the most, since no other node is here"
     if not own:
         return density, "the run's setting; this uplink is not measured yet"
     # `room_s` is the time that the payloads may fill. Lengthening the period beyond `PERIOD_LONG_S`

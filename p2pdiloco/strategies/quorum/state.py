@@ -192,6 +192,7 @@ class QuorumState(CoreState):
             other_learners=[(h.step_s, 1e6 * h.uplink_mb_s) for h in heard if h.step_s],
             crowded_steps_s=[step_s for step_s, is_crowded in learners if step_s and is_crowded],
             alone_s=max(0.0, self.now - self._alone_since),
+            has_nobody_to_send_to=self.config.is_owner and not self.membership.alive(self.now),
         )
         times = self.config.times
         payloads = self.config.adaptive

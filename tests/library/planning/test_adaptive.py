@@ -15,7 +15,13 @@ MBIT = 125_000
 
 
 def plan(
-    millions=10, steps_s=(1.0,) * 4, mbit=(5,) * 4, sync_s=1.0, least=LEAST, is_dense=False
+    millions=10,
+    steps_s=(1.0,) * 4,
+    mbit=(5,) * 4,
+    sync_s=1.0,
+    least=LEAST,
+    is_dense=False,
+    has_nobody_to_send_to=False,
 ) -> RoundPlan:
     uplinks = [each * MBIT for each in mbit]
     scale = Scale(
@@ -32,6 +38,7 @@ def plan(
         own_uplink=uplinks[0] if uplinks else 0.0,
         sync_s=sync_s,
         scale=scale,
+        has_nobody_to_send_to=has_nobody_to_send_to,
     )
     payloads = Payloads(num_values=millions * 10**6, density=1 / 32, largest_share=1 / 6)
     if is_dense:
@@ -41,6 +48,13 @@ def plan(
 
 def test_links_that_keep_up_leave_the_period_of_the_spec() -> None:
     assert plan().times == LEAST
+
+
+@pytest.mark.parametrize("millions", [1, 20, 135])
+def test_an_owner_who_trains_alone_merges_at_the_highest_density(millions: int) -> None:
+    alone = plan(millions, steps_s=(1.0,), mbit=(), has_nobody_to_send_to=True)
+    assert alone.density == adaptive.DENSITY_MAX
+    assert plan(millions, steps_s=(1.0,), mbit=()).density == 1 / 32
 
 
 @pytest.mark.parametrize("is_dense", [False, True])
