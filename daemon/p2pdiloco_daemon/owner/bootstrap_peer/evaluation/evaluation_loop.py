@@ -260,6 +260,7 @@ class EvaluationLoop:
     async def _add_base(self, sample_share: float) -> None:
         await self._evaluator.evaluate_base(self._model.evaluate, sample_share)
         self._has_base_failed = self._evaluator.scores.base is None
+        self._sizes.save_speed()
 
     async def _add_point(self, sample_share: float) -> None:
         """Adds a point to the curve, and notes when that was done."""
@@ -268,6 +269,7 @@ class EvaluationLoop:
         self._last_point_at = _now()
         self._last_point_tokens = before.tokens_merged
         self._last_point_epoch = before.epoch
+        self._sizes.save_speed()
 
 
 def _now() -> float:

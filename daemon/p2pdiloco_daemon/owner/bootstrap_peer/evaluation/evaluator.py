@@ -385,7 +385,7 @@ class Evaluator:
         return bool(best and newest and is_contender(best, newest))
 
     def save_timing(self, timing: ResultTiming) -> None:
-        """Saves what sizes the result, so that a restart chooses the same sample."""
+        """Saves what sizes the result, so that a restart expects and chooses the same sample."""
         if timing != self.result_timing:
             self.result_timing = timing
             self._scores = self._scores.model_copy(update=self._timing)

@@ -36,7 +36,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.preparation import Preparation
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.sample_sizes import SampleSizes
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import ResultTiming
 from p2pdiloco_daemon.training.shell.interface import Expected
 
 
@@ -68,13 +67,19 @@ class FinalEvaluation:
         """The share to which the deadline has shrunk an evaluation of this `run`, if it has."""
 
     def expected_s(self) -> float:
-        """Estimates how long `run` will take, so that a run with a deadline can stop in time."""
+        """Estimates how long `run` will take, so that a run with a deadline can stop in time.
+
+        Near the deadline, a brief rise of this estimate ends the training for good. It therefore
+        goes by the saved speed, which outlasts a pause or a restart of the learner.
+        """
         assert self._durations
         training_left_s = self._node.read.speed().left_s
         if training_left_s is None:
             training_left_s = math.inf
         run_s = self._evaluator.trained_s + min(training_left_s, self._time_left_s())
-        standard_sample_s = self._sizes.standard_sample_s or self._durations.standard_sample_s
+        saved = self._evaluator.result_timing
+        predicted_s = self._sizes.standard_sample_s or self._durations.standard_sample_s
+        standard_sample_s = saved.standard_sample_s if saved else predicted_s
         # A longer run gets a larger sample.
         share = result_share(run_s, standard_sample_s, self._model.held_out)
         missing_base_share = max(0.0, share - self._evaluated_base_share())
@@ -128,7 +133,7 @@ class FinalEvaluation:
         """
         share = wanted.sample_share
         if self._sizes.standard_sample_s:
-            self._save_speed()
+            self._sizes.save_speed()
             compares_with_base = bool(anchors) and wanted.base
             if compares_with_base:
                 share = await self._find_share_in_stages(anchors, wanted)
@@ -142,13 +147,6 @@ class FinalEvaluation:
         if share < wanted.sample_share:
             self._deadline_share = share
         return findings
-
-    def _save_speed(self) -> None:
-        """Stores the speed, so that the result has the same sample after a restart."""
-        timing = ResultTiming(
-            has_learner=self._model.has_learner, standard_sample_s=self._sizes.standard_sample_s
-        )
-        self._evaluator.save_timing(timing)
 
     async def _find_share_in_stages(
         self, anchors: Sequence[Vector], wanted: EvaluationOptions

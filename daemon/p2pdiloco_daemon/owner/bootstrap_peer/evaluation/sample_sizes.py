@@ -23,6 +23,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     ModelProcess,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import ResultTiming
 
 
 class SampleSizes:
@@ -52,6 +53,15 @@ class SampleSizes:
         is_unpredicted = self._node.read.progress().awaits_start or not self._model.has_learner
         is_forecast_used = is_unpredicted and self._node.condition is not Condition.FINISHED
         return self._forecast.standard_sample_s if self._forecast and is_forecast_used else 0.0
+
+    def save_speed(self) -> None:
+        """Stores the speed of the process that evaluates, which a new process would not know."""
+        costs = self._model.costs()
+        if costs and costs.standard_sample_s:
+            timing = ResultTiming(
+                has_learner=self._model.has_learner, standard_sample_s=costs.standard_sample_s
+            )
+            self._evaluator.save_timing(timing)
 
     def for_curve(self) -> float | None:
         """Returns the share for each point of the curve.

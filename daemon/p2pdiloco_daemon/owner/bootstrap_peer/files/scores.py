@@ -37,7 +37,7 @@ class EarlierAnswers(BaseModel, frozen=True):
 
 
 class ResultTiming(BaseModel, frozen=True):
-    """The speed by which the result's sample was chosen. Saved examples cannot be timed again."""
+    """The speed of the last evaluation. Saved examples cannot be timed again."""
 
     standard_sample_s: float
     has_learner: bool = True
@@ -71,7 +71,7 @@ class Scores(BaseModel, frozen=True):
     trained_s: float = 0.0
     """How long the peer had seen members train at the last evaluation. It sizes the result."""
     result_timing: ResultTiming | None = None
-    """Set by the final evaluation, so that a restart continues the same sample."""
+    """After a restart, it keeps the result's sample and the time that a deadline leaves for it."""
 
     def on_sample(self, sample_share: float) -> "Scores":
         """Returns these results if they are of this sample, and otherwise empty ones."""

@@ -25,6 +25,7 @@ from p2pdiloco.planning.evaluation import (
     HeldOutSize,
     TimeAccount,
 )
+from p2pdiloco.protocol import deadline
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (
@@ -693,6 +694,47 @@ def test_a_preparation_that_has_not_succeeded_saves_the_result_no_time(
     run.work = replace(WorkForecast.of_loading(0.0).alone, standard_sample_s=STANDARD_SAMPLE_S)
     run.time_left_s = lambda: 3600.0
     run.play(scene)
+
+
+@pytest.mark.parametrize("learner", ["is paused", "has taken an untypical step"])
+def test_a_pause_or_a_restart_of_the_owner_does_not_end_a_run_before_its_deadline(
+    run: TrainingRun, learner: str
+) -> None:
+    due_s, now = 3600.0, 2600.0
+    tokens = round(now * STEP_TOKENS / STEP_S)
+    facts = deadline.Facts(
+        planned_end=None,
+        end_tokens=None,
+        tokens_merged=tokens,
+        newest_tokens=tokens,
+        tokens_per_s=STEP_TOKENS / STEP_S,
+    )
+    ends: list[int | None] = []
+
+    async def scene(_: Evaluator, loop: EvaluationLoop) -> None:
+        countdown = deadline.Countdown(0.0, due_s, export_s=120.0)
+        order = countdown.next_order(replace(facts, result_s=loop.expected_result_s()), now)
+        assert isinstance(order, deadline.MoveEnd)
+        ends.append(order.tokens)
+
+    run.held_out = HeldOutSize(num_standard=3, num_examples=12)
+    run.work = replace(WorkForecast.of_loading(0.0).alone, standard_sample_s=10 * STANDARD_SAMPLE_S)
+    run.time_left_s = lambda: due_s - now
+    run.train(falling(200), num_planned=1800, ends=False)
+    run.play(scene)
+
+    sample_tokens = run.account.sample_tokens
+    run.account = TimeAccount()
+    run.account.sample_tokens = sample_tokens
+    run.has_learner = learner == "has taken an untypical step"
+    run.is_learner_starting = not run.has_learner
+    run.is_paused = learner == "is paused"
+    if run.has_learner:
+        run.account.add_steps(0.0, STEP_S, STEP_TOKENS // 10)
+    run.play(scene)
+
+    before, after = ends
+    assert after == before and (after or 0) > 1.2 * tokens
 
 
 @pytest.mark.parametrize("skip_after_s", [0.0, CHECK_S / 2])
