@@ -174,7 +174,7 @@ def _new_run(kind: str) -> RunSpec:
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         Path("model").mkdir()
         Path("model/config.json").write_text('{"hidden_size": 576}')
-        Path("data.txt").touch()
+        Path("data.txt").write_text("A text to learn.")
         Path("rewards.py").touch()
         arguments = build_parser().parse_args(["new", "run.toml", *NEW_OPTIONS[kind].split()])
         with contextlib.redirect_stdout(io.StringIO()):

@@ -47,6 +47,10 @@ class NotDataError(UserError):
         self.sample_bytes = sample_bytes
 
 
+class EmptyFileError(NotDataError):
+    """A file holds nothing at all to read, which no setting of a run can change."""
+
+
 class TooManyError(UserError):
     """The data has too many files or columns. Even a sample of it is refused."""
 

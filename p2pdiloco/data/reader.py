@@ -47,7 +47,7 @@ from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.formats.sheets import sheets
 from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows
-from p2pdiloco.data.limits import NotDataError
+from p2pdiloco.data.limits import EmptyFileError, NotDataError
 from p2pdiloco.data.paths import first_bytes, shown, skipped_lines
 from p2pdiloco.data.records import Conversation, DataReport, Document, Progress, Record
 from p2pdiloco.data.row_shapes.converter import RowConverter
@@ -338,7 +338,7 @@ class FileReader(ABC, Generic[R]):
         head = next(rest, "")
         following = next(rest, "")
         if not head.strip() and not following:
-            raise NotDataError(place, "the file is empty")
+            raise EmptyFileError(place, "the file is empty")
         chunks = chain([head, following], rest)
         how = f"in {decoder.encoding}{packing}"
         records = self._parsed(head, chunks, place, how)

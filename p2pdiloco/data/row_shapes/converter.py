@@ -24,7 +24,13 @@ from p2pdiloco.data.chat.conversations import (
     with_other_answer,
 )
 from p2pdiloco.data.chat.null_fields import without_filled_nulls
-from p2pdiloco.data.limits import ACCEPT_BAD_ROWS, NotDataError, NothingToLearnError, RowError
+from p2pdiloco.data.limits import (
+    ACCEPT_BAD_ROWS,
+    EmptyFileError,
+    NotDataError,
+    NothingToLearnError,
+    RowError,
+)
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import (
     NOTES_MAX,
@@ -112,9 +118,8 @@ class RowConverter:
                 self._report.num_rows += 1
                 yield record
         if not self._described:
-            cause = first_error or "the file has no rows"
             sample_bytes = unknown_bytes if num_bad >= BAD_ROWS_MAX else 0
-            raise NotDataError(self._place, cause, num_bad, sample_bytes)
+            raise _without_records(self._place, first_error, num_bad, sample_bytes)
         if num_bad > num_good and not self._shapes.skips_bad_rows:
             raise UserError(
                 f"{self._place}: {num_bad:,} of the {num_bad + num_good:,} rows read cannot be "
@@ -354,3 +359,12 @@ def _nested_as_json(value: JsonValue) -> JsonValue:
 
 def _is_nested(value: JsonValue) -> bool:
     return isinstance(value, list | dict) and bool(value) and not holds_messages(value)
+
+
+def _without_records(
+    place: str, first_error: str | None, num_bad: int, sample_bytes: int
+) -> NotDataError:
+    """Returns the error for a file in which no row could be used."""
+    if not first_error:
+        return EmptyFileError(place, "the file has no rows")
+    return NotDataError(place, first_error, num_bad, sample_bytes)

@@ -176,9 +176,28 @@ def test_without_weights_new_adds_the_head_if_the_model_does_not_stop_at_a_turn(
 
 
 def test_new_works_with_data_that_cannot_be_read(capsys: pytest.CaptureFixture[str]) -> None:
-    write([])
+    Path("chats.jsonl").write_text('{"question": "cut off\n')
     assert new().data.sequence_length == 1024
-    assert "not fitted to the data: chats.jsonl: the file is empty" in capsys.readouterr().out
+    assert "not fitted to the data: chats.jsonl" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("model", [("--model", "base"), ()], ids=["fine-tuning", "new model"])
+@pytest.mark.parametrize(
+    ("name", "content", "cause"),
+    [
+        ("chats.jsonl", "", "is empty"),
+        ("notes.txt", " \n", "is empty"),
+        ("chats.json", "[]", "has no rows"),
+        ("chats.csv", "question,answer\n", "has no rows"),
+    ],
+)
+def test_new_refuses_an_empty_file_as_train_does(
+    name: str, content: str, cause: str, model: tuple[str, ...], capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path(name).write_text(content)
+    assert main(["new", "run.toml", *model, "--data", name]) == 2
+    assert f"{name}: the file {cause}" in capsys.readouterr().err
+    assert not list(Path().glob("run.*"))
 
 
 @pytest.mark.parametrize("file", ["chats.jsonl", "base/config.json", "base/tokenizer.json"])

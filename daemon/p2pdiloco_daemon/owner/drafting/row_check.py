@@ -6,6 +6,7 @@ from pathlib import Path
 
 from p2pdiloco.data.checks.refusals import settled
 from p2pdiloco.data.formats.reservoir import until_full
+from p2pdiloco.data.limits import EmptyFileError
 from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.tables.file_sample import CHARACTERS_MAX, ROWS_MAX
 from p2pdiloco.data.tables.survey import SampleCache
@@ -16,9 +17,10 @@ from p2pdiloco.spec.task import TaskTraits
 
 
 def checked_rows(draft: RunSpec, base: Path, cache: SampleCache) -> dict[str, object]:
-    """Returns the keys of [data] that the rows settle. Raises UserError if they leave a doubt.
+    """Returns the keys of [data] that the rows settle.
 
-    Larger data, and any other fault, is left to the check that precedes the signing.
+    Raises UserError if they leave a doubt, or if a named file is empty. Larger data, and any other
+    fault, which an edit of the draft may mend, is left to the check that precedes the signing.
     """
     traits = draft.traits
     has_rows = traits.has_sequences and traits.reader == TaskTraits().reader
@@ -32,6 +34,8 @@ def checked_rows(draft: RunSpec, base: Path, cache: SampleCache) -> dict[str, ob
         deque(head, maxlen=0)
         if next(records, None):
             return {}
+    except EmptyFileError:
+        raise
     except UserError:
         return {}
     numbers = settled(data, report).answer_numbers
