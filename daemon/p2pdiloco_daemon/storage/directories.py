@@ -117,6 +117,13 @@ def remember_last_node(directory: Path) -> None:
         ) from error
 
 
+def forget_last_node(directory: Path) -> None:
+    """Removes the note of `remember_last_node` if it names this directory. Raises OSError."""
+    with suppress(UserError):
+        if last_node() == directory.resolve():
+            (data_directory() / _LAST_NODE_FILE).unlink()
+
+
 def last_node() -> Path:
     """Returns the node that was joined last without --dir. Raises UserError if there is none."""
     note = data_directory() / _LAST_NODE_FILE

@@ -79,6 +79,11 @@ def has_staged_run(directory: Path) -> bool:
     return (directory / _NEXT).is_dir()
 
 
+def is_changing_run(directory: Path) -> bool:
+    """Returns whether the next run's files are being written or moved in, or were at a crash."""
+    return (directory / _UNFINISHED).is_dir() or has_staged_run(directory)
+
+
 def enter_staged_run(directory: Path) -> Path | None:
     """Completes a committed change, and returns the earlier run's folder. Raises StoreError.
 

@@ -2,11 +2,13 @@
 
 From 0.5.0 to 0.8.0, `train` ran a member's node beside the bootstrap peer. That node had its own
 key, invite and directory, and it kept the limits of both. The owner's node now takes over what it
-needs to train, and the second peer's directory stays as it is. All calls block.
+needs to train. The second peer's directory then moves to where no command takes it for a node. All
+calls block.
 """
 
 import json
 import shutil
+import sys
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -35,13 +37,20 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     read_members,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, OwnerFiles
-from p2pdiloco_daemon.storage.directories import used_node_directories
+from p2pdiloco_daemon.storage.directories import (
+    data_directory,
+    forget_last_node,
+    used_node_directories,
+)
 from p2pdiloco_daemon.storage.files import read_json, write_json, write_whole
 from p2pdiloco_daemon.storage.join_options import remembered_options
-from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
+from p2pdiloco_daemon.storage.local_runs import LocalPeer
+from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE, is_in_use
 from p2pdiloco_daemon.storage.run_names import OWNER_FILE
+from p2pdiloco_daemon.system.terminal import say
 
 _MARKER = ".p2pdiloco-train"
+_RETIRED_FOLDER = "earlier-nodes"
 _BOOTSTRAP_TRAFFIC_FILE = "bootstrap-traffic.json"
 _ADDRESSES_FILE = "peers.json"
 _OWN_DATA_FILES = ("own-paths.json", "own-shards.json")
@@ -63,10 +72,7 @@ class SecondPeer:
 
     @classmethod
     def find(cls, owners: Path, signed: SignedSpec) -> "SecondPeer":
-        directory = None
-        with suppress(UserError):  # The user has no home directory.
-            nodes = used_node_directories(signed.membership_id)
-            directory = next((each for each in nodes if (each / _MARKER).exists()), None)
+        directory = _directory_of(signed.membership_id)
         invites = OwnerFiles(owners, signed).read().invites
         keys = (each.key for each in invites if (each.name, each.expires_at) == (OWNER_NAME, NEVER))
         return cls(owners, signed, directory, next(keys, None))
@@ -135,6 +141,31 @@ class SecondPeer:
         for name in (TRAFFIC_FILE, _BOOTSTRAP_TRAFFIC_FILE):
             usage.update(load_usage((self.directory or self.owners) / name))
         save_usage(staged, usage)
+
+
+def retire_second_peer(owners: Path) -> None:
+    """Moves the second peer's directory aside. The run in `owners` must be of this release.
+
+    Commands would otherwise offer its earlier run beside the successor. If the directory is in use
+    or cannot be moved, it stays until the next start.
+    """
+    membership_id = LocalPeer.read(owners).membership_id
+    directory = _directory_of(membership_id) if membership_id else None
+    if directory is None or is_in_use(directory):
+        return
+    retired = data_directory() / _RETIRED_FOLDER / directory.name
+    with suppress(OSError):
+        retired.parent.mkdir(exist_ok=True)
+        forget_last_node(directory)
+        directory.rename(retired)
+        say(f"`train` is now one node; you may delete its second one, {retired}", file=sys.stderr)
+
+
+def _directory_of(membership_id: str) -> Path | None:
+    with suppress(UserError):  # The user has no home directory.
+        nodes = used_node_directories(membership_id)
+        return next((each for each in nodes if (each / _MARKER).exists()), None)
+    return None
 
 
 def _copy_own_data(source: RunFiles, target: RunFiles) -> None:

@@ -43,7 +43,7 @@ from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
 from p2pdiloco_daemon.upgrade.old_log import OldLog, Standing
 from p2pdiloco_daemon.upgrade.old_spec import OldSpec, read_old_spec, todays_form
 from p2pdiloco_daemon.upgrade.origin import Origin, members_origin, owners_origin
-from p2pdiloco_daemon.upgrade.second_peer import SecondPeer
+from p2pdiloco_daemon.upgrade.second_peer import SecondPeer, retire_second_peer
 
 _TUNED_TABLES = ("inner", "outer", "sync", "security")
 """The tables that a successor takes from the run file and today's recipe. The others describe the
@@ -58,8 +58,14 @@ def continue_run(
     `members_model` is the value of `--continue-from`. Raises a P2PDilocoError, and then leaves the
     earlier run in place, if the draft is of another run or the disk fails.
     """
-    if not (read_old_spec(directory) or has_staged_run(directory) or members_model):
-        return
+    if read_old_spec(directory) or has_staged_run(directory) or members_model:
+        _sign_successor(file, draft, owner, directory, members_model)
+    retire_second_peer(directory)  # Every start does this, in case a crash has prevented it.
+
+
+def _sign_successor(
+    file: Path, draft: RunSpec, owner: Identity, directory: Path, members_model: Path | None
+) -> None:
     if not (directory / SPEC_FILE).exists():
         raise UserError(f"--continue-from needs a run that has started, and {directory} has none")
     with lock_after_commands(directory):
@@ -75,11 +81,10 @@ def continue_run(
         if origin is None:
             say(f"the run has gone on from {members_model} already", file=sys.stderr)
             return
-        if isinstance(signed, OldSpec):
-            upgrade_local_files(directory)
-            record_inputs(draft, file.absolute().parent, directory)
         with staging(directory) as staged:
             if isinstance(signed, OldSpec):
+                upgrade_local_files(directory)
+                record_inputs(draft, file.absolute().parent, directory)
                 spec, base_digests = _upgraded(OldLog(directory, signed), draft, staged)
                 second.stage(staged)
             else:
@@ -92,11 +97,6 @@ def continue_run(
             relabelling.write(directory, second.members(), staged)
             write_whole(staged / SPEC_FILE, successor.pack(), ())
         _enter(directory)
-    if isinstance(signed, OldSpec) and second.directory:
-        say(
-            f"`train` is now one node; you may delete its second directory, {second.directory}",
-            file=sys.stderr,
-        )
     if not origin.log.has_model:
         warn(
             "this peer has kept no merged model, so the run begins untrained. A member who has one "

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -38,7 +39,7 @@ from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.genesis_states import base_anchors, genesis_anchors
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.kept_states import KeptStates
-from p2pdiloco_daemon.storage.local_runs import run_of
+from p2pdiloco_daemon.storage.local_runs import Need, NoRunError, Purpose, choose_run, run_of
 from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
@@ -194,7 +195,7 @@ def test_the_owners_node_takes_over_from_the_second_peer_of_train(
     assert [each.peer for each in members.members if each.name == "owner"] == [members.peer]
     assert Tally(run.directory).tokens[members.peer] > 0
     assert "owner" not in [each.name for each in OwnerFiles(run.directory, signed).read().invites]
-    assert contents(second) == before
+    assert contents(second.parent.with_name("earlier-nodes") / second.name) == before
     known = json.loads((run.directory / "peers.json").read_bytes())
     assert known.keys() <= {each.peer for each in members.members}
 
@@ -204,11 +205,12 @@ def test_the_owners_own_data_goes_on_and_counts_once(
 ) -> None:
     run = restore("0.8.0/own-data", tmp_path / "sample", monkeypatch)
     old = OwnerFiles(run.directory, old_log(run.directory).signed).orders().roster
+    earlier_shards = contents(run.node("owner") / "run-files/data")
 
     signed = run.go_on()
 
     shards = contents(run.directory / "run-files/data")
-    assert shards and shards == contents(run.node("owner") / "run-files/data")
+    assert shards and shards == earlier_shards
     served = served_files(signed.spec, run.directory).values()
     assert served and not any(path.suffix == ".shard" for path in served)
     roster = OwnerFiles(run.directory, signed).orders().roster
@@ -397,3 +399,37 @@ def test_status_says_to_restart_a_peer_that_still_runs_the_old_run(
     with lock_directory(run.directory):
         assert show_saved(run_of(run.directory), as_json=False) == 0
     assert "another version of p2pdiloco" in capsys.readouterr().out
+
+
+def test_status_raises_no_alarm_while_the_run_is_upgraded(
+    run: Run, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rename = os.replace
+
+    def look_and_rename(*arguments: Any, **options: Any) -> None:
+        assert show_saved(run_of(run.directory), as_json=True) == 0
+        rename(*arguments, **options)
+
+    monkeypatch.setattr(os, "replace", look_and_rename)
+    run.go_on()
+    sentences = {json.loads(line)["sentence"] for line in capsys.readouterr().out.splitlines()}
+    assert sentences == {"The run is being upgraded to this release, and has no page yet."}
+
+
+@pytest.mark.parametrize("was_running", [False, True])
+def test_no_command_offers_the_earlier_run_beside_its_successor(
+    was_running: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = restore("0.8.0/train-unfinished", tmp_path / "sample", monkeypatch)
+    if was_running:
+        with lock_directory(run.node("owner")):
+            run.go_on()
+        assert run.node("owner").exists()
+    signed = run.go_on()
+
+    for wanted in (None, "run", signed.membership_id[:8]):
+        chosen = choose_run(wanted, Need.ANY, Purpose.CHANGE)
+        assert (chosen.id, chosen.note) == (signed.run_id, "")
+        assert [peer.directory for peer in chosen.peers] == [run.directory]
+    with pytest.raises(NoRunError, match="no run was joined"):
+        choose_run(None, Need.NODE, Purpose.START)

@@ -10,6 +10,7 @@ from p2pdiloco_daemon.status.figures import JsonObject, plural
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
+from p2pdiloco_daemon.storage.succession import is_changing_run
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, signed_spec_of
 
 
@@ -58,7 +59,10 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
     `serves` says whether the run's bootstrap peer is running on this machine.
     """
     directory = saved.peer.directory
-    if saved.is_final:
+    if serves and any(is_changing_run(peer.directory) for peer in run.peers if not peer.is_node):
+        state = "serving"
+        sentence = "The run is being upgraded to this release, and has no page yet."
+    elif saved.is_final:
         state = "finished"
         sentence = "The run is finished."
     elif _has_ended_alone(run, saved):
