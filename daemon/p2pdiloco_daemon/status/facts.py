@@ -67,6 +67,10 @@ class Facts:
     learner_still_s: float | None = None
     """Set if the learner has taken no step for longer than this many seconds."""
     is_learner_starting: bool = False
+    """Whether the learner has yet to take its first step."""
+    has_learner_loaded: bool = False
+    """Whether such a learner has loaded the model."""
+    is_evaluating: bool = False
     is_script: bool = False
     why_detached: str | None = None
     rollouts_death: Death | None = None

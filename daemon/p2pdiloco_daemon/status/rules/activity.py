@@ -96,6 +96,10 @@ def waiting_for_learner(facts: Facts) -> Finding | None:
             f"{as_sentence(facts.why_detached)} {others}".strip(),
             "This node keeps up with the run, so that a script starts from the newest model.",
         )
+    if facts.has_learner_loaded and not facts.is_script:
+        doing = "evaluates it before" if facts.is_evaluating else "has yet to finish"
+        headline = f"The learner has loaded the model, and {doing} its first step."
+        return Finding.of(Cause.LEARNER_STARTING, headline, others)
     if facts.is_learner_starting:
         return Finding.of(
             Cause.LEARNER_STARTING,

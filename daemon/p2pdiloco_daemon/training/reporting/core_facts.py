@@ -82,6 +82,8 @@ def with_learner(facts: Facts, node: Node, learner: LearnerReport, now: float) -
         # This fact means "no step for longer than this time", so it gets the threshold.
         learner_still_s=STILL_S if is_stalled(node, learner, now) else None,
         is_learner_starting=not (works and node.read.training().is_learner_alive),
+        has_learner_loaded=learner.state is view.LearnerState.WAITING,
+        is_evaluating=learner.is_evaluating,
         is_script=learner.is_script,
         why_detached=learner.why_detached if is_detached else None,
     )

@@ -37,6 +37,8 @@ from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.progress_line import bar_of
 from p2pdiloco_daemon.status.stages import MemberStage
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
+from p2pdiloco_daemon.system.processes.watchdog import Activity
+from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
@@ -361,6 +363,19 @@ def test_a_member_that_loads_is_in_no_count_of_those_who_train() -> None:
     node.reporter.learner.state = view.LearnerState.STARTING
     assert node.reporter.status().sentence == "Waiting for the learner to start."
     assert [member.is_loading for member in node.reporter.status().members] == [False, True, True]
+
+
+def test_a_learner_that_has_loaded_the_model_is_not_said_to_be_awaited() -> None:
+    node = Reported()
+    learner = node.reporter.learner
+    learner.forget_learner()
+    learner.take(messages.Alive(activity=Activity.LOADING.name), node.now)
+    assert node.text().startswith("Waiting for the learner to start.")
+    learner.take(messages.Ready(5, "cpu", 0), node.now)
+    assert node.text().startswith("The learner has loaded the model, and has yet to finish its")
+    learner.take(messages.Alive(activity=Activity.SCORING.name), node.now)
+    assert node.text().startswith("The learner has loaded the model, and evaluates it before")
+    assert not node.reporter.status().findings[0].advice
 
 
 @pytest.mark.parametrize("newcomer", ["loads", "takes its first step", "downloads"])

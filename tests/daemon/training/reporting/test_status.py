@@ -255,7 +255,7 @@ def test_without_a_learner_it_does_not_claim_to_train(tmp_path: Path) -> None:
         reporter = report_of(swarm.nodes[A])
         reporter.learner.take(messages.Ready(5, "cpu", 0), 0.0)
         assert (await still(swarm, reporter)).startswith(
-            "Waiting for the learner to start. 1 other"
+            "The learner has loaded the model, and has yet to finish its first step. 1 other"
         )
 
     play_swarm(tmp_path, scenario)

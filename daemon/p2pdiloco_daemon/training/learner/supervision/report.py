@@ -34,6 +34,7 @@ SHARES_KEPT = 32
 """The number of recent results kept for the bootstrap peer, which fetches them after one or several
 merges."""
 REWARD = "reward/training"
+_EVALUATING = "Evaluating the model"
 
 
 @dataclass
@@ -142,6 +143,10 @@ class LearnerReport(view.Learner):
 
     def meters(self) -> list[Meter]:
         return [self.work.meter] if self.work.meter else []
+
+    @property
+    def is_evaluating(self) -> bool:
+        return self.work.meter is not None and self.work.meter.what == _EVALUATING
 
     def curves(self) -> dict[str, Curve]:
         """Returns the curves over the learner's steps, by the names under which they are saved."""
@@ -293,7 +298,7 @@ def _count_of(beat: messages.Alive) -> Count | None:
     if activity in STARTING:
         return Count("Loading the model", TENSOR, beat.num_done, total)
     if activity is Activity.SCORING:
-        return Count("Evaluating the model", EXAMPLE, beat.num_done, total)
+        return Count(_EVALUATING, EXAMPLE, beat.num_done, total)
     return None
 
 
