@@ -1,4 +1,4 @@
-"""Forecasts the time from the owner's command until the model is saved.
+"""Forecasts the time from the owner's command until the model is saved and evaluated.
 
 The members are taken to be as fast as the owner's machine, ready when it is, and otherwise idle.
 The forecast leaves out pauses, waiting for slow links, and a conversion or upload of the export.
@@ -59,7 +59,7 @@ class Duration:
     training_s: float
     """From the first step to the last. A node's time left is what remains of this phase."""
     after_s: float
-    """From the last step until the model is saved."""
+    """From the last step until the model is saved and evaluated."""
 
     @property
     def total_s(self) -> float:

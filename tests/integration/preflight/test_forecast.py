@@ -60,7 +60,8 @@ def test_the_forecast_begins_at_the_command_and_is_for_the_owners_threads(checke
     assert checked.report.time.alone.before_s > ELAPSED_S
     summary = summary_rows(checked.report, DRAFT)["time"]
     assert "on 2 threads" in summary and "with 3 such members" in summary
-    assert "until the model is saved" in summary and "plus any wait for friends" in summary
+    assert "until the model is saved and evaluated" in summary
+    assert "plus any wait for friends" in summary
 
 
 def test_an_owner_who_does_not_train_gets_no_time_of_this_machine(checked: Checked) -> None:

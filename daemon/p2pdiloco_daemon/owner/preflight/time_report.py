@@ -8,11 +8,12 @@ from p2pdiloco.planning.gain import WARNED_RUN_MIN_S
 from p2pdiloco_daemon.owner.preflight.forecast import UPLINKS_MBIT
 from p2pdiloco_daemon.status.figures import plural
 
+_UNTIL = "until the model is saved and evaluated"
 _LEFT_OUT = "plus any wait for friends or slow links"
 
 
 class TimeForecast(BaseModel):
-    """The time from the command until the model is saved, alone and in the expected group."""
+    """The time from the command until the final result, alone and in the expected group."""
 
     alone: Duration
     together: Duration
@@ -23,7 +24,7 @@ class TimeForecast(BaseModel):
 
     def lines(self) -> list[str]:
         """Renders each forecast with its phases."""
-        head = f"until the model is saved, on {self._device}, {_LEFT_OUT}:"
+        head = f"{_UNTIL}, on {self._device}, {_LEFT_OUT}:"
         return [head, *map(_phases, self._durations)]
 
     def verdict(self) -> str:
@@ -42,7 +43,7 @@ class TimeForecast(BaseModel):
             totals += f", or {estimated_duration(together.total_s)} {_group(together)}"
         ends = estimated_duration(together.before_s + together.after_s)
         return (
-            f"{totals}, until the model is saved ({ends} of it to start and finish), "
+            f"{totals}, {_UNTIL} ({ends} of it to start and finish), "
             f"{_LEFT_OUT}{self._needed_links()}"
         )
 
