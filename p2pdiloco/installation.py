@@ -4,13 +4,20 @@ import json
 import os
 import shlex
 import sys
+import tomllib
 from importlib.machinery import PathFinder
-from importlib.metadata import distribution, version
+from importlib.metadata import distribution, distributions, version
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from p2pdiloco.errors import install_command
+
+REASONING_GYM_VERSION = "0.1.25"
+"""The version of that optional package which every member of a run with its questions needs."""
+
+_ADVISED_PACKAGES = ("flash-linear-attention", "matplotlib", "reasoning-gym", "torchvision")
+"""The packages that our messages tell a user to add, of which uv keeps no record."""
 
 
 def is_uv_tool() -> bool:
@@ -86,11 +93,20 @@ def advice_to_update() -> str:
     return f"to update p2pdiloco, run: {command}"
 
 
+def torch_command(backend: str) -> str | None:
+    """Returns the command that gives a tool of uv another build of torch, such as "xpu"."""
+    if not is_uv_tool():
+        return None
+    target = ["--editable", source()] if is_editable() else [source()]
+    flags = ["--reinstall", "--torch-backend", backend, *_with_added_packages()]
+    return shlex.join(["uv", "tool", "install", *flags, *target])
+
+
 def _reinstall_command(*target: str) -> str:
     """Returns the command that replaces p2pdiloco by `target`, with this installation's tool."""
     only_ours = ["--reinstall-package", "p2pdiloco"]
     if is_uv_tool():
-        install = ["uv", "tool", "install", *only_ours]
+        install = ["uv", "tool", "install", *only_ours, *_with_added_packages()]
     elif is_pipx():
         install = ["pipx", "install", "--force"]
     elif PathFinder.find_spec("pip") is None:
@@ -98,6 +114,16 @@ def _reinstall_command(*target: str) -> str:
     else:
         install = [sys.executable, "-m", "pip", "install", "--upgrade"]
     return shlex.join([*install, *target])
+
+
+def _with_added_packages() -> list[str]:
+    """Returns the flags that keep what was added to a tool of uv, which would remove it."""
+    receipt = tomllib.loads(Path(sys.prefix, "uv-receipt.toml").read_text(encoding="utf-8"))
+    added = {name: name for name in _ADVISED_PACKAGES if any(distributions(name=name))}
+    for each in receipt.get("tool", {}).get("requirements", ()):
+        if each.keys() <= {"name", "specifier"} and each["name"] != "p2pdiloco":
+            added[each["name"]] = each["name"] + each.get("specifier", "")
+    return [word for requirement in added.values() for word in ("--with", requirement)]
 
 
 def _origin() -> dict[str, Any]:

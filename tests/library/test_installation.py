@@ -52,3 +52,26 @@ def test_the_update_comes_from_where_p2pdiloco_was_installed(
         patch.setattr(sys, "executable", "python")
         advice = advice_to_update()
     assert advice.endswith("run: " + command.replace("CLONE", f"'{clone}'"))
+
+
+def test_a_tool_of_uv_keeps_the_packages_that_were_added_to_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "uv-receipt.toml").write_text(
+        '[tool]\nrequirements = [{ name = "p2pdiloco", git = "https://example.org/a" }, '
+        '{ name = "torch", specifier = "<2.16" }, { name = "wandb" }]'
+    )
+    (advised := tmp_path / "flash_linear_attention-1.dist-info").mkdir()
+    (advised / "METADATA").write_text("Name: flash-linear-attention\nVersion: 1\n")
+    installed = SimpleNamespace(read_text=lambda _: json.dumps(FROM_GIT))
+    with monkeypatch.context() as patch:
+        patch.setattr(installation, "distribution", lambda _: installed)
+        patch.setattr(sys, "prefix", str(tmp_path))
+        patch.setattr(sys, "path", [str(tmp_path)])
+        update = advice_to_update()
+        other_torch = installation.torch_command("xpu")
+    kept = (
+        "--with flash-linear-attention --with 'torch<2.16' --with wandb git+https://example.org/a"
+    )
+    assert update.endswith(f"{UV} {kept}")
+    assert other_torch == f"uv tool install --reinstall --torch-backend xpu {kept}@1f"

@@ -48,12 +48,18 @@ class OwnSource:
         """Returns the line that installs and joins, with its heading, if there can be one."""
         if self.requirement is None or spec.model.module:
             return []
-        install = shlex.join(["uv", "tool", "install", self.requirement])
+        words = ["uv", "tool", "install", self.requirement]
+        if spec.rl and spec.rl.environment.startswith("reasoning-gym:"):
+            words += ["--with", f"reasoning-gym=={installation.REASONING_GYM_VERSION}"]
+        install = shlex.join(words)
         # In a new home, uv's folder of commands is not on the PATH yet.
         join = f'"$(uv tool dir --bin)/p2pdiloco" join {invite.replace(PREFIX, _PREFIX_IN_LINE)}'
         if spec.data.source == "own":
             join += " --data FILE_OR_FOLDER"
-        heading = "or send this line, which installs your p2pdiloco and joins; it needs git and uv:"
+        heading = (
+            "or send this line, which installs your p2pdiloco and joins; it needs git and uv, "
+            "and on Windows WSL:"
+        )
         return [heading, f"\n{install} && {join}\n"]
 
     def notes(self, *, is_script: bool) -> list[str]:

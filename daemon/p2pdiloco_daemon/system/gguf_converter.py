@@ -11,7 +11,6 @@ import runpy
 import shlex
 import shutil
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 from types import NoneType
 from typing import NoReturn
@@ -19,7 +18,7 @@ from typing import NoReturn
 from platformdirs import user_cache_path
 from pydantic import BaseModel
 
-from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.errors import UserError
 from p2pdiloco.patching import patch
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.processes.call import (
@@ -56,19 +55,15 @@ _CONVERT = ChildFunction("p2pdiloco_daemon.system.gguf_converter", _Request, Non
 
 
 def require_tools(why_converter: str | None = None) -> None:
-    """Raises UserError if `--gguf` lacks a tool, with the commands that install all missing ones.
+    """Raises UserError if `--gguf` lacks llama.cpp's converter, with the command that fetches it.
 
-    `why_converter` says why this model needs llama.cpp's converter, if it does.
+    `why_converter` says why this model needs the converter, if it does.
     """
-    if not why_converter:
-        return
-    lacking = {}
-    if not find_spec("sentencepiece"):
-        lacking["the package sentencepiece"] = install_command("sentencepiece")
-    if _find_script() is None:
-        lacking[f"llama.cpp's converter for this model, since {why_converter}"] = _fetch_command()
-    if lacking:
-        raise UserError(f"--gguf needs {' and '.join(lacking)}: {' && '.join(lacking.values())}")
+    if why_converter and _find_script() is None:
+        raise UserError(
+            f"--gguf needs llama.cpp's converter for this model, since {why_converter}: "
+            f"{_fetch_command()}"
+        )
 
 
 def convert(source: Path, file: Path, *options: str) -> None:

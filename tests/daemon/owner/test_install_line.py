@@ -11,7 +11,7 @@ import pytest
 from git_clones import commit_all, git
 
 from p2pdiloco import installation
-from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec
+from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
@@ -167,6 +167,13 @@ def test_a_run_on_own_data_asks_for_the_file() -> None:
     spec = SPEC.model_copy(update={"data": DataSpec.model_construct(source="own")})
     _, line = SOURCE.join_lines(INVITES["anna"], spec)
     assert line.endswith(" --data FILE_OR_FOLDER\n")
+
+
+def test_the_line_installs_the_package_of_the_run_s_environment() -> None:
+    rl = RlSpec.model_construct(environment="reasoning-gym:chain_sum")
+    heading, line = SOURCE.join_lines(INVITES["anna"], SPEC.model_copy(update={"rl": rl}))
+    assert " --with reasoning-gym==0.1.25 && " in line
+    assert "WSL" in heading
 
 
 def test_a_script_s_run_is_installed_with_pip_and_not_joined() -> None:

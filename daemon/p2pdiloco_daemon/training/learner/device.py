@@ -18,6 +18,7 @@ from functools import cache
 import torch
 
 from p2pdiloco.errors import UserError, one_line
+from p2pdiloco.installation import torch_command
 from p2pdiloco_daemon.system.graphics_cards import Maker, card_makers
 from p2pdiloco_daemon.training.memory.resources import free_gpu_bytes
 
@@ -26,6 +27,9 @@ RANKS_MAX = 64
 with its own copy of torch's state."""
 
 OTHER_BUILD = "install a torch that is built for this GPU (see docs/how-to/install.md#which-torch)"
+
+TORCH_BACKENDS: dict[Maker, str] = {"NVIDIA": "auto", "AMD": "rocm7.2", "Intel": "xpu"}
+"""The value of uv's `--torch-backend` for each maker's GPUs, as in the manual."""
 
 MPS_TORCH_MIN = "2.14"
 """Older torch loses products that are written to a view (pytorch 193385), and on an M1 or M2
@@ -134,7 +138,9 @@ def _why_unseen(maker: Maker) -> str:
     versions = {"NVIDIA": "cuda", "AMD": "hip", "Intel": "xpu"}
     if getattr(torch.version, versions[maker], None) is None:
         builds = {"NVIDIA": "CUDA", "AMD": "ROCm", "Intel": "XPU"}
-        return f"there is an {maker} GPU, but this torch is not built for {builds[maker]}"
+        why = f"there is an {maker} GPU, but this torch is not built for {builds[maker]}"
+        command = torch_command(TORCH_BACKENDS[maker])
+        return f"{why} (`{command}` installs one that is)" if command else why
     why = "its driver is missing, or this user may not open /dev/dri and /dev/kfd"
     if maker == "NVIDIA":
         why = f"its driver is missing or too old for CUDA {torch.version.cuda}"

@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.installation import REASONING_GYM_VERSION
 from p2pdiloco.spec import RlSpec
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Outcome
 
-VERSION = "0.1.25"
+VERSION = REASONING_GYM_VERSION
 _REQUIREMENT = f"reasoning-gym=={VERSION}"
 
 UNREPEATABLE = frozenset({"isomorphic_strings", "list_functions", "ransom_note"})

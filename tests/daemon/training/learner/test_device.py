@@ -195,6 +195,17 @@ def test_a_node_that_takes_the_cpu_beside_a_gpu_says_why(
         choose_device("cuda")
 
 
+def test_a_tool_of_uv_is_told_the_command_that_installs_torch_for_its_gpu(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "uv-receipt.toml").touch()
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    monkeypatch.setattr(torch.version, "hip", None)
+    monkeypatch.setattr(device, "available_devices", lambda: ["cpu"])
+    monkeypatch.setattr(device, "card_makers", lambda: ["AMD"])
+    assert "uv tool install --reinstall --torch-backend rocm7.2 " in device.idle_gpus()[0]
+
+
 @pytest.mark.parametrize(
     ("address", "vendor", "kind", "memory", "makers"),
     [
