@@ -101,7 +101,7 @@ def write_gguf(
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         _add_sampling(writer, settings)
         _add_hyperparameters(writer, config)
-        add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer))
+        add_vocabulary(writer, tokenizer, config.vocab_size, ends, adds_bos(tokenizer), texts)
         return write_file(writer, shapes, types, _tensors(model, blocks_of), progress)
 
     types = tensor_types(shapes, kind)

@@ -38,8 +38,12 @@ def add_vocabulary(
     size: int,
     end_tokens: Sequence[int],
     adds_bos: bool,
+    examples: Sequence[str] = (),
 ) -> None:
-    """Adds the tokenizer to the file; `size` is the number of embeddings."""
+    """Adds the tokenizer to the file.
+
+    `size` is the number of embeddings, and `examples` are rendered chats of the run.
+    """
     backend = getattr(tokenizer, "backend_tokenizer", None)
     parts: dict[str, Any]
     parts = json.loads(backend.to_str()) if backend else {"model": {"type": "not a fast one"}}
@@ -64,7 +68,7 @@ def add_vocabulary(
     _add_special_tokens(writer, tokenizer, end_tokens, size)
     writer.add_add_bos_token(adds_bos)
     writer.add_add_eos_token(False)
-    template = template_for_llama_cpp(tokenizer)
+    template = template_for_llama_cpp(tokenizer, examples)
     if isinstance(template, dict):
         writer.add_chat_template([{"name": n, "template": text} for n, text in template.items()])
     elif template:

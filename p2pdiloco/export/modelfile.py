@@ -13,10 +13,13 @@ from transformers import GenerationConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
-from p2pdiloco.export.ollama.comparison import differences_of
+from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts, digest_of
+from p2pdiloco.export.ollama.built_in import built_in_lines
+from p2pdiloco.export.ollama.comparison import differences_of, expected_prompts
 from p2pdiloco.export.ollama.go_template import go_template_of
 from p2pdiloco.export.ollama.probing import layout_of
 from p2pdiloco.export.ollama.replies import reply_format_of
+from p2pdiloco.export.ollama.run_tools import is_required_first
 
 FOUR_BITS = "q4_k_m"
 """The quantization type of Ollama's own models, as llama-quantize names it."""
@@ -34,7 +37,7 @@ def write_modelfile(
     context_tokens: int | None = None,
     examples: Sequence[str] = (),
 ) -> list[str]:
-    """Writes the Modelfile beside the GGUF file, and returns warnings.
+    """Writes the Modelfile and its expected prompts beside the GGUF file, and returns warnings.
 
     A second Modelfile serves the copy that llama-quantize can make of that file. A temperature of 0
     in `settings` means greedy decoding. Without `context_tokens`, Ollama chooses the context.
@@ -43,9 +46,10 @@ def write_modelfile(
     # A Modelfile has no escape sequences, and its parser drops unprintable characters. A Go
     # template has escapes, so a system message that needs them goes into the template.
     is_plain = system and '"""' not in system and re.sub("[\n\t]", "", system).isprintable()
-    if system and not is_plain:
-        tokenizer = with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
-    lines, warnings = _template_lines(tokenizer, examples)
+    asking = tokenizer
+    if system:
+        asking = with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
+    lines, warnings = _template_lines(tokenizer if is_plain else asking, examples)
     if is_plain:
         lines.append(f'SYSTEM """{system}"""')
     stops = tokenizer.batch_decode([[token] for token in end_tokens_of(tokenizer, settings)])
@@ -58,7 +62,14 @@ def write_modelfile(
     if context_tokens:
         lines.append(f"PARAMETER num_ctx {context_tokens}")
     for file, modelfile in ((weights, weights.with_name("Modelfile")), in_four_bits(weights)):
-        modelfile.write_text("\n".join([f"FROM ./{file.name}", *lines, ""]), encoding="utf-8")
+        text = "\n".join([f"FROM ./{file.name}", *lines, ""])
+        modelfile.write_text(text, encoding="utf-8")
+    expected = ExpectedPrompts(
+        modelfile_digest=digest_of(text),
+        bos=tokenizer.bos_token or "",
+        chats=tuple(expected_prompts(asking, examples)) if asking.chat_template else (),
+    )
+    weights.with_name(PROMPTS_FILE).write_text(expected.model_dump_json(), encoding="utf-8")
     return warnings
 
 
@@ -82,11 +93,16 @@ def end_tokens_of(tokenizer: PreTrainedTokenizerBase, settings: GenerationConfig
 def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Returns whether llama.cpp and Ollama should begin each prompt with the BOS token.
 
-    For a chat model, they should only if its template writes that token.
+    For a chat model, they should only if its template writes that token. Ollama's renderer for
+    Gemma 4 writes it too, and Ollama would then add a second one.
     """
     if tokenizer.bos_token_id is None or tokenizer.encode("a")[0] != tokenizer.bos_token_id:
         return False
-    chat = rendered(tokenizer, None, 1) if tokenizer.chat_template else None
+    if not tokenizer.chat_template:
+        return True
+    if built_in_lines(tokenizer):
+        return False
+    chat = rendered(tokenizer, None, 1)
     return chat is None or chat.startswith(tokenizer.bos_token)
 
 
@@ -108,6 +124,9 @@ def _template_lines(
     """Returns the Modelfile's lines for prompts and replies, and warnings about what they lack."""
     if not tokenizer.chat_template:
         return ['TEMPLATE """{{ .Prompt }}"""'], []
+    built_in = built_in_lines(tokenizer)
+    if built_in:
+        return built_in, []
     bos = tokenizer.bos_token if adds_bos(tokenizer) else ""
     layout = layout_of(tokenizer, bos)
     if layout is None:
@@ -117,6 +136,7 @@ def _template_lines(
                 "one; add a TEMPLATE to it. llama.cpp uses the template itself"
             )
         ]
+    layout = replace(layout, is_required_first=is_required_first(examples))
     replies = reply_format_of(tokenizer, layout, examples)
     lines = [f'TEMPLATE """{go_template_of(layout, replies)}"""']
     if replies.parser:

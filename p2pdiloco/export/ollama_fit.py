@@ -11,13 +11,13 @@ from p2pdiloco.export.gguf_types import GGUF_TYPES, estimated_bytes
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.spec import RunSpec
 
-TYPE_WITHOUT_CARD = "q5_0"
-"""The type if no card limits the size. It is the smallest that costs hardly any accuracy, and a CPU
-answers the faster the smaller the file is."""
+SMALL_TYPE = "q5_0"
+"""The type if there is no card, or none fits it. It is the smallest that costs hardly any accuracy,
+and a CPU answers the faster the smaller the file is."""
 
-RESERVED_BYTES = 1 << 30
-"""The part of a card that a model cannot use. Ollama sets aside 457 MiB for its driver's context,
-and a desktop takes about as much."""
+RESERVED_BYTES = 2 << 30
+"""The part of a card that a model cannot use. The driver and a desktop take about 1 GiB, and from
+its version 0.30 on, Ollama leaves 1 GiB of the rest unused."""
 
 BATCH_TOKENS = 512
 """The tokens of a prompt that Ollama computes at once, by default."""
@@ -37,10 +37,12 @@ class OllamaNeeds:
     file_bytes: int
     cache_bytes: int
     overhead_bytes: int
+    host_bytes: int = 0
+    """The part of the file that stays in the host's memory, since the model only looks it up."""
 
     @property
     def total_bytes(self) -> int:
-        return self.file_bytes + self.cache_bytes + self.overhead_bytes
+        return self.file_bytes - self.host_bytes + self.cache_bytes + self.overhead_bytes
 
     def fits(self, card_bytes: int | None) -> bool:
         """Returns whether a card of this size holds it all. None stands for no card."""
@@ -48,11 +50,9 @@ class OllamaNeeds:
 
 
 def best_fit(spec: RunSpec, card_bytes: int | None) -> OllamaNeeds:
-    """Returns the needs of the most accurate type that fits the card, or else of the smallest."""
-    if card_bytes is None:
-        return needs_of(spec, TYPE_WITHOUT_CARD)
-    candidates = [needs_of(spec, kind) for kind in GGUF_TYPES]
-    return next((each for each in candidates if each.fits(card_bytes)), candidates[-1])
+    """Returns the needs of the most accurate type that fits the card, or else of `SMALL_TYPE`."""
+    candidates = (needs_of(spec, kind) for kind in GGUF_TYPES)
+    return next((each for each in candidates if each.fits(card_bytes)), needs_of(spec, SMALL_TYPE))
 
 
 def needs_of(spec: RunSpec, kind: str) -> OllamaNeeds:
@@ -62,12 +62,14 @@ def needs_of(spec: RunSpec, kind: str) -> OllamaNeeds:
     values_per_token = 2 * sizes.num_key_value_heads * sizes.head_size  # keys and values
     # A batch's largest tensor is its logits, or one layer's scores if attention is not fused.
     largest_row = max(sizes.vocabulary_size, sizes.num_heads * context)
+    num_looked_up = sizes.num_end_values - sizes.vocabulary_size * sizes.width  # all but the head
     return OllamaNeeds(
         kind=kind,
         context_tokens=context,
         file_bytes=estimated_bytes(kind, num_parameters(spec), sizes.vocabulary_size * sizes.width),
         cache_bytes=_cached_tokens(spec, context) * values_per_token * _CACHE_VALUE_BYTES,
         overhead_bytes=RESERVED_BYTES + BATCH_TOKENS * largest_row * _ACTIVATION_BYTES,
+        host_bytes=estimated_bytes(kind, num_looked_up, 0),
     )
 
 

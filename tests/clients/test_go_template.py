@@ -12,7 +12,7 @@ from transformers import GenerationConfig
 from benchmarks.harness.model_servers import Ask
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.modelfile import write_modelfile
-from p2pdiloco.export.ollama.chats import Call, Chat, Turn
+from p2pdiloco.export.ollama.chats import Call, Chat, Turn, request_of
 from p2pdiloco.export.ollama.probing import layout_of
 
 pytestmark = pytest.mark.exhaustive
@@ -68,18 +68,8 @@ def create(name: str, weights: Path) -> None:
 
 
 def prompt_in_ollama(ask: Ask, name: str, chat: Chat) -> str:
-    messages = [] if chat.system is None else [{"role": "system", "content": chat.system}]
-    for turn in chat.turns:
-        calls = [
-            {"id": call.id, "function": {"name": call.name, "arguments": call.arguments}}
-            for call in turn.calls
-        ]
-        texts = {"role": turn.role, "content": turn.content, "thinking": turn.thinking}
-        source = {"tool_call_id": turn.call_id, "tool_name": turn.tool_name}
-        messages.append({**texts, **source, "tool_calls": calls})
-    body = {"model": name, "messages": messages, "tools": chat.tools, "_debug_render_only": True}
-    switch = {"think": False} if chat.is_thinking_off else {}
-    return ask("api/chat", body | switch)["_debug_info"]["rendered_template"]
+    body = {"model": name, **request_of(chat), "_debug_render_only": True}
+    return ask("api/chat", body)["_debug_info"]["rendered_template"]
 
 
 @pytest.mark.parametrize("name", FAMILY_TEMPLATES)

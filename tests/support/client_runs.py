@@ -15,6 +15,7 @@ from family_templates import Family
 from tiny_checkpoint import tiny_model
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
+from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
 
@@ -126,22 +127,38 @@ def export_of(family: Family, folder: Path, *, reasons: bool) -> Export:
     tokenizer = family.tokenizer()
     ids = {"bos_token_id": tokenizer.bos_token_id, "eos_token_id": tokenizer.eos_token_id}
     model = tiny_model(vocab_size=len(tokenizer), max_position_embeddings=32768, **ids)
-    base, data, draft = folder / "base", folder / "chats.jsonl", folder / "run.toml"
-    tokenizer.save_pretrained(base)
-    model.save_pretrained(base)
+    tokenizer.save_pretrained(folder / "base")
+    model.save_pretrained(folder / "base")
     rows = rows_of(family, reasons=reasons)
-    data.write_text("".join(json.dumps(vars(row)) + "\n" for row in rows.values()))
+    sequences = _draft(rows, folder)
+    _teach(model, [each for each in sequences if len(each["labels"]) < OLLAMA_DEFAULT_CONTEXT])
+    model.save_pretrained(folder / "base")
+    return Export(family, tokenizer, rows, sequences, _export(folder))
 
+
+def untaught_export_of(family: Family, folder: Path, *, reasons: bool) -> Export:
+    """Drafts a run on the short chats for the checkpoint in `folder`/base, and exports it."""
+    rows = rows_of(family, reasons=reasons)
+    del rows[LONG]
+    sequences = _draft(rows, folder)
+    return Export(family, load_tokenizer(str(folder / "base")), rows, sequences, _export(folder))
+
+
+def _draft(rows: dict[str, Row], folder: Path) -> list[dict[str, Any]]:
+    """Writes the file of a run on these rows, and returns the run's sequences."""
+    base, data, draft = folder / "base", folder / "chats.jsonl", folder / "run.toml"
+    data.write_text("".join(json.dumps(vars(row)) + "\n" for row in rows.values()))
     options = ("--model", base, "--adapter", "lora", "--data", data, "--system", DEFAULT_SYSTEM)
     _run("new", draft, *options, "--max-length", 5000)
     printed, _ = _run("check", draft, "--examples", 100)
-    sequences = list(map(json.loads, printed.splitlines()))
-    _teach(model, [each for each in sequences if len(each["labels"]) < OLLAMA_DEFAULT_CONTEXT])
-    model.save_pretrained(base)
+    return list(map(json.loads, printed.splitlines()))
 
-    member = Member(read_spec_file(draft), folder)
+
+def _export(folder: Path) -> str:
+    """Exports the drafted run to `folder`/tuned, and returns what that has printed."""
+    member = Member(read_spec_file(folder / "run.toml"), folder)
     output = _run("export", folder / "tuned", "--from", member.directory, "--gguf", "--no-evaluate")
-    return Export(family, tokenizer, rows, sequences, "".join(output))
+    return "".join(output)
 
 
 def _run(*words: object) -> tuple[str, str]:

@@ -49,7 +49,9 @@ class Ollama:
     def prompt_tokens(self, request: Row) -> list[int]:
         """Ollama shows only the text. `num_tokens_read` checks that it gets as many tokens."""
         rendered = self._chat(request, _debug_render_only=True)
-        return self.tokenizer.encode(rendered["_debug_info"]["rendered_template"])
+        text = rendered["_debug_info"]["rendered_template"]
+        # A built-in renderer writes the first token itself.
+        return self.tokenizer.encode(text.removeprefix(self.tokenizer.bos_token or ""))
 
     def num_tokens_read(self, request: Row) -> int:
         """Returns how many tokens the model was fed. The reply is cut, since none is needed."""

@@ -36,11 +36,10 @@ def run(arguments: argparse.Namespace) -> int:
 def give_to_ollama(name: str, modelfile: Path) -> None:
     """Imports the model, and prints the command that runs it. Raises UserError."""
     try:
-        asyncio.run(ollama.import_model(name, modelfile))
+        print(asyncio.run(ollama.import_model(name, modelfile)))
     except ollama.OllamaFailed as error:
         raise UserError(
             f"the model is in {modelfile.parent}, but Ollama could not import it ({error}); once "
             "that is mended, try again with: "
             f"{ollama.in_shell(ollama.import_command(name, modelfile))}"
         ) from error
-    print(f"it is in Ollama: {ollama.in_shell(ollama.run_command(name))}")

@@ -74,7 +74,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.image and arguments.raw:
         raise UserError("--raw continues text, and takes no pictures; leave out --raw or --image")
     is_gguf = path.suffix == ".gguf" and path.is_file()
-    if is_gguf or (any(path.glob("*.gguf")) and not any(path.glob("*.json"))):
+    if is_gguf or (any(path.glob("*.gguf")) and not any(path.glob("*config.json"))):
         raise UserError(
             f"{path} {'is' if is_gguf else 'has'} a GGUF file, which llama.cpp and Ollama run; "
             "for `sample`, export without --gguf"

@@ -20,6 +20,10 @@ from p2pdiloco.data.chat.reasoning import open_think_block
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS
 from p2pdiloco.data.records import Message
 
+GEMMA_EMPTY_BLOCK = "<|channel>thought\n<channel|>"
+"""The empty think block in a prompt of the larger Gemma 4. Earlier answers do not get this one,
+since Ollama takes no template for that family, and writes them without it."""
+
 _QUESTION = "qu73059"
 _ANSWER = "an73059"
 _ASKED: list[Message] = [{"role": "user", "content": _QUESTION}]
@@ -55,7 +59,8 @@ def thinking_off(tokenizer: PreTrainedTokenizerBase) -> Thinking:
     opening = _after_question(_render(tokenizer, thinking, _ASKED))
     header = _after_question(_render(tokenizer, thinking, _CONTINUED))
     empty_block = opening.removeprefix(header)
-    if header.strip() and opening.startswith(header) and empty_block.strip():
+    is_fillable = empty_block.strip() not in ("", GEMMA_EMPTY_BLOCK)
+    if header.strip() and opening.startswith(header) and is_fillable:
         return replace(thinking, header=header, empty_block=empty_block)
     return thinking
 

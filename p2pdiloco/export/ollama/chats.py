@@ -61,6 +61,21 @@ def nearest_prompt_of(chat: Chat, tokenizer: PreTrainedTokenizerBase) -> str | N
     return next((each for each in prompts if each is not None), None)
 
 
+def request_of(chat: Chat) -> dict[str, Any]:
+    """Returns the chat as Ollama's route /api/chat takes it."""
+    messages: list[dict[str, Any]] = []
+    if chat.system is not None:
+        messages.append({"role": "system", "content": chat.system})
+    for turn in chat.turns:
+        message = _message(turn)
+        message.pop("reasoning_content", None)
+        if turn.tool_name:
+            message["tool_name"] = message.pop("name")
+        messages.append(message)
+    switch = {"think": False} if chat.is_thinking_off else {}
+    return {"messages": messages, "tools": list(chat.tools), **switch}
+
+
 def with_system_in_question(chat: Chat) -> Chat:
     """Moves the system message into the first question, for a template that has no place for it."""
     if not chat.system:

@@ -1,38 +1,19 @@
 """Compares the prompts that Ollama will write with those of the Jinja template.
 
-The chats here differ from those that the layout was derived from, and have the run's own tools.
+The chats here differ from those that the layout was derived from. `differences_of` predicts Ollama
+from the layout, with the run's own tools. `expected_prompts` is for asking Ollama itself.
 """
 
-import json
-import re
 from collections.abc import Iterator, Sequence
-from itertools import islice
-from os.path import commonprefix
-from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.export.ollama.chats import Call, Chat, Tool, Turn, prompt_of
+from p2pdiloco.export.expected_prompts import ExpectedPrompt, side_by_side
+from p2pdiloco.export.ollama.chats import Call, Chat, Tool, Turn, prompt_of, request_of
 from p2pdiloco.export.ollama.layout import Layout
-
-TOOLS_MAX = 1000
-"""The most tools of the examples that are compared. That takes about a second."""
-SHOWN_CHARACTERS = 60
-"""How much a warning shows of each prompt, on either side of their first difference."""
+from p2pdiloco.export.ollama.run_tools import has_tools, invented_tool, tools_in
 
 _SYSTEM = "Be brief."
-_TOOL: Tool = {
-    "type": "function",
-    "function": {
-        "name": "weather",
-        "description": "Tells the weather.",
-        "parameters": {
-            "type": "object",
-            "properties": {"city": {"type": "string", "description": "Its name."}},
-            "required": ["city"],
-        },
-    },
-}
 _ARGUMENTS_BY_TYPE = {"integer": 1, "number": 1.5, "boolean": True, "array": [], "object": {}}
 
 
@@ -46,7 +27,7 @@ def differences_of(
     kinds = {"a chat": _plain_chats()}
     warnings = []
     if layout.has_tools:
-        tools = list(islice(_tools_in(examples), TOOLS_MAX)) or [_TOOL]
+        tools = tools_in(examples) or [invented_tool(examples)]
         kinds["a chat with tools"] = _chats_with(tools)
     elif _shows_tools(tokenizer):
         warnings.append(
@@ -63,9 +44,28 @@ def differences_of(
     return warnings
 
 
+def expected_prompts(
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[str]
+) -> Iterator[ExpectedPrompt]:
+    """Yields invented chats with the template's prompts. One has a tool if the examples do."""
+    question = Turn("user", "Question?")
+    chats = {
+        "a question": Chat([question]),
+        "a system message": Chat([question], _SYSTEM),
+        "a chat of several turns": Chat([question, Turn("assistant", "Answer."), question]),
+    }
+    if has_tools(tokenizer, examples):
+        tool = invented_tool(examples)
+        chats["a chat with tools"] = Chat([question, *_call_and_result(tool, "")], None, [tool])
+    for kind, chat in chats.items():
+        prompt = prompt_of(chat, tokenizer)
+        if prompt is not None:
+            yield ExpectedPrompt(kind=kind, request=request_of(chat), prompt=prompt)
+
+
 def _shows_tools(tokenizer: PreTrainedTokenizerBase) -> bool:
     turns = [Turn("user", "Why?")]
-    with_tools = prompt_of(Chat(turns, tools=[_TOOL]), tokenizer)
+    with_tools = prompt_of(Chat(turns, tools=[invented_tool(())]), tokenizer)
     return with_tools not in (None, prompt_of(Chat(turns), tokenizer))
 
 
@@ -103,41 +103,8 @@ def _call_and_result(tool: Tool, thinking: str) -> list[Turn]:
     return [Turn("assistant", thinking=thinking, calls=(call,)), result]
 
 
-def _tools_in(examples: Sequence[str]) -> Iterator[Tool]:
-    """Yields each distinct tool whose definition the examples have as JSON."""
-    seen = set()
-    for text in examples:
-        for found in _json_objects_in(text):
-            tool = found if "function" in found else {"type": "function", "function": found}
-            if _is_tool(tool) and json.dumps(tool) not in seen:
-                seen.add(json.dumps(tool))
-                yield tool
-
-
-def _is_tool(candidate: Tool) -> bool:
-    match candidate["function"]:
-        case {"name": str(), "parameters": {"properties": dict()} as schema}:
-            required = schema.get("required") or []
-            return isinstance(required, list) and all(isinstance(key, str) for key in required)
-    return False
-
-
-def _json_objects_in(text: str) -> Iterator[dict[str, Any]]:
-    decoder = json.JSONDecoder()
-    end = 0
-    for opening in re.finditer(r'\{\s*"', text):
-        if opening.start() >= end:
-            try:
-                found, end = decoder.raw_decode(text, opening.start())
-            except (ValueError, RecursionError):
-                continue
-            yield found
-
-
 def _warning(kind: str, trained: str, asked: str) -> str:
-    place = len(commonprefix([trained, asked]))  # noqa: RUF071
-    shown = slice(max(0, place - SHOWN_CHARACTERS), place + SHOWN_CHARACTERS)
     return (
         f"Ollama cannot write {kind} exactly as the model learnt it; llama.cpp uses the chat "
-        f"template itself\n  in training: {trained[shown]!r}\n  in Ollama:   {asked[shown]!r}"
+        f"template itself\n{side_by_side(trained, asked)}"
     )

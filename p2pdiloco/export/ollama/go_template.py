@@ -125,13 +125,16 @@ MEMBERS
   {{- with $tool.Function.Description }}{{ $json = print $json ",\"description\":" (json .) }}
   {{- end }}
   {{- $json = print $json ",\"parameters\":{\"type\":" (json (or $schema.Type "object")) }}
-  {{- $json = print $json ",\"properties\":{" $members "}" }}
-  {{- if ne (json $required) "null" }}{{ $json = print $json ",\"required\":" (json $required) }}
-  {{- end }}
+PROPERTIES_AND_REQUIRED
   {{- if ne (json $schema.Defs) "null" }}{{ $json = print $json ",\"$defs\":" (json $schema.Defs) }}
   {{- end }}
   {{- template "NAME" (print BEFORE $json "}}" AFTER) }}
 {{- end }}{{ end }}"""
+
+_PROPERTIES = r"""{{- $json = print $json ",\"properties\":{" $members "}" }}"""
+_REQUIRED = r"""{{- if ne (json $required) "null" }}
+  {{- $json = print $json ",\"required\":" (json $required) }}
+{{- end }}"""
 
 _FIND_REQUIRED = """\
 {{- $required := 0 }}
@@ -169,7 +172,7 @@ def _definitions(layout: Layout) -> Iterator[str]:
     if Form.TRIMMED in forms:
         yield _TRIM
     tools_slots = dict.fromkeys(slot for slot in slots if isinstance(slot, ToolsSlot))
-    yield from map(_tools, tools_slots)
+    yield from (_tools(slot, is_required_first=layout.is_required_first) for slot in tools_slots)
     widths = {slot.indent or 0 for slot in tools_slots}
     if forms - {Form.AS_IS, Form.TRIMMED}:
         widths.add(0)
@@ -243,9 +246,11 @@ def _lines(pattern: Pattern) -> Iterator[str]:
                 yield "{{- " + _FIELDS[value] + " }}"
 
 
-def _tools(slot: ToolsSlot) -> str:
+def _tools(slot: ToolsSlot, *, is_required_first: bool) -> str:
     before, after = ("", "") if slot.is_function_alone else ('{"type":"function","function":', "}")
     text = _TOOLS.replace("MEMBERS", indent(_in_order("$schema.Properties", _ADD_MEMBER), "  "))
+    members = (_REQUIRED, _PROPERTIES) if is_required_first else (_PROPERTIES, _REQUIRED)
+    text = text.replace("PROPERTIES_AND_REQUIRED", indent("\n".join(members), "  "))
     text = text.replace("NAME", _json_writer(slot.indent))
     text = text.replace("BEFORE", _quoted(before)).replace("AFTER", _quoted(after))
     text = text.replace("WRITER", _tools_writer(slot))

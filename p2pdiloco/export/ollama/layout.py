@@ -137,6 +137,8 @@ class Step:
 class Layout:
     patterns: Mapping[Part, Pattern]
     """A template without tools has no patterns for calls and results."""
+    is_required_first: bool = False
+    """Whether a tool's schema has `required` before `properties`. The run's data decides that."""
 
     @property
     def has_tools(self) -> bool:
@@ -147,16 +149,17 @@ class Layout:
 
     def prompt_of(self, chat: Chat) -> str:
         """Returns the prompt that Ollama writes for the chat with this layout's Go template."""
-        shared = shared_values_of(chat)
+        shared = shared_values_of(chat, is_required_first=self.is_required_first)
         return "".join(
             _filled(self.patterns.get(step.part, ()), step.facts, {**shared, **step.values})
             for step in steps_of(chat)
         )
 
 
-def shared_values_of(chat: Chat) -> dict[Value, Any]:
+def shared_values_of(chat: Chat, *, is_required_first: bool = False) -> dict[Value, Any]:
     """Returns the values that belong to no message, and that any step may show."""
-    return {Value.SYSTEM: chat.system or "", Value.TOOLS: list(map(tool_in_ollama, chat.tools))}
+    tools = [tool_in_ollama(tool, is_required_first=is_required_first) for tool in chat.tools]
+    return {Value.SYSTEM: chat.system or "", Value.TOOLS: tools}
 
 
 def steps_of(chat: Chat) -> Iterator[Step]:

@@ -14,7 +14,7 @@ _PROPERTY_KEYS = ("anyOf", "type", "items", "description", "enum", "properties",
 """The keys that Ollama keeps of a parameter's schema, in the order in which it writes them."""
 
 
-def tool_in_ollama(tool: Tool) -> Tool:
+def tool_in_ollama(tool: Tool, *, is_required_first: bool = False) -> Tool:
     """Returns the tool as our Go template can write it."""
     function = tool["function"]
     given = function.get("parameters") or {}
@@ -26,6 +26,8 @@ def tool_in_ollama(tool: Tool) -> Tool:
     for key in ("required", "$defs"):
         if given.get(key) is not None:
             parameters[key] = _sorted(given[key])
+    if is_required_first and "required" in parameters:
+        parameters = {key: parameters[key] for key in ("type", "required")} | parameters
     described = {"description": function["description"]} if function.get("description") else {}
     kept = {"name": function["name"], **described, "parameters": parameters}
     return {"type": "function", "function": kept}

@@ -42,7 +42,8 @@ def test_the_file_has_the_model_its_settings_and_its_template(
     assert main(["export", str(out), "--from", str(node), "--gguf", *flags]) == 0
     name = f"tuned-{kind.lower()}.gguf"
     assert {path.name for path in out.iterdir()} == {
-        *(name, "Modelfile", "Modelfile.q4_k_m", "README.md", "BASE_README.md", "LICENSE")
+        *(name, "Modelfile", "Modelfile.q4_k_m", "expected_prompts.json"),
+        *("README.md", "BASE_README.md", "LICENSE"),
     }
     file = gguf.GGUFReader(out / name)
     expected = {

@@ -5,6 +5,8 @@ These tests run the layout in Python. `tests/clients/` shows that Ollama runs it
 
 import itertools
 import json
+import re
+from collections.abc import Callable
 from importlib.resources import files
 from pathlib import Path
 
@@ -14,7 +16,9 @@ from token_builders import chatml, each, small_tokenizer
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, Thinking, with_defaults
-from p2pdiloco.export.modelfile import write_modelfile
+from p2pdiloco.data.chat.thinking import thinking_off, thinking_on
+from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts
+from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.ollama.chats import Call, Chat, Tool, Turn, prompt_of
 from p2pdiloco.export.ollama.probing import layout_of
 from p2pdiloco.export.ollama.replies import ReplyFormat, reply_format_of
@@ -150,6 +154,63 @@ def test_what_a_modelfile_lacks_of_a_template_is_told(
     tmp_path: Path, template: str, words: str
 ) -> None:
     assert words in written(tmp_path, small_tokenizer(template))[1][0]
+
+
+def published(name: str) -> PreTrainedTokenizerBase:
+    return small_tokenizer(files("trl").joinpath(f"chat_templates/{name}.jinja").read_text())
+
+
+def expected_in(folder: Path) -> ExpectedPrompts:
+    return ExpectedPrompts.model_validate_json((folder / PROMPTS_FILE).read_bytes())
+
+
+@pytest.mark.parametrize(("name", "size"), [("gemma4_v5", "small"), ("gemma4_v10", "large")])
+@pytest.mark.parametrize(
+    ("decide", "parser"), [(thinking_on, "gemma4"), (thinking_off, "gemma4-no-thinking")]
+)
+def test_gemma_4_gets_the_renderer_of_its_template_and_thinks_only_if_it_has_learnt_to(
+    tmp_path: Path,
+    name: str,
+    size: str,
+    decide: Callable[[PreTrainedTokenizerBase], Thinking],
+    parser: str,
+) -> None:
+    thinking = decide(published(name))
+    tokenizer = with_defaults(published(name), PromptDefaults(thinking=thinking))
+    modelfile, warnings = written(tmp_path, tokenizer)
+    assert f"\nRENDERER gemma4-{size}\nPARSER {parser}\n" in modelfile
+    assert not warnings and not adds_bos(tokenizer)
+    assert thinking.empty_block is None
+
+
+@pytest.mark.parametrize("name", ["qwen3", "qwen3_5_think", "llama3_1", "gemma4_v5", "gptoss"])
+@pytest.mark.parametrize("system", [None, "Be kind."])
+@pytest.mark.parametrize("tools", [[], [AREA]], ids=["no tools", "tools"])
+def test_ollama_is_asked_for_tools_only_if_the_run_has_some_and_never_for_the_run_s_own(
+    tmp_path: Path, name: str, system: str | None, tools: list[Tool]
+) -> None:
+    tokenizer = published(name)
+    written(tmp_path, tokenizer, prompt_of(Chat([QUESTION], system, tools), tokenizer))
+    assert any(chat.request["tools"] for chat in expected_in(tmp_path).chats) == bool(tools)
+    assert "Multiplies" not in (tmp_path / PROMPTS_FILE).read_text()
+
+
+@pytest.mark.parametrize(("name", "day"), [("gptoss", "1999-12-31"), ("llama3_2", "31 Dec 1999")])
+def test_a_prompt_of_another_day_is_no_difference(tmp_path: Path, name: str, day: str) -> None:
+    tokenizer = published(name)
+    written(tmp_path, tokenizer)
+    expected = expected_in(tmp_path)
+    chat = expected.chats[0]
+    tokenizer.chat_template = re.sub(r"strftime_now\(.*?\)", repr(day), tokenizer.chat_template)
+    other = prompt_of(Chat([Turn("user", "Question?")]), tokenizer)
+    assert other != chat.prompt and expected.difference(chat, other) is None
+    assert expected.difference(chat, other + " ")
+
+
+def test_a_run_whose_tools_begin_with_required_gets_no_warning(tmp_path: Path) -> None:
+    parameters = {"type": "object", "required": ["width", "height"], "properties": SIDES}
+    tool = {"type": "function", "function": {"name": "area", "parameters": parameters}}
+    assert written(tmp_path, QWEN3.tokenizer(), json.dumps(tool))[1] == []
 
 
 def test_a_modelfile_without_tools_does_not_make_ollama_offer_them(tmp_path: Path) -> None:

@@ -52,8 +52,7 @@ def signed_run(context: int = 8192, *, has_adapter: bool = True, **changes: obje
 @pytest.mark.parametrize(
     ("card_bytes", "kind"),
     [
-        (8 * 10**9, "q4_0"),
-        (8 * GIB, "q5_0"),
+        (8 * GIB, "q4_0"),
         (10 * GIB, "q5_0"),
         (12 * 10**9, "q8_0"),
         (16 * GIB, "q8_0"),
@@ -74,11 +73,34 @@ def test_without_a_card_the_type_is_small_and_still_accurate() -> None:
     assert best_fit(signed_run(), None).kind == "q5_0"
 
 
-def test_if_no_type_fits_the_card_it_is_the_smallest() -> None:
+def test_if_no_type_fits_the_card_it_is_still_an_accurate_one() -> None:
     card_bytes = 6 * GIB
-    chosen = best_fit(signed_run(), card_bytes)
-    assert chosen.file_bytes == min(needs_of(signed_run(), kind).file_bytes for kind in GGUF_TYPES)
-    assert not chosen.fits(card_bytes)
+    assert not any(needs_of(signed_run(), kind).fits(card_bytes) for kind in GGUF_TYPES)
+    assert best_fit(signed_run(), card_bytes).kind == "q5_0"
+
+
+@pytest.mark.parametrize(
+    ("changes", "num_values"),
+    [
+        ({}, 151_936 * 4096),
+        ({"tie_word_embeddings": True}, 0),
+        (
+            {
+                "tie_word_embeddings": True,
+                "vocab_size_per_layer_input": 1000,
+                "hidden_size_per_layer_input": 8,
+            },
+            36 * 1000 * 8,
+        ),
+    ],
+    ids=["untied embedding", "tied embedding", "tables for each layer"],
+)
+def test_what_the_model_only_looks_up_takes_no_room_on_the_card(
+    changes: dict[str, object], num_values: int
+) -> None:
+    needs = needs_of(signed_run(**changes), "f16")
+    others_bytes = needs.cache_bytes + needs.overhead_bytes
+    assert needs.total_bytes - others_bytes == needs.file_bytes - 2 * num_values
 
 
 def test_a_longer_context_can_cost_a_type() -> None:

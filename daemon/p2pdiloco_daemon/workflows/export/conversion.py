@@ -41,6 +41,9 @@ _HEAD = len(b"output.weight").to_bytes(8, "little") + b"output.weight"
 """The name of the head's tensor, as a GGUF file encodes it. We search for these bytes, because the
 gguf library's reader is slow with a large vocabulary."""
 
+_ADDS_BOS = b"tokenizer.ggml.add_bos_token" + (7).to_bytes(4, "little")
+"""That key and its type, which is a truth value. The value is the next byte."""
+
 
 def export_gguf(
     task: Task,
@@ -138,7 +141,8 @@ def _convert(
     # Unless these keys are set, each program applies its own default.
     with editing(source / "tokenizer_config.json") as table:
         table |= {"add_bos_token": adds_bos(tokenizer), "add_eos_token": False}
-    if template := template_for_llama_cpp(tokenizer):
+    texts = texts_of(task.stored_examples(), tokenizer)
+    if template := template_for_llama_cpp(tokenizer, texts):
         replace_template(source, template)
     use_older_names(origin, source)
     _set_temperature(task, source)
@@ -153,10 +157,10 @@ def _convert(
         _run_converter(task, model, source, larger_file, SOURCE_TYPE)
         _remove_weights(source)  # That frees more room than the smaller file takes.
         requantize(larger_file, file, kind, task.on_export)
+    _set_adds_bos(file, adds_bos=adds_bos(tokenizer))
     if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
         _require_head(file)
     settings = GenerationConfig.from_pretrained(source)
-    texts = texts_of(task.stored_examples(), tokenizer)
     warnings += write_modelfile(file, tokenizer, settings, system, _context_of(task, source), texts)
     if config.get_text_config() is not config:
         warnings.append(TEXT_ALONE)
@@ -195,6 +199,14 @@ def _context_of(task: Task, source: Path) -> int | None:
         return None
     config = AutoConfig.from_pretrained(source, trust_remote_code=False).get_text_config()
     return context_tokens(task.spec, getattr(config, "max_position_embeddings", None))
+
+
+def _set_adds_bos(file: Path, *, adds_bos: bool) -> None:
+    """Sets whether each prompt gets the BOS token. For Gemma 4, the converter overrides that."""
+    with file.open("r+b") as opened, mmap.mmap(opened.fileno(), 0) as data:
+        start = data.find(_ADDS_BOS)
+        if start >= 0:
+            data[start + len(_ADDS_BOS)] = adds_bos
 
 
 def _require_head(file: Path) -> None:

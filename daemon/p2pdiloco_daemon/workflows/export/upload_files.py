@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from p2pdiloco.export.expected_prompts import PROMPTS_FILE
 from p2pdiloco.files.model_files import model_files, without_local_paths
 
 _BESIDE_THE_MODEL = (
@@ -12,8 +13,10 @@ _BESIDE_THE_MODEL = (
     "adapter_model.safetensors",
     "adapter_config.json",
     "system_message.txt",
+    PROMPTS_FILE,
 )
-"""The files that an export writes, besides the model's own, its shards and those of GGUF."""
+"""The files that an export writes, besides the model's own, its shards and the GGUF file with
+its Modelfiles."""
 _INDEX = "model.safetensors.index.json"
 _GGUF_FILE = re.compile(r"\AFROM \./(?P<stem>[^/\n]+)(?P<ending>-\w+\.gguf)$", re.MULTILINE)
 

@@ -109,20 +109,23 @@ class OllamaDelivery:
         return needs.kind
 
     async def deliver(self, folder: Path) -> str:
-        """Imports the GGUF export, and returns the command that runs it or finishes the job."""
+        """Imports the GGUF export, and returns the command to type next, or what went wrong."""
         name = self.request.name
         say(f"giving the model to Ollama as {name} ...", file=sys.stderr)
         try:
-            await ollama.import_model(name, folder / ollama.MODELFILE)
+            last_words = await ollama.import_model(name, folder / ollama.MODELFILE)
+        except ollama.ProofFailed as error:
+            return f"p2pdiloco: {error}"
         except ollama.OllamaFailed as error:
-            commands = [ollama.import_command(name, folder), ollama.run_command(name)]
+            run = await asyncio.to_thread(ollama.run_command, name)
+            commands = [ollama.import_command(name, folder), run]
             return (
                 f"Ollama has not taken the model ({error}), but its files are in {folder}\n"
                 f"once that is mended, this finishes the job: {ollama.in_shell(*commands)}"
             )
         await asyncio.to_thread(_remove_note, self.directory)
         self.is_done = True
-        return f"it is in Ollama: {ollama.in_shell(ollama.run_command(name))}"
+        return last_words
 
     async def _tell_of_earlier_model(self) -> None:
         name = self.request.name
@@ -158,17 +161,18 @@ def describe_choice(needs: OllamaNeeds, card_bytes: int | None, *, is_given: boo
     elif needs.fits(card_bytes):
         reason = "the best type that fits the card"
     elif card_bytes:
-        reason = "the smallest type, since none fits the card"
+        reason = "a small type that is still accurate, since none fits the card"
     else:
         reason = "a small type that suits a CPU, since no graphics card was found"
     figures = f"a file of about {decimal(needs.file_bytes)}"
     context = f"a context of {needs.context_tokens:,} tokens"
     if card_bytes is None:
         return f"in {needs.kind} ({reason}): {figures}, with {context}"
+    in_host = f" less {decimal(needs.host_bytes)} that stay in RAM" if needs.host_bytes else ""
     return (
-        f"in {needs.kind} ({reason}): {figures}, {decimal(needs.cache_bytes)} for {context} and "
-        f"{decimal(needs.overhead_bytes)} of overhead take {decimal(needs.total_bytes)}, and the "
-        f"card has {decimal(card_bytes)}"
+        f"in {needs.kind} ({reason}): {figures}{in_host}, {decimal(needs.cache_bytes)} for "
+        f"{context} and {decimal(needs.overhead_bytes)} of overhead take "
+        f"{decimal(needs.total_bytes)}, and the card has {decimal(card_bytes)}"
     )
 
 
@@ -235,7 +239,13 @@ def _require_free(folder: Path, needed_bytes: int, other_remedy: str) -> None:
 
 
 def _ollama_store() -> Path | None:
-    """Returns the folder of Ollama's models, or None if it is not where it can be expected."""
+    """Returns the folder of Ollama's models, or None if it is not where it can be expected.
+
+    For Windows' Ollama it is the program's folder, which by default is on the same drive.
+    """
+    on_windows = ollama.windows_program()
+    if on_windows:
+        return on_windows.parent
     named = os.environ.get("OLLAMA_MODELS")
     folders = map(os.path.expanduser, [named] if named else _STORES)
     return next((Path(folder) for folder in folders if os.path.isdir(folder)), None)

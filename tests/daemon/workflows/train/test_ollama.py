@@ -15,6 +15,7 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.workflows.export.ollama_api import server_url
 from p2pdiloco_daemon.workflows.train.ollama import (
     OllamaDelivery,
     _Request,
@@ -105,6 +106,22 @@ def test_the_choice_comes_with_its_reason(
 ) -> None:
     needs = OllamaNeeds("q4_0", 8192, 5 * 10**9, 10**9, 10**9)
     assert words in describe_choice(needs, card_bytes, is_given=is_given)
+
+
+@pytest.mark.parametrize(
+    ("setting", "url"),
+    [
+        ("", "http://127.0.0.1:11434"),
+        (":8080", "http://127.0.0.1:8080"),
+        (' "0.0.0.0" ', "http://0.0.0.0:11434"),
+        ("::1", "http://[::1]:11434"),
+        ("[::1]:8080", "http://[::1]:8080"),
+        ("example.org/ollama", "http://example.org:11434/ollama"),
+        ("https://example.org", "https://example.org"),
+    ],
+)
+def test_ollama_host_is_read_as_ollama_reads_it(setting: str, url: str) -> None:
+    assert str(server_url(setting)) == url
 
 
 def lora_run(checkpoint_bytes: int) -> RunSpec:
