@@ -17,5 +17,5 @@ def forecast_report(stored: Mapping[str, Any]) -> str:
         for name, run in sorted(stored.items())
         if "forecast" in run
     ]
-    figures = table(("run", "error", "until the model is saved", *PHASES.values()), rows)
+    figures = table(("run", "error", "in all", *PHASES.values()), rows)
     return f"Each cell has the forecast and then the actual time, in seconds.\n\n{figures}"
