@@ -17,6 +17,7 @@ from benchmarks.harness.null_gpu.counters import counting
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
 from p2pdiloco_daemon.status.view import JsonObject
 from tests.cuda.homes import Homes, after_a_step, output_of, setup_of
@@ -49,7 +50,9 @@ def test_two_cards_train_in_4_bits_and_a_third_exports_and_samples(
     assert answer_loss(model, unseen_chats()) < answer_loss(base, unseen_chats()) - 0.1
 
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
-    (Path(ours["directory"]) / SCORES_FILE).unlink()  # Otherwise the export takes those.
+    owners = Path(ours["directory"])
+    for scored in (owners / SCORES_FILE, best_path(owners)):  # An export would take their scores.
+        scored.unlink()
     with counting() as exporting:  # Only the owner's node still has the rows to evaluate on.
         assert main(["export", str(tmp_path / "ours"), "--from", ours["directory"]]) == 0
     weights = [each / "model.safetensors" for each in (model, tmp_path / "annas")]
