@@ -79,7 +79,7 @@ def test_the_benchmark_reads_the_forecast_that_is_printed(checked: Checked) -> N
 def test_a_short_a_long_and_a_cut_example_forecast_the_same_batch(
     folder: Path, checked: Checked, length: int
 ) -> None:
-    """The clock counts the tokens that the model reads, so there is time for only one update."""
+    """The clock counts the tokens that the model reads, so there is time for no third update."""
     spec = DRAFT.with_genesis(checked.genesis)
     single = spec.model_copy(update={"inner": spec.inner.model_copy(update={"batch_size": 1})})
     task = open_task(single, RunFiles.in_directory(folder / "run"))
@@ -96,11 +96,12 @@ def test_a_short_a_long_and_a_cut_example_forecast_the_same_batch(
     model.get_input_embeddings().register_forward_pre_hook(count)
     data = checked.report.data
     mean_batch = spec.inner.batch_size * data.num_tokens / data.num_examples
-    updates = Updates(trainer, 1, stream, lambda: sum(read))
+    first_update_s = 10 * mean_batch
+    updates = Updates(trainer, 1, stream, lambda: sum(read) + (first_update_s if read else 0))
     for _ in range(12):
-        loss, timed = updates.test_and_time(spec.inner.batch_size, 0.0, starts_slowly=False)
+        loss, timed = updates.test_and_time(spec.inner.batch_size, 0.0)
         assert loss > 0 and timed.step_s == pytest.approx(mean_batch, rel=0.25)
-    assert len(read) == 12 and max(read) <= length
+    assert len(read) == 2 * 12 and max(read) <= length
     assert length < 100 or max(read) > 3 * min(read)
 
 

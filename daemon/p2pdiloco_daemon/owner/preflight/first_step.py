@@ -42,7 +42,7 @@ CPU_TOKENS = 256
 GPU_TOKENS = 2048
 """The tokens to which a sequence is cut. From about there on, more are hardly faster each."""
 TIMED_S = 2.0
-"""The time within which further updates refine the estimate, if the first leaves any."""
+"""The time within which further updates refine the estimate, if the second leaves any."""
 SAMPLED_EXAMPLES = 512
 """The mean of this many examples is within about 5 % of the data's, even if lengths vary widely."""
 
@@ -107,7 +107,7 @@ def take_first_step(
                 trainer.stream = short
         warm_up_s = time.perf_counter() - began_at
         updates = Updates(trainer, unit, short, clock)
-        loss, batch = updates.test_and_time(spec.inner.batch_size, overhead_s, not num_threads)
+        loss, batch = updates.test_and_time(spec.inner.batch_size, overhead_s)
         token_s = time_token(model, clock) if short and spec.traits.has_held_out else 0.0
     facts = StepFacts(
         loss=loss,
@@ -182,17 +182,15 @@ class Updates:
     """The trainer's stream, if its examples differ in their cost."""
     clock: Clock
 
-    def test_and_time(
-        self, batch_size: int, overhead_s: float, starts_slowly: bool
-    ) -> tuple[float, BatchTime]:
+    def test_and_time(self, batch_size: int, overhead_s: float) -> tuple[float, BatchTime]:
         """Returns the loss of the first update, and the time of one on `batch_size` examples.
 
-        While `TIMED_S` has room for a larger update, up to that batch, it is taken and timed
-        instead. If the device `starts_slowly`, as a GPU does, the first update is never timed.
+        The first update is not timed, since it also allocates the memory that later ones reuse.
+        While `TIMED_S` has room for a larger update than the second, up to that batch, it is taken
+        and timed instead.
         """
-        loss, taken_s = self._update(1)
-        if starts_slowly:
-            _, taken_s = self._update(1)
+        loss, _ = self._update(1)
+        _, taken_s = self._update(1)
         left_s = TIMED_S - taken_s
         num_steps = 1
         while True:
