@@ -64,6 +64,29 @@ with forkserver.running_forkserver(["child_module"]) as server:
     asyncio.run(main(server))
 """
 
+COMPUTING_CHILD = """
+import signal, torch
+if __name__ == "__main__":
+    signal.alarm(30)
+    assert torch.get_num_threads() == 2 and torch.ones(1_000_000).sum() == 1_000_000
+"""
+
+COMPUTING_DAEMON = """
+import asyncio, os, sys, torch
+from p2pdiloco_daemon.system.processes import forkserver
+from p2pdiloco_daemon.system.processes.child import start_child
+
+async def main(server):
+    child = await start_child("the child", "child_module", 2, os.memfd_create("test"), server)
+    await child.read_stderr()
+    print(type(child.process).__name__, await child.process.wait())
+
+torch.set_num_threads(2)
+torch.ones(1_000_000).sum()
+with forkserver.running_forkserver(["child_module"]) as server:
+    asyncio.run(main(server))
+"""
+
 
 class Daemon:
     """The script: told what a new child is told, it says what that said, and how it ended."""
@@ -166,3 +189,13 @@ def test_one_that_hangs_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
                 await server.fork("child_module", 2, ())
 
     asyncio.run(main())
+
+
+def test_a_child_computes_on_several_threads_after_the_daemon_has(tmp_path: Path) -> None:
+    """`train` may have merged an adapter or surveyed the data before it forks."""
+    (tmp_path / "child_module.py").write_text(COMPUTING_CHILD)
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    said = subprocess.check_output(
+        [sys.executable, "-c", COMPUTING_DAEMON], env=environment, text=True, timeout=2 * GONE_S
+    )
+    assert said.split() == ["ForkedProcess", "0"]

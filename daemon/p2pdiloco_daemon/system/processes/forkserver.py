@@ -55,6 +55,8 @@ COMMANDS = (
 
 _PR_SET_CHILD_SUBREAPER = 36
 """The option of `prctl`, from <linux/prctl.h>."""
+_OMP_PAUSE_SOFT = 1
+"""From <omp.h>. This kind of pause keeps the settings, such as the number of threads."""
 _MODULE_BYTES_MAX = 256
 _PID_BYTES = 16
 _FDS_MAX = 8
@@ -189,6 +191,7 @@ def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkser
         yield None
         return
     adopt_orphans()
+    _end_openmp_threads()
     me = os.getpid()
     sys.stdout.flush()  # Otherwise each child would write the buffered text again.
     ours, theirs = request_sockets()
@@ -225,6 +228,17 @@ def forkserver_on_demand(shared: str, preloaded: Sequence[str]) -> Iterator[GetF
             return stack.enter_context(running_forkserver(preloaded))
 
         yield get_forkserver
+
+
+def _end_openmp_threads() -> None:
+    """Ends the threads with which torch has computed, if it is loaded. It starts new ones at need.
+
+    A fork copies OpenMP's record of them, but not the threads. The child would wait for them
+    forever in its first parallel operation.
+    """
+    pause = getattr(ctypes.CDLL(None), "omp_pause_resource_all", None)
+    if pause:
+        pause(_OMP_PAUSE_SOFT)
 
 
 def _fork_if_possible() -> int | None:
