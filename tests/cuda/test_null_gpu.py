@@ -76,6 +76,18 @@ def test_results_and_gradients_are_the_cpu_s(
         assert actual.dist(expected) < (1e-5 if dtype == "float32" else 0.03) * expected.norm()
 
 
+def test_the_gradient_of_a_masked_scatter_reads_no_size_from_unwritten_memory() -> None:
+    """Its host code calls `nonzero`, which would take the count from a block that was freed."""
+    source = torch.ones(2, device="cuda", requires_grad=True)
+    mask = torch.tensor([True, False, True], device="cuda")
+    gradient = torch.tensor([1.0, 2.0, 3.0], device="cuda")
+    scattered = torch.zeros(3, device="cuda").masked_scatter(mask, source)
+    negative_counts = [torch.full([128], -1, dtype=torch.int32, device="cuda") for _ in range(64)]
+    del negative_counts
+    scattered.backward(gradient)  # type: ignore[no-untyped-call]
+    assert source.grad is not None and source.grad.tolist() == [1.0, 3.0]
+
+
 def test_other_threads_and_inference_mode_get_values_too() -> None:
     @torch.inference_mode()
     def total() -> float:

@@ -29,7 +29,7 @@ _WITHOUT_KERNEL = frozenset(
 
 _READING = frozenset(
     """index_put index_put_ _index_put_impl_ embedding_dense_backward equal allclose histc
-    bincount""".split()  # noqa: SIM905
+    bincount masked_scatter_backward""".split()  # noqa: SIM905
 )
 """Their host code reads what a kernel has written, so only the CPU runs them. The same holds for
 the operations whose result's shape depends on values."""
