@@ -17,12 +17,18 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 import psutil
 
+from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
 from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE, Death
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
 from p2pdiloco_daemon.system.processes.parent_death import bound_command
-from p2pdiloco_daemon.system.processes.stacks import DUMP_BYTES_MAX, DUMP_SIGNAL, innermost_frames
+from p2pdiloco_daemon.system.processes.stacks import (
+    DUMP_BYTES_MAX,
+    DUMP_SIGNAL,
+    innermost_frames,
+    tracebacks_in,
+)
 from p2pdiloco_daemon.system.processes.watchdog import process_tree
 
 if TYPE_CHECKING:
@@ -38,8 +44,8 @@ REAP_PERIOD_S = 0.05
 REAP_S = 3.0
 """The time that the killed processes of a child's group have to give back their memory."""
 
-STDERR_TAIL_BYTES = 8192
-"""How much of the end of stderr is kept. A traceback through torch takes about 4 kB."""
+STDERR_TAIL_BYTES = 1 << 15
+"""How much of the end of stderr is kept. That is enough for tracebacks of 150 frames."""
 
 DUMP_S = 0.5
 """The time that a hung process has to write its stacks."""
@@ -114,6 +120,12 @@ class Child(Connection[C]):
                 await asyncio.sleep(DUMP_S)
         stacks = innermost_frames(self._dump.decode(errors="replace")) or "It gave no stack."
         logger.warning("%s\n%s", headline, stacks, extra={WHOLE_WARNING: True})
+
+    def log_tracebacks(self) -> None:
+        """Writes the tracebacks of an ended process to the log file, but not to the terminal."""
+        tracebacks = tracebacks_in(self.stderr_tail.decode(errors="replace"))
+        if tracebacks:
+            write_to_log_file(f"{self.name} wrote before it ended:\n{tracebacks}")
 
     def death(self) -> Death:
         """Describes how the process ended, with the last lines of its stderr."""

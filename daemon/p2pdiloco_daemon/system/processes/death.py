@@ -1,4 +1,4 @@
-"""Describes why a supervised child has ended, in full for the log and briefly for the page."""
+"""Describes why a supervised child has ended, for a warning and more briefly for the page."""
 
 import re
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ class Death:
 
     @property
     def reason(self) -> str:
-        """The full description, for the log."""
+        """The description with the last lines of stderr, for a warning."""
         ended = f"{self.subject} ended: " if self.subject else ""
         return "; ".join([f"{self._crash_loop}{ended}{self.how}", *self.last_lines])
 

@@ -178,6 +178,7 @@ class Supervisor(ABC, Generic[C, M]):
                 await asyncio.wait((stderr,), timeout=REAP_S)
                 stderr.cancel()
             await child.reap()
+            child.log_tracebacks()
             reason = self._kill_reason or problem
             death = Death(reason) if reason else await self._cause_of_death(child)
         finally:

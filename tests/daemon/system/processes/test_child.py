@@ -3,11 +3,16 @@
 import asyncio
 import os
 import signal
+import subprocess
+import sys
+from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
 import pytest
 
+from p2pdiloco_daemon.system.log_file import LOG_FILE, close_log_file, open_log_file
+from p2pdiloco_daemon.system.private_text import LEFT_OUT
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.training.learner.messages import Stop
@@ -74,3 +79,37 @@ def test_killing_a_child_that_has_just_ended_is_no_error(
     monkeypatch.setattr(os, "killpg", killpg)
     Child.kill(cast(Child[Stop], SimpleNamespace(process=SimpleNamespace(pid=77))))
     assert asked == [(77, signal.SIGKILL)]
+
+
+DIES_DEEP_DOWN = """
+import sys
+def outermost():
+    try:
+        {}[sys.argv[1]]
+    except KeyError:
+        raise ValueError("cannot read\\n" + sys.argv[1])
+print(sys.argv[1], file=sys.stderr)
+outermost()
+"""
+
+
+def test_the_log_file_gets_whole_tracebacks_without_what_may_quote_the_data(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (script := tmp_path / "dies.py").write_text(DIES_DEEP_DOWN)
+    died = subprocess.run([sys.executable, script, "a secret row"], capture_output=True)
+    child = Child[Stop](
+        "the learner process",
+        cast(asyncio.subprocess.Process, died),
+        reader=cast(asyncio.StreamReader, None),
+        writer=cast(asyncio.StreamWriter, None),
+        stderr_tail=died.stderr,
+    )
+    open_log_file(tmp_path)
+    child.log_tracebacks()
+    close_log_file()
+    logged = (tmp_path / LOG_FILE).read_text()
+    assert logged.count("  File ") == died.stderr.count(b"  File ") == 3
+    assert "{}[sys.argv[1]]" in logged and "secret" not in logged
+    assert f"KeyError: {LEFT_OUT}" in logged and f"ValueError: {LEFT_OUT}" in logged
+    assert capsys.readouterr() == ("", "")
