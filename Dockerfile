@@ -1,6 +1,6 @@
 # A node, or by its command a relay; see docs/reference/installation.md#in-a-container.
 
-FROM python:3.11-slim AS build
+FROM python:3.15-slim AS build
 # PyTorch's name for a build of torch, such as cpu, cu126 or cu130.
 ARG TORCH=cpu
 ENV PIP_NO_CACHE_DIR=1 PIP_CONSTRAINT=/source/constraints.txt
@@ -12,7 +12,7 @@ RUN python -m venv /opt/p2pdiloco \
 COPY . .
 RUN /opt/p2pdiloco/bin/pip install .
 
-FROM python:3.11-slim
+FROM python:3.15-slim
 RUN useradd --uid 1000 --home-dir /data --create-home p2pdiloco
 COPY --from=build /opt/p2pdiloco /opt/p2pdiloco
 ENV PATH=/opt/p2pdiloco/bin:$PATH HOME=/data

@@ -1,9 +1,9 @@
 # Everything a person or a machine runs here. Each target makes its own virtual environment first.
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+PYTHON ?= $(shell command -v python3.15 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
-PIP := $(BIN)/python -m pip --disable-pip-version-check
+INSTALL := $(BIN)/uv pip install --quiet --constraint constraints.txt
 
 # One torch thread per process; OpenMP threads that spin while they wait starve other processes.
 export OMP_NUM_THREADS ?= 1
@@ -36,18 +36,19 @@ help:
 
 # An existing environment keeps its Python: venv would mix the two.
 $(BIN)/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "p2pdiloco needs Python 3.11 or newer, found %s; make PYTHON=python3.12 names another one" % sys.version.split()[0])'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "p2pdiloco needs Python 3.15, found %s; make PYTHON=/path/to/python3.15 names another one" % sys.version.split()[0])'
 	$(PYTHON) -m venv $(VENV)
 
-# torch comes first and alone, so that whichever build of it was chosen (CPU or CUDA) stays.
-$(VENV)/installed: pyproject.toml constraints.txt | $(BIN)/pip
-	$(PIP) install --quiet "pip>=25.1"
-	$(PIP) install --quiet --constraint constraints.txt torch
-	$(PIP) install --quiet --constraint constraints.txt --editable .
+$(BIN)/uv: | $(BIN)/pip
+	$(BIN)/python -m pip --disable-pip-version-check install --quiet --constraint constraints.txt uv
+
+# A build of torch that is there already, for the CPU or for CUDA, stays.
+$(VENV)/installed: pyproject.toml constraints.txt | $(BIN)/uv
+	$(INSTALL) --python $(VENV) --editable .
 	@touch $@
 
 $(VENV)/installed-dev: $(VENV)/installed
-	$(PIP) install --quiet --constraint constraints.txt --group dev
+	$(INSTALL) --python $(VENV) --group dev
 	@touch $@
 
 install: $(VENV)/installed
@@ -62,15 +63,10 @@ demo: $(VENV)/installed
 # a cache, so only the first installation on a machine takes more than seconds.
 CUDA_VENV := _build/cuda
 IS_LINUX := $(filter Linux,$(shell uname -s))
-UV ?= $(or $(shell command -v uv),$(VENV)/bin/uv)
 
-$(VENV)/bin/uv: | $(BIN)/pip
-	$(PIP) install --quiet --constraint constraints.txt uv
-
-$(CUDA_VENV)/installed: pyproject.toml constraints.txt | $(UV)
-	$(UV) venv --quiet --allow-existing --python $(PYTHON) $(CUDA_VENV)
-	grep -v '^torch==' constraints.txt >$(CUDA_VENV)/constraints.txt
-	$(UV) pip install --quiet --python $(CUDA_VENV) --constraint $(CUDA_VENV)/constraints.txt --editable . --group cuda
+$(CUDA_VENV)/installed: pyproject.toml constraints.txt | $(BIN)/uv
+	$(BIN)/uv venv --quiet --allow-existing --python $(PYTHON) $(CUDA_VENV)
+	$(INSTALL) --python $(CUDA_VENV) --editable . --group cuda
 	@touch $@
 
 # The tests of exports ask real clients. Each gets an environment of its own: in a shared one, Ollama

@@ -90,13 +90,13 @@ def show(fd: int) -> Iterator[bytes]:
             yield output
 
 
-def join(invite: str) -> "subprocess.Popen[bytes]":
+def join(invite: str) -> subprocess.Popen[bytes]:
     with (FOLDER / "anna.log").open("wb") as log:
         command = [COMMAND, "join", invite, *JOIN_OPTIONS]
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
 
-def stop(member: "subprocess.Popen[bytes]") -> None:
+def stop(member: subprocess.Popen[bytes]) -> None:
     member.terminate()
     try:
         member.wait(LEAVE_S)

@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: python -m pip install .
       - run: DEVICE=cpu .ci/readme in_one_command
       - run: .ci/readme every_help

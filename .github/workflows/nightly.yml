@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged --shm-size 2g  # the network tests make namespaces
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu

@@ -151,7 +151,7 @@ def forecast(cell: AdapterCell) -> float | None:
             step_tokens=BATCH_SIZE * LENGTH * cell.limit / sum(speeds),  # The run keeps its time.
             step_s=work_s + overhead_s,
             overhead_s=overhead_s,
-            members=tuple(map(check.Member, speeds, mbit_s)),
+            members=tuple(map(check.Member, speeds, mbit_s, strict=False)),
         )
         return check.forecast(spec, group).gain.speed_up or 0.0
 

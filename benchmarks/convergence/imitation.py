@@ -103,7 +103,7 @@ class Imitation:
         self, rule: Rule, trainers: Sequence[LocalModel], steps_s: Sequence[float]
     ) -> None:
         self._rule = rule
-        self._members = list(map(_Member, trainers, steps_s))
+        self._members = list(map(_Member, trainers, steps_s, strict=False))
         self._anchors = list(weights_of(trainers[0]))
         self._trends = [np.zeros_like(anchor) for anchor in self._anchors]
         self._effective_members = 1.0

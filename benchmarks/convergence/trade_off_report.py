@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from benchmarks.convergence.worth_cells import TUNING_SEED
 from benchmarks.harness.plot_style import STYLE
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 DILOCO = "DiLoCo"
 DILOCO_ALL = "DiLoCo-all"
 
-Runs: TypeAlias = Mapping[str, Mapping[str, Any]]
+type Runs = Mapping[str, Mapping[str, Any]]
 """The figures of one arm's runs, by seed."""
 
 _COLUMNS = (
@@ -123,7 +123,7 @@ def _draw(
         figure.savefig(path, transparent=True, metadata={"Date": None})
 
 
-def _draw_arms(panel: "Axes", runs_by_arm: Mapping[str, Runs], key: str, colour: str) -> None:
+def _draw_arms(panel: Axes, runs_by_arm: Mapping[str, Runs], key: str, colour: str) -> None:
     """Draws each arm's mean, with a bar from its lowest seed to its highest. A line joins the
     shares of `factored`."""
     factored: dict[int, float] = {}

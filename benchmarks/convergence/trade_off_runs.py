@@ -22,12 +22,13 @@ from benchmarks.harness import virtual_swarm
 from benchmarks.harness.convergence.whole_run import SCRATCH, install
 from benchmarks.harness.round_starts import RoundStarts
 from benchmarks.harness.unsigned_run import with_layout_of
-from benchmarks.harness.virtual_network import Payload, VirtualExchange, VirtualNetwork
+from benchmarks.harness.virtual_network import VirtualExchange, VirtualNetwork
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.http.peer_api import Contribution, MixVector
 from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_daemon.network.client import STREAM_IDLE_TIMEOUT_S, Chunk, Unreachable
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
@@ -76,7 +77,9 @@ class FailingExchange(VirtualExchange):
             raise Unreachable(f"{peer}: connection reset")
         await super().stream(peer, path, body, idle_timeout_s)
 
-    async def _pulled(self, peer: str, found: Payload | None, max_bytes: int) -> Payload:
+    async def _pulled[Payload: (Contribution, MixVector)](
+        self, peer: str, found: Payload | None, max_bytes: int
+    ) -> Payload:
         payload = await super()._pulled(peer, found, max_bytes)
         if self._fails():
             raise Unreachable(f"{peer}: connection reset")

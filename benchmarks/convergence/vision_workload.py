@@ -79,4 +79,4 @@ def _read(folder: Path, split: str) -> list[ImageExample]:
 
     grey = values("images-idx3", 16).reshape(-1, SIDE, SIDE, 1)
     images = np.broadcast_to(grey, (len(grey), SIDE, SIDE, 3))
-    return list(map(ImageExample, images, values("labels-idx1", 8).tolist()))
+    return list(map(ImageExample, images, values("labels-idx1", 8).tolist(), strict=False))

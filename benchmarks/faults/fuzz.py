@@ -37,7 +37,7 @@ INPUT_BYTES_MAX = 16 * 1024
 PACKAGES = ["p2pdiloco", "p2pdiloco_bootstrap", "p2pdiloco_daemon"]
 
 
-def measure(target: "Target", seconds: float, seed: int) -> dict[str, Any]:
+def measure(target: Target, seconds: float, seed: int) -> dict[str, Any]:
     with TemporaryDirectory() as folder:
         arguments = (target, seconds, seed, Path(folder))
         child = multiprocessing.get_context("fork").Process(target=_fuzz, args=arguments)
@@ -51,7 +51,7 @@ def measure(target: "Target", seconds: float, seed: int) -> dict[str, Any]:
     return {"search": "atheris" if atheris else "blind", "cpu_s": seconds, "seed": seed, **tally}
 
 
-def _fuzz(target: "Target", seconds: float, seed: int, folder: Path) -> None:
+def _fuzz(target: Target, seconds: float, seed: int, folder: Path) -> None:
     tally, until = Tally(), time.process_time() + seconds
 
     def run(data: bytes) -> None:

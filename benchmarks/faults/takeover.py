@@ -14,7 +14,6 @@ from functools import partial
 from itertools import product
 from multiprocessing import Pool
 from statistics import fmean
-from typing import TypeVar
 
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from benchmarks.harness.takeover_runs import (
@@ -36,7 +35,6 @@ EARLY_MAX = 0.05
 Rows = list[list[str]]
 Harm = tuple[bool, float]
 """Whether a model is ruined, and the share of the run's tokens that one lacks."""
-T = TypeVar("T")
 
 
 def attacks(num_seeds: int, names: Sequence[str] = ATTACKS) -> Rows:
@@ -91,7 +89,7 @@ def long_stays(num_seeds: int) -> Rows:
     return churn(max(1, num_seeds // LONGER), LONGER * ONLINE_S)
 
 
-def _kept(simulate: Callable[[int], T], seeds: Iterable[int]) -> Iterator[T]:
+def _kept[T](simulate: Callable[[int], T], seeds: Iterable[int]) -> Iterator[T]:
     """Yields the outcomes of the seeds that keep every promise."""
     for seed in seeds:
         try:

@@ -61,7 +61,7 @@ class PlainMachine:
         schedule = get_linear_schedule_with_warmup(optimizer, num_steps // 10, num_steps)
         rng = np.random.default_rng(seed)
         for _ in range(FINE_TUNING_EPOCHS):
-            order = rng.permutation(len(pictures))
+            order = rng.permutation(len(pictures)).tolist()
             for start in range(0, len(order), batch_size):
                 batch = [pictures[index] for index in order[start : start + batch_size]]
                 logits_bav, targets_ba = self._answer_logits(batch)

@@ -37,7 +37,7 @@ class Workload:
     columns: tuple[str, ...] = Question._fields
 
     @classmethod
-    def read(cls, folder: Path, *, is_tiny: bool) -> "Workload":
+    def read(cls, folder: Path, *, is_tiny: bool) -> Workload:
         train = banking.read_questions(folder / banking.TRAIN_FILE, NUM_CATEGORIES)[::TRAIN_STRIDE]
         test = banking.read_questions(folder / banking.TEST_FILE, NUM_CATEGORIES)
         assert banking.categories_of(train) == banking.categories_of(test)

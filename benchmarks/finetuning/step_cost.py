@@ -30,7 +30,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 
 import datasets
 import torch
@@ -40,7 +40,6 @@ from benchmarks.finetuning.step_cost_cases import CASES
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
-T = TypeVar("T")
 Arm = Callable[[Report], None]
 
 TRL, TRL_AS_ON_GPU, PRODUCTS = "TRL", "TRL, logits of the answers only", "frozen products alone"
@@ -119,7 +118,7 @@ def _work_in_turns(arm: Arm, pipe: Connection) -> None:
     pipe.send(round(peak_kib * 1024e-6))
 
 
-def _in_child(function: Callable[[], T]) -> T:
+def _in_child[T](function: Callable[[], T]) -> T:
     """Calls it in a child, so that what it allocates is not part of every later arm's memory."""
     with _child(lambda pipe: pipe.send(function())) as pipe:
         result: T = _receive(pipe)

@@ -13,7 +13,6 @@ import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 from pathlib import Path
-from typing import TypeVar
 from weakref import WeakSet
 
 import psutil
@@ -36,8 +35,6 @@ from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.training.learner.handshake import SOCKET_OWNER
 
-T = TypeVar("T")
-
 PATIENCE_S = 400.0
 """On a slow machine that runs other things too, where importing torch alone may take minutes."""
 
@@ -50,13 +47,13 @@ PORT_BLOCKS = range(20_000, 29_000, 100)
 LOG_LINES_SHOWN = 40
 """A failed wait shows this many of the last lines of each daemon's log."""
 
-_UNENDED: "WeakSet[Daemon]" = WeakSet()
+_UNENDED: WeakSet[Daemon] = WeakSet()
 """The daemons that this process has started and not yet cleared away, living or not."""
 
 _DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def wait_until(what: str, condition: Callable[[], T | None], timeout_s: float = PATIENCE_S) -> T:
+def wait_until[T](what: str, condition: Callable[[], T | None], timeout_s: float = PATIENCE_S) -> T:
     """Returns the first true value of `condition`, which is asked five times a second.
 
     A timeout shows the ends of the daemons' logs, because their directories may not be kept.
@@ -270,7 +267,7 @@ class PagedDaemon(Daemon):
         url = f"{page}/api/status?token={self._token}"
         try:
             status: JsonObject = json.loads(self.ask(url, timeout_s=2))
-        except (OSError, ValueError, http.client.HTTPException):
+        except OSError, ValueError, http.client.HTTPException:
             return None
         noted = noted_page(Path(status["directory"])) if status.get("is_redacted") else None
         if noted is None or noted.token == self._token:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from benchmarks.harness import no_public_relays  # noqa: F401
 from p2pdiloco_daemon.system.processes.command import cli_command
@@ -28,8 +28,6 @@ from p2pdiloco_daemon.system.processes.forkserver import (
     adopt_orphans,
     request_sockets,
 )
-
-T = TypeVar("T")
 
 _SERVER = """
 import pkgutil, socket, sys
@@ -53,7 +51,7 @@ class Machine(Protocol):
     def network(self) -> Path | None:
         """The namespace that a forked process enters."""
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Returns the result of `function`, whose sockets are those of the machine."""
 
 
@@ -63,7 +61,7 @@ class Loopback:
     prefix: tuple[str, ...] = ()
     network = None
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         return function()
 
 
@@ -111,7 +109,7 @@ class Executed:
 
     def start(
         self, arguments: Sequence[str], machine: Machine, log_fd: int, env: Mapping[str, str]
-    ) -> "subprocess.Popen[bytes]":
+    ) -> subprocess.Popen[bytes]:
         command = cli_command(*arguments)
         command += ["--supervisor-fd", str(supervisor_pipe())] if self.is_supervised else []
         return subprocess.Popen(
@@ -166,7 +164,7 @@ def shared_forkserver() -> Forkserver | None:
 
 
 @functools.cache
-def _server(launcher: Forked) -> tuple["subprocess.Popen[bytes]", socket.socket]:
+def _server(launcher: Forked) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """Starts a forkserver, which lives as long as the thread that first asks for it."""
     assert threading.current_thread() is threading.main_thread()
     adopt_orphans()
@@ -182,7 +180,7 @@ def _server(launcher: Forked) -> tuple["subprocess.Popen[bytes]", socket.socket]
     return server, ours
 
 
-def _end(server: "subprocess.Popen[bytes]") -> None:
+def _end(server: subprocess.Popen[bytes]) -> None:
     server.kill()
     server.wait()
 

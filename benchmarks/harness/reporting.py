@@ -13,7 +13,7 @@ import os
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from benchmarks.harness import no_public_relays  # noqa: F401
 
@@ -23,7 +23,7 @@ PROVENANCE, WHOLE = "provenance", "all"
 _EXPANDED_LEVELS = 2
 """Deeper values stay on one line, so that a run takes one line of a diff."""
 
-Settings: TypeAlias = Mapping[str, object]
+type Settings = Mapping[str, object]
 """Values may be specs, dataclasses and parsed options, besides plain JSON."""
 
 

@@ -10,10 +10,7 @@ import selectors
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 TURNS_MAX = 100
 """A job waits for so many turns of a busy loop, which may be polling for its result."""
@@ -40,7 +37,7 @@ class _JumpingSelector(selectors.DefaultSelector):
             self.now = math.nextafter(self.now + max(timeout, 0.0), math.inf)
         return ready
 
-    def run_job(self, is_wanted: Callable[["VirtualExecutor"], bool]) -> bool:
+    def run_job(self, is_wanted: Callable[[VirtualExecutor], bool]) -> bool:
         """Returns whether there was one."""
         for index, (executor, job) in enumerate(self.jobs):
             if is_wanted(executor):
@@ -64,7 +61,7 @@ class VirtualClockLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.selector.now
 
-    async def shutdown_default_executor(self) -> None:
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """asyncio's waits in a thread."""
         self._executor.shutdown()
 
@@ -79,7 +76,9 @@ class VirtualExecutor(ThreadPoolExecutor):
         self.is_stalled = False
         """While it is set, the jobs wait as behind a slow disk."""
 
-    def submit(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](
+        self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]:
         answer: Future[T] = Future()
         self._selector.jobs.append((self, partial(_run, answer, partial(call, *args, **kwargs))))
         return answer
@@ -89,7 +88,7 @@ class VirtualExecutor(ThreadPoolExecutor):
             pass
 
 
-def _run(answer: Future[T], call: Callable[[], T]) -> None:
+def _run[T](answer: Future[T], call: Callable[[], T]) -> None:
     if answer.set_running_or_notify_cancel():
         try:
             answer.set_result(call())
@@ -97,7 +96,7 @@ def _run(answer: Future[T], call: Callable[[], T]) -> None:
             answer.set_exception(error)
 
 
-def run_virtual(main: Coroutine[Any, Any, T]) -> T:
+def run_virtual[T](main: Coroutine[Any, Any, T]) -> T:
     """As `asyncio.run`, in virtual time."""
     with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
         return runner.run(main)

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
@@ -30,8 +30,6 @@ from p2pdiloco_daemon.network.client import (
     Refused,
     Unreachable,
 )
-
-Payload = TypeVar("Payload", Contribution, MixVector)
 
 HTTP_BYTES = 90
 """The deflated head of a request or a response, in its frames of libp2p."""
@@ -67,7 +65,7 @@ class Link:
     _owed_bytes: int = 0
     """Acknowledgements, which leave with the next packet."""
 
-    async def carry(self, num_bytes: int, receiver: "Link") -> None:
+    async def carry(self, num_bytes: int, receiver: Link) -> None:
         num_packets = math.ceil((num_bytes + HTTP_BYTES) / SEGMENT_BYTES)
         left = num_bytes + HTTP_BYTES + num_packets * PACKET_HEADER_BYTES + self._owed_bytes
         self.sent_bytes, self._owed_bytes = self.sent_bytes + left, 0
@@ -241,7 +239,9 @@ class VirtualExchange(Exchange):
         chunk.progress(len(chunk.place))
         await self._network.respond(self.me, donor, self._network.weight_of(chunk.place))
 
-    async def _pulled(self, peer: str, found: Payload | None, max_bytes: int) -> Payload:
+    async def _pulled[Payload: (Contribution, MixVector)](
+        self, peer: str, found: Payload | None, max_bytes: int
+    ) -> Payload:
         if found is None:
             raise Refused(peer, 404, "not kept here")
         if len(found.payload) > max_bytes:

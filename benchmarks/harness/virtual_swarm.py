@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -47,8 +47,6 @@ from p2pdiloco_daemon.training.shell.interface import Shell
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.restore import restore_node
 from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
-
-T = TypeVar("T")
 
 SAVE_PERIOD_S = 5.0
 SETTLE_S = 8.0
@@ -183,7 +181,7 @@ class VirtualSwarm:
         self._credentials: dict[str, Credential] = {}
         self._lives: dict[str, asyncio.Task[None]] = {}
 
-    def play(self, scenario: Callable[[], Awaitable[T]]) -> T:
+    def play[T](self, scenario: Callable[[], Awaitable[T]]) -> T:
         async def main() -> T:
             try:
                 return await scenario()

@@ -3,15 +3,11 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import ParamSpec, TypeVar
 from unittest.mock import patch
 
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.planning.merge_work import COSTS_NS, MergeWork, Stage, Terms
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 STAGE_OF_JOB = {
     "encode_with_error": Stage.ENCODE,
@@ -55,7 +51,7 @@ class VirtualWorker:
         self._busy_until = start + work.time_s(*stages)
         return self._busy_until
 
-    async def _compute(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def _compute[**P, T](self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         stage = STAGE_OF_JOB.get(call.__name__)
         if stage is Stage.ENCODE:
             self.queue(Stage.SNAPSHOT)

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import partial
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import TypeAlias
 
 import numpy as np
 import psutil
@@ -22,7 +21,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco_daemon.system.processes.forked_command import enter_network
 
-Train: TypeAlias = Callable[[int, Probe], AbstractContextManager[Vector]]
+type Train = Callable[[int, Probe], AbstractContextManager[Vector]]
 """Trains the peer of a rank from the probe's start, yields its travel, and stays reachable."""
 
 

@@ -13,7 +13,6 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -33,8 +32,6 @@ from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
 OUTPUT = RESULTS / "codec.json"
 INNER_STEPS = 24
 REPEATS = 7
-
-Result = TypeVar("Result")
 
 
 def main() -> None:
@@ -88,7 +85,7 @@ def measure(
     }
 
 
-def best_of(work: Callable[[], Result]) -> tuple[Result, float]:
+def best_of[Result](work: Callable[[], Result]) -> tuple[Result, float]:
     """What the work returns, and the CPU seconds of its fastest run."""
     seconds = []
     for _ in range(REPEATS):

@@ -58,7 +58,7 @@ def _fetch_between(link: Rate, round_trip_s: float, is_tunnelled: bool) -> dict[
         return dict(json.loads(fetching.stdout.readline()))
 
 
-def _start_host(host: Host, folder: Path, *arguments: str) -> "subprocess.Popen[bytes]":
+def _start_host(host: Host, folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
     """Starts a host that ends when its standard input closes."""
     module = "benchmarks.network.tunnel_cost"
     command = [*host.prefix, sys.executable, "-m", module, str(folder / host.name), *arguments]

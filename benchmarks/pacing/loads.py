@@ -27,7 +27,7 @@ class Schedule:
     bursts: tuple[tuple[float, float], ...] = ()
 
     @classmethod
-    def drawn(cls, kind: str, seed: int, length_s: float) -> "Schedule":
+    def drawn(cls, kind: str, seed: int, length_s: float) -> Schedule:
         """`bursty`: spells of 4 to 9 s, quiet for 6 to 18 s; `memoryless`: exponential spells of
         the same means; `periodic`: 30 s in every 120, as in the paper; `wave`: a sine of 40 s."""
         rng, at, bursts = random.Random(seed), 0.0, []
@@ -42,7 +42,7 @@ class Schedule:
         return cls(kind, seed, length_s, tuple(bursts))
 
     @classmethod
-    def of_bursts(cls, seed: int, num_bursts: int) -> "Schedule":
+    def of_bursts(cls, seed: int, num_bursts: int) -> Schedule:
         """A piece of `bursty` that begins and ends inside a pause. Pieces join to that load."""
         rng, at, bursts = random.Random(seed), -TAIL_S, []
         for _ in range(num_bursts):

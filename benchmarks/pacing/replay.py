@@ -98,7 +98,7 @@ class Replay:
         self._came: deque[float] = deque()
         self._num_came = 0
 
-    def run(self, make: Callable[["Replay"], Policy]) -> Outcome:
+    def run(self, make: Callable[[Replay], Policy]) -> Outcome:
         self.pacer.policy = make(self)
         began_s, offset, version, ticks, then = 0.0, 0, 1, 0, 0.0
         while self.now < self.schedule.length_s:

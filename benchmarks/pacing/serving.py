@@ -33,7 +33,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
-from typing import TypeAlias
 
 import aiohttp
 import psutil
@@ -62,7 +61,7 @@ SYNC = SyncSpec(num_fragments=1, inner_steps=48, slack_steps=44, pacing="calibra
 INNER = InnerSpec(batch_size=8)
 """Room for the tokens that a paced learner claims, which the screening would else refuse."""
 
-Answers: TypeAlias = list[float | None]
+type Answers = list[float | None]
 """The seconds per token of a block's requests; None for one that failed."""
 
 
@@ -114,7 +113,7 @@ async def _ask(session: aiohttp.ClientSession, question: Question, due: float) -
     try:
         async with session.post(COMPLETIONS_PATH, json=body) as response:
             usage = (await response.json())["usage"]
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return None
     tokens = max(1, usage["completion_tokens"]) + PROMPT_TOKEN_WEIGHT * usage["prompt_tokens"]
     return round(float((time.monotonic() - due) / tokens), 5)

@@ -225,7 +225,7 @@ class PacedNode:
         self,
         node: VirtualNode,
         swarm: VirtualSwarm,
-        all_: dict[str, "PacedNode"],
+        all_: dict[str, PacedNode],
         workload: Workload,
         card: Card,
     ) -> None:

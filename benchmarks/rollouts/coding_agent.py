@@ -85,7 +85,7 @@ class Renames:
                 edits[tree.name] = Edit(tree.name, source, rng.choice(parameters), new)
         return rng.sample(list(edits.values()), self.num_edits)
 
-    def begin(self, seed: int) -> "Session":
+    def begin(self, seed: int) -> Session:
         return Session(self.edits(seed))
 
 

@@ -48,7 +48,7 @@ class Reviews:
     file_chars: int = 4500
     num_turns: int = 4
 
-    def begin(self, seed: int) -> "Review":
+    def begin(self, seed: int) -> Review:
         known = functions_of(MODULES)
         functions = random.Random(seed).sample(known, len(known))
         shown, file = functions[: self.num_turns], "\n\n".join(functions[self.num_turns :])

@@ -66,5 +66,5 @@ def usage_of(pid: int) -> tuple[str, float]:
         process = psutil.Process(pid)
         times = process.cpu_times()
         return status_of(process), times.user + times.system
-    except (psutil.Error, OSError):  # It has just ended, or no file can be opened.
+    except psutil.Error, OSError:  # It has just ended, or no file can be opened.
         return psutil.STATUS_SLEEPING, 0.0

@@ -220,7 +220,7 @@ class CapacityMeter:
         """Whether a probe has disagreed with the estimate, and more are to follow."""
         return any(probe.rate for probe in self._probes)
 
-    def restarted(self) -> "CapacityMeter":
+    def restarted(self) -> CapacityMeter:
         """Returns a meter that measures anew at once, and keeps this one's debt to the budget."""
         return CapacityMeter(self.rng, _paid_at=self._paid_at)
 

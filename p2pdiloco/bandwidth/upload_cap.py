@@ -9,7 +9,6 @@ difference, such as retransmissions and what p2pd sends by itself.
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Generic, TypeVar
 
 UPLOAD_CAP_MIN = 500e3 / 8
 """The lowest cap. Heartbeats to eight members and their answers take a quarter of it.
@@ -42,8 +41,6 @@ WRITE_BYTES = 150
 ACKNOWLEDGEMENTS = 0.05
 """At worst each segment that arrives is acknowledged by a packet of 66 bytes."""
 READ_BYTES = 90
-
-Waiter = TypeVar("Waiter", bound=Hashable)
 
 
 class TrafficClass(Enum):
@@ -82,7 +79,7 @@ def body_rate(cap: float) -> float:
 
 
 @dataclass
-class UploadCap(Generic[Waiter]):
+class UploadCap[Waiter: Hashable]:
     """The token bucket, with a queue for each traffic class.
 
     A sender adds a waiter with its cost, and may write once `take_due` returns that waiter.

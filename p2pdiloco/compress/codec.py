@@ -18,7 +18,6 @@ import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
-from typing import TypeAlias
 
 import numpy as np
 import zstandard
@@ -208,7 +207,7 @@ class EncodedVector:
         return np.frombuffer(packed, np.uint8), size
 
 
-Opener: TypeAlias = Callable[[bytes | bytearray | memoryview, int, WireFormat], EncodedVector]
+type Opener = Callable[[bytes | bytearray | memoryview, int, WireFormat], EncodedVector]
 """`EncodedVector` itself, or `OpenPayloads.open`."""
 
 

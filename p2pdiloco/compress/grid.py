@@ -87,7 +87,7 @@ class Digits:
         is_sent: Mask = self.digits.ravel()[: self.size] != 0
         return is_sent
 
-    def within(self, mask: Mask) -> "Digits":
+    def within(self, mask: Mask) -> Digits:
         digits = self.digits.copy()
         digits.ravel()[: self.size] *= mask.view(np.uint8)
         return Digits(self.levels, digits, self.size)

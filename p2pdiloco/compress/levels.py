@@ -4,7 +4,7 @@ A chunk's magnitudes are split in two. The largest get the high level, and the o
 the low level. Each level is the mean of its magnitudes. All arrays have one row for each chunk.
 """
 
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -12,8 +12,8 @@ import numpy.typing as npt
 from p2pdiloco.compress.quantize import Bytes, Vector
 from p2pdiloco.errors import PayloadError
 
-Levels: TypeAlias = npt.NDArray[np.uint16]
-_Doubles: TypeAlias = npt.NDArray[np.float64]
+type Levels = npt.NDArray[np.uint16]
+type _Doubles = npt.NDArray[np.float64]
 
 _LEVEL_MIN = 0x0080
 """The bit pattern of the smallest positive normal bf16. Some machines flush smaller numbers to

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Mapping
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -12,9 +12,9 @@ from p2pdiloco.registry import CODECS
 
 assert sys.byteorder == "little", "the wire is little-endian, and so is memory on x86 and Arm"
 
-WireFormat: TypeAlias = str
-Vector: TypeAlias = npt.NDArray[np.float32]
-Bytes: TypeAlias = npt.NDArray[np.uint8]
+type WireFormat = str
+type Vector = npt.NDArray[np.float32]
+type Bytes = npt.NDArray[np.uint8]
 
 
 class Quantizer(Protocol):

@@ -15,7 +15,7 @@ At high densities, grid.py has a faster form of the same values.
 
 import math
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -36,10 +36,9 @@ DENSITY_MIN = 1 / 256
 DENSITY_DEFAULT = 1 / 32
 DENSITY_MAX = 1 / 2
 
-Positions: TypeAlias = npt.NDArray[np.intp]
-Mask: TypeAlias = npt.NDArray[np.bool_]
-Keys: TypeAlias = npt.NDArray[np.int32]
-_T = TypeVar("_T", bound=np.generic)
+type Positions = npt.NDArray[np.intp]
+type Mask = npt.NDArray[np.bool_]
+type Keys = npt.NDArray[np.int32]
 
 _SKIPPED = 63
 _SKIP = _SKIPPED << 2
@@ -77,7 +76,7 @@ class SparsePiece(Protocol):
     def is_sent(self) -> Mask:
         """Returns where `dense` is not zero."""
 
-    def within(self, mask: Mask) -> "SparsePiece":
+    def within(self, mask: Mask) -> SparsePiece:
         """Returns the piece without the values at which `mask` is false."""
 
     def add_to(self, total: Vector, factor: float) -> None:
@@ -112,7 +111,7 @@ class Entries:
         is_sent[self.positions] = True
         return is_sent
 
-    def within(self, mask: Mask) -> "Entries":
+    def within(self, mask: Mask) -> Entries:
         kept = np.flatnonzero(_gather(mask, self.positions))
         return Entries(_gather(self.positions, kept), _gather(self.values, kept), self.size)
 
@@ -198,9 +197,12 @@ def keys_of(chunks: Vector) -> Keys:
     return keys
 
 
-def _gather(values: npt.NDArray[_T], indices: npt.NDArray[np.integer]) -> npt.NDArray[_T]:
+def _gather[T: np.generic](
+    values: npt.NDArray[T], indices: npt.NDArray[np.integer]
+) -> npt.NDArray[T]:
     """Works like `take` for indices that are known to be in range, in half the time."""
-    return values.take(indices, mode="wrap")
+    taken: npt.NDArray[T] = values.take(indices, mode="wrap")
+    return taken
 
 
 def _largest(values: Vector, density: float) -> list[Positions]:

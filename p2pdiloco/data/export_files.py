@@ -7,7 +7,7 @@ of messengers and some others are only recognized, so that the user can be told 
 import re
 from collections.abc import Callable, Collection
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pdiloco.data.cells import parse_json
 from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, RowError
@@ -41,12 +41,10 @@ _SIGNATURES = {
 _CHAT_MINER = ("Telegram", "WhatsApp", "Messenger or Instagram")
 _SIGNATURE_CHARACTERS = 1 << 14
 
-_Path = TypeVar("_Path", bound=PurePath)
 
-
-def beside_conversations(
-    files: Collection[_Path], read: Callable[[_Path, int], bytes]
-) -> set[_Path]:
+def beside_conversations[Path: PurePath](
+    files: Collection[Path], read: Callable[[Path, int], bytes]
+) -> set[Path]:
     """Returns the files in or below the folder of an export that are not its conversations.
 
     `read` returns the first bytes of a file, up to the given number.

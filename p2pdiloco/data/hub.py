@@ -137,7 +137,7 @@ def open_remote(url: str) -> IO[bytes]:
         return cast(IO[bytes], PatientFile(_file_system(), url))
 
 
-def _file_system() -> "HfFileSystem":
+def _file_system() -> HfFileSystem:
     """Returns the hub's file system.
 
     The arguments are the ones that `datasets` uses, so we get the same cached instance, which has

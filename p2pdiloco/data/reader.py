@@ -21,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice, repeat
 from pathlib import Path, PurePath
-from typing import IO, Generic, TypeVar
+from typing import IO
 
 from p2pdiloco.data.cells import Row, column_name, json_size
 from p2pdiloco.data.chat.conversations import holds_messages
@@ -70,10 +70,6 @@ _BINARY_ENDINGS = (".parquet", ".arrow")
 _CUTS = [re.compile(cut, re.S) for cut in (r".*\S\n(?=\S)", r".*\n(?=.)", r".*\S(?= )")]
 """The places where a piece may end, best first. They avoid splitting a token: tokenizers join runs
 of white space, and join a space to the following word."""
-
-R = TypeVar("R")
-"""The type of a `FileReader`'s results."""
-T = TypeVar("T")
 
 
 def read_records(
@@ -131,7 +127,7 @@ def _piece_end(text: str, start: int) -> int:
     return limit
 
 
-class FileReader(ABC, Generic[R]):
+class FileReader[R](ABC):
     """Takes each file through unpacking, decoding and parsing, and counts the bytes read.
 
     Subclasses turn the parsed rows or the text into results. In the methods, `place` names the file
@@ -161,7 +157,7 @@ class FileReader(ABC, Generic[R]):
         """Yields the results of all sources."""
         return self._or_of_any_split(lambda: chain.from_iterable(map(self._read, sources)))
 
-    def _or_of_any_split(self, read: Callable[[], Iterator[T]]) -> Iterator[T]:
+    def _or_of_any_split[T](self, read: Callable[[], Iterator[T]]) -> Iterator[T]:
         """Yields what `read` gives. If the training data has only other splits, it reads those."""
         before = deepcopy(self._report)
         yield from read()
@@ -184,7 +180,7 @@ class FileReader(ABC, Generic[R]):
         yield from results
         self._split = outer
 
-    def _converted(
+    def _converted[T](
         self, rows: Iterable[Row], convert: Callable[[Iterable[Row]], Iterator[T]]
     ) -> Iterator[T]:
         """Converts the rows of the selected splits. A table of other splits only is no fault."""

@@ -72,7 +72,7 @@ class Document:
     is_first: bool = True
     is_last: bool = True
     """Whether this piece ends its text, as `is_first` says whether it begins it."""
-    rejected: "Record | str | None" = None
+    rejected: Record | str | None = None
     """The other side of a preference pair. See `Conversation.rejected`."""
 
 
@@ -92,7 +92,7 @@ class Conversation:
     """Indexes of assistant messages that are not learnt, such as those inside a prompt."""
     context_parts: dict[int, tuple[Piece, ...]] = field(default_factory=dict)
     """For each assistant message that is learnt only in part: all its pieces, reasoning first."""
-    rejected: "Record | str | None" = None
+    rejected: Record | str | None = None
     """In a preference pair, the side that was not chosen, or the reason why it cannot be read."""
     subjects: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
     """What its row is about, as others may be too: passages, digests of pictures, ids of chats."""
@@ -136,7 +136,7 @@ class Example:
         return int(np.count_nonzero(self.is_target[1:]))
 
     @staticmethod
-    def joined(sequences: Sequence["Example"]) -> "Example":
+    def joined(sequences: Sequence[Example]) -> Example:
         """Joins sequences into one example.
 
         They are padded to the same length, so shards and streams need not know where each ends.
@@ -151,7 +151,7 @@ class Example:
         return Example(tokens.ravel(), is_target.ravel())
 
     @staticmethod
-    def forked(sequences: Sequence["Example"]) -> "Example":
+    def forked(sequences: Sequence[Example]) -> Example:
         """Joins sequences into one example, which has the common start of two neighbours once."""
         parts = [sequences[0]]
         forks = []
@@ -166,7 +166,7 @@ class Example:
         is_target = np.concatenate([each.is_target for each in parts])
         return Example(tokens, is_target, forks=tuple(forks))
 
-    def sequences(self, count: int = 1) -> list["Example"]:
+    def sequences(self, count: int = 1) -> list[Example]:
         """Returns the sequences of a forked example, or of one that joins `count` of them.
 
         A joined sequence ends at its last target.
@@ -179,7 +179,7 @@ class Example:
         masks = [np.trim_zeros(mask, "b") for mask in np.array_split(self.is_target, count)]
         return [Example(row[: len(mask)], mask) for row, mask in zip(rows, masks, strict=True)]
 
-    def _branches(self) -> list["Example"]:
+    def _branches(self) -> list[Example]:
         starts = [fork.start for fork in self.forks]
         own_tokens = np.split(self.tokens, starts)
         own_masks = np.split(self.is_target, starts)
@@ -511,7 +511,7 @@ class DataReport:
         for path in paths:
             _add_note(self.unused_fields, path, place)
 
-    def restore(self, earlier: "DataReport") -> None:
+    def restore(self, earlier: DataReport) -> None:
         """Replaces all notes by those of `earlier`, in place, as the stages share this report."""
         for each in fields(self):
             setattr(self, each.name, getattr(earlier, each.name))

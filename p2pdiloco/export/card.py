@@ -235,5 +235,5 @@ def _code(text: str) -> str:
 def _metadata_of(card: str) -> dict[str, Any]:
     try:
         return dict(vars(ModelCard(card, ignore_metadata_errors=True).data))
-    except (YAMLError, ValueError, TypeError):
+    except YAMLError, ValueError, TypeError:
         return {}  # The original card is still kept beside ours.

@@ -72,7 +72,7 @@ def write_file(
             writer.write_padding(file, file.tell())
             for block in blocks:
                 data = _encoded(block, types[name])
-                if data.dtype == np.float16 and not np.isfinite(data).all():
+                if data.dtype == np.float16 and not np.isfinite(data.view(np.float16)).all():
                     overflowing.append(name)
                 written_bytes += file.write(data.data)
                 progress(written_bytes, total_bytes)

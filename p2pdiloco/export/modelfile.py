@@ -113,7 +113,7 @@ def rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int)
         messages.append({"role": "assistant" if index % 2 else "user", "content": turn})
     try:
         text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
-    except (TemplateError, ValueError):
+    except TemplateError, ValueError:
         return None
     return str(text)
 

@@ -33,7 +33,7 @@ class Value(NamedTuple):
     blocks: Callable[[], Iterable[Tensor]]
 
     @classmethod
-    def of(cls, tensor: Tensor) -> "Value":
+    def of(cls, tensor: Tensor) -> Value:
         return cls(tensor.shape, lambda: [tensor])
 
 

@@ -102,6 +102,6 @@ def without_local_paths(name: str, content: bytes) -> bytes:
 
     try:
         settings = json.loads(content, object_hook=cleaned)
-    except (ValueError, RecursionError):  # No library has written this file.
+    except ValueError, RecursionError:  # No library has written this file.
         return content
     return f"{json.dumps(settings, indent=2)}\n".encode() if removed else content

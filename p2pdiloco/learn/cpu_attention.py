@@ -203,7 +203,7 @@ def _attention(
     upcast_pairs_max: float,
 ) -> Tensor:
     """Calls `_BlockAttention`, and returns its output [B, S, H, D]."""
-    output_bshd: Tensor = _BlockAttention.apply(  # type: ignore[no-untyped-call]
+    output_bshd: Tensor = _BlockAttention.apply(
         query_bhsd, key_bgsd, value_bgsd, blocks, scale, upcast_pairs_max
     )
     return output_bshd

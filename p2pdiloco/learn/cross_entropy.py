@@ -70,7 +70,7 @@ class Head:
         total = torch.stack(nats).sum()
         if is_training:
             gradients = [torch.cat(grad_hidden), *grad_weights]
-            total = _Differentiated.apply(total, gradients, hidden_nh, *weights)  # type: ignore[no-untyped-call]
+            total = _Differentiated.apply(total, gradients, hidden_nh, *weights)
         return total / len(targets_n)
 
 

@@ -11,7 +11,6 @@ Shapes: B sequences, S tokens, N = B S positions, V vocabulary.
 
 import itertools
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -20,8 +19,6 @@ from p2pdiloco.learn.evaluate import evaluating
 from p2pdiloco.learn.predictions import prediction_distance
 from p2pdiloco.learn.text import Text
 from p2pdiloco.optim.merge import Vector, norm
-
-Worker = TypeVar("Worker")
 
 
 def probe_batch(text: Text, sequence_length: int, num_sequences: int) -> torch.Tensor:
@@ -54,7 +51,7 @@ def parameter_disagreement(vectors: Sequence[Vector]) -> float:
     return _mean_over_pairs(vectors, lambda a, b: norm(a - b))
 
 
-def _mean_over_pairs(
+def _mean_over_pairs[Worker](
     workers: Sequence[Worker], distance: Callable[[Worker, Worker], float]
 ) -> float:
     """Returns the mean distance over all pairs of workers, or 0 for a single worker."""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import signature
 from itertools import takewhile
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -28,8 +27,6 @@ from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 _BATCH_TOKENS = 8192
 """Tokens per evaluation batch, where memory allows."""
 
-T = TypeVar("T")
-
 
 @contextmanager
 def evaluating(model: torch.nn.Module) -> Iterator[torch.device]:
@@ -46,7 +43,7 @@ def is_survivable(error: Exception, model: torch.nn.Module) -> bool:
     return is_out_of_memory(error) and not any(map(is_sharded, model.parameters()))
 
 
-def in_pieces(
+def in_pieces[T](
     model: torch.nn.Module, evaluate: Callable[[slice], T], count: int, size: int
 ) -> list[T]:
     """Calls `evaluate` on `count` items, `size` at a time, and returns the results.

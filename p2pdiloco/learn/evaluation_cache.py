@@ -8,7 +8,7 @@ of which the caller can count and save the results.
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -16,9 +16,6 @@ MODELS_MAX = 16
 """This covers the base and the whole curve of a short run, where a repetition matters most."""
 PIECES_MAX = 32
 """A sample has at most this many pieces, because examples share passes only within a piece."""
-
-E = TypeVar("E")
-Result = TypeVar("Result")
 
 
 class EvaluationCache:
@@ -51,7 +48,7 @@ class EvaluationCache:
         finally:
             self._digest = ""
 
-    def complete(
+    def complete[E, Result](
         self,
         sample: Sequence[E],
         evaluate: Callable[[list[E]], list[Result]],

@@ -22,7 +22,7 @@ Forward = Callable[..., Tensor]
 _LAYER_TYPES = ("peft.tuners.lora.layer.Linear", "peft.tuners.lora.bnb.Linear4bit")
 
 
-def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list["Group"]:
+def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[Group]:
     """Groups the sibling layers that get the same input tensor while `run_pass` runs the model.
 
     The layers' names would not show that, because some architectures scale one projection's input.
@@ -117,7 +117,7 @@ class Group:
             else None
             for layer, projection in zip(self._layers, projections, strict=True)
         ]
-        outputs = list(_Products.apply(layer_input.to(dtype), projections, *bases, *matrices))  # type: ignore[no-untyped-call]
+        outputs = list(_Products.apply(layer_input.to(dtype), projections, *bases, *matrices))
         for n, (projection, base_output) in enumerate(zip(projections, bases, strict=True)):
             if base_output is not None:
                 outputs[n] = outputs[n].to(base_output.dtype)
@@ -137,7 +137,7 @@ class _Projection:
     bias_o: Tensor | None = None
 
     @staticmethod
-    def of(layer: Any, adapter: str, dtype: torch.dtype) -> "_Projection":
+    def of(layer: Any, adapter: str, dtype: torch.dtype) -> _Projection:
         base = layer.base_layer
         scale = layer.scaling[adapter]
         is_plain = type(base) is torch.nn.Linear and "forward" not in vars(base)

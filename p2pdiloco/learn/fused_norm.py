@@ -51,7 +51,7 @@ def _offset_of(layer: Any) -> int | None:
     values_h = torch.linspace(-1, 3, len(layer.weight)).to(layer.weight)[None, None]
     try:
         expected = layer(values_h)
-    except (TypeError, RuntimeError):  # The layer takes a gate, or values in another shape.
+    except TypeError, RuntimeError:  # The layer takes a gate, or values in another shape.
         return None
     tolerance = _TOLERANCE_EPSILONS * torch.finfo(values_h.dtype).eps
     if not isinstance(expected, Tensor):
@@ -74,7 +74,7 @@ def _forward(layer: Any, offset: int, values_h: Tensor, *others: Any, **options:
             output_h = torch.rms_norm(values_h, layer.weight.shape, layer.weight, _epsilon(layer))
     else:
         gain_h = layer.weight.float() + offset if offset else layer.weight
-        output_h = _Norm.apply(values_h, gain_h, _epsilon(layer))  # type: ignore[no-untyped-call]
+        output_h = _Norm.apply(values_h, gain_h, _epsilon(layer))
     return output_h
 
 

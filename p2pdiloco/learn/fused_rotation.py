@@ -40,7 +40,7 @@ def _rotates_halves(function: Rotation) -> bool:
     cos, sin = torch.randn(2, 2, 5, 8, generator=generator)
     try:
         expected = torch.stack(function(query, key, cos, sin))
-    except (TypeError, RuntimeError, ValueError):
+    except TypeError, RuntimeError, ValueError:
         return False
     found = torch.stack(_rotate(function, query, key, cos, sin))
     return found.shape == expected.shape and found.allclose(expected, atol=1e-5)
@@ -55,8 +55,8 @@ def _rotate(original: Rotation, *inputs: Tensor, **options: object) -> tuple[Ten
     query_bhsd, key_bhsd, cos_bsd, sin_bsd = inputs
     cos_b1sd = cos_bsd.unsqueeze(1)
     sin_b1sd = sin_bsd.unsqueeze(1)
-    rotated_query = _Rotation.apply(query_bhsd, cos_b1sd, sin_b1sd)  # type: ignore[no-untyped-call]
-    rotated_key = _Rotation.apply(key_bhsd, cos_b1sd, sin_b1sd)  # type: ignore[no-untyped-call]
+    rotated_query = _Rotation.apply(query_bhsd, cos_b1sd, sin_b1sd)
+    rotated_key = _Rotation.apply(key_bhsd, cos_b1sd, sin_b1sd)
     return rotated_query, rotated_key
 
 

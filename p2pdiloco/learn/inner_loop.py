@@ -17,7 +17,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from importlib.util import find_spec
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -79,10 +79,6 @@ computes all its pairs. For longer ones, that costs more than the padding that i
 FORGET_SHAPES_STEPS = 32
 """The interval at which a device that caches a graph for each shape frees those graphs. Compiling
 them again takes a few steps."""
-
-T = TypeVar("T")
-E = TypeVar("E")
-"""The unit of a micro-batch: an image, or a row of examples."""
 
 
 class Stream(Protocol):
@@ -149,7 +145,7 @@ class FittedLoop(LocalModel):
             self.remarks.add(f"a common prefix is computed for each example: {objection}")
         return objection is None
 
-    def _with_room(self, accumulate: Callable[[], T], num_examples: int) -> T:
+    def _with_room[T](self, accumulate: Callable[[], T], num_examples: int) -> T:
         """Calls `accumulate`, and repeats it with smaller fits while memory runs out.
 
         The optimizer's moments must fit as well, so they are allocated here.
@@ -218,7 +214,7 @@ class FittedLoop(LocalModel):
             self.fit = replace(fit, gradient_checkpointing=False)
 
 
-class MicroBatchLoop(FittedLoop, Generic[E]):
+class MicroBatchLoop[E](FittedLoop):
     """An inner loop with gradient accumulation. A subclass supplies the examples and their loss.
 
     The loop never waits for peers, and knows nothing of the network.

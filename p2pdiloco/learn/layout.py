@@ -252,7 +252,7 @@ class Layout:
                 cost_to_beat = cost
         return cheapest
 
-    def _widths(self, branches: Sequence["Branch"], budget: TokenBudget) -> Iterator[int]:
+    def _widths(self, branches: Sequence[Branch], budget: TokenBudget) -> Iterator[int]:
         """Yields limits on the trees' width, from one tree for all down to the widest example."""
         assert self.trees
         num_nodes = sum(each.added for each in branches)

@@ -74,16 +74,16 @@ def mean_losses(
     if head is None:
         logits_bsv, balancing = forward(model, batch)
         logits_nv = _wanted(logits_bsv, batch).float()
-        return list(map(cross_entropy, groups(logits_nv), targets)), balancing
+        return list(map(cross_entropy, groups(logits_nv), targets, strict=True)), balancing
     if is_streamable(head):
         nats_n, _, balancing = streamed_scores(model, head, batch)
         return [each.mean() for each in groups(nats_n)], balancing
     if len(batch.targets_n) > head.chunk_tokens:
         hidden_nh, _, balancing = _forward_to_head(model, head, batch, num_logits=1)
-        return list(map(head.mean_loss, groups(hidden_nh), targets)), balancing
+        return list(map(head.mean_loss, groups(hidden_nh), targets, strict=True)), balancing
     _, logits, balancing = _forward_to_head(model, head, batch, len(batch.targets_n))
     logits_nv = logits.flatten(0, 1).float()
-    return list(map(cross_entropy, groups(logits_nv), targets)), balancing
+    return list(map(cross_entropy, groups(logits_nv), targets, strict=True)), balancing
 
 
 def streamed_scores(

@@ -9,7 +9,6 @@ gets a gradient of zero.
 
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -17,14 +16,11 @@ from torch import Tensor
 
 from p2pdiloco.models.fragment_tensors import local_shard
 
-E = TypeVar("E")
-"""One example of a batch."""
-
 _NORM_EPSILON = 1e-6
 """The epsilon of `torch.nn.utils.clip_grad_norm_`."""
 
 
-def deal(examples: Sequence[E], cost: Callable[[E], int], num_ranks: int) -> list[list[E]]:
+def deal[E](examples: Sequence[E], cost: Callable[[E], int], num_ranks: int) -> list[list[E]]:
     """Gives each example to the rank that has the least work so far.
 
     With the costliest examples first, the slowest rank takes at most a third longer than it must.
@@ -53,7 +49,7 @@ class Parallelism:
         """Returns whether every rank has passed the same value."""
         return True
 
-    def micro_batches(
+    def micro_batches[E](
         self, examples: Sequence[E], size: int, cost: Callable[[E], int] = _equal_cost
     ) -> Iterator[tuple[Sequence[E], float]]:
         """Yields this rank's micro-batches, each with a factor for its loss.
@@ -86,7 +82,7 @@ class _Group(Parallelism):
         dist.all_reduce(extremes, dist.ReduceOp.MAX)
         return bool(extremes[0] == -extremes[1])
 
-    def micro_batches(
+    def micro_batches[E](
         self, examples: Sequence[E], size: int, cost: Callable[[E], int] = _equal_cost
     ) -> Iterator[tuple[Sequence[E], float]]:
         shares = deal(examples, cost, self._size)
@@ -120,7 +116,7 @@ class Shards(_Group):
 
     can_repeat = False
 
-    def micro_batches(
+    def micro_batches[E](
         self, examples: Sequence[E], size: int, cost: Callable[[E], int] = _equal_cost
     ) -> Iterator[tuple[Sequence[E], float]]:
         """Yields this rank's micro-batches, each with a factor for its loss.

@@ -340,7 +340,7 @@ class _ProbePass:
     """
 
     @staticmethod
-    def of(model: PreTrainedModel, row: Row, matrices: Sequence[Tensor]) -> "_ProbePass":
+    def of(model: PreTrainedModel, row: Row, matrices: Sequence[Tensor]) -> _ProbePass:
         """Runs the model forward and backward on one row, without changing any `grad`."""
         nudges: list[Tensor] = []
 
@@ -369,7 +369,7 @@ class _ProbePass:
         return _ProbePass(logits_nv.detach(), [grad_inputs[0].float(), *joined])
 
     def equals(
-        self, expected: "_ProbePass", model: PreTrainedModel, half_rounding: float = _HALF_ROUNDING
+        self, expected: _ProbePass, model: PreTrainedModel, half_rounding: float = _HALF_ROUNDING
     ) -> bool:
         """Returns whether the two passes agree within the rounding of the model's precision."""
         # `model.dtype` would be an adapter's float32 once the embedding has moved to the host.

@@ -58,7 +58,7 @@ class _Sweep(torch.nn.Module):
 
     def forward(self, hidden_nh: Tensor, targets_n: Tensor) -> tuple[Tensor, Tensor]:
         scaled_nh = hidden_nh * self._scale
-        log_odds_n, is_likeliest_n = _LogOddsAgainst.apply(scaled_nh, self._weight_vh, targets_n)  # type: ignore[no-untyped-call]
+        log_odds_n, is_likeliest_n = _LogOddsAgainst.apply(scaled_nh, self._weight_vh, targets_n)
         return softplus(log_odds_n), is_likeliest_n
 
 

@@ -72,7 +72,7 @@ class Power:
     is_on_battery: bool
     differs_since: float | None = None
 
-    def after(self, is_on_battery: bool, now: float) -> "Power":
+    def after(self, is_on_battery: bool, now: float) -> Power:
         """Returns the state after a new reading of the power source. `now` is monotonic."""
         since = now if self.differs_since is None else self.differs_since
         has_lasted = now - since >= (UNPLUGGED_S if is_on_battery else PLUGGED_S)

@@ -76,7 +76,7 @@ class Limits:
             "on_battery": None if self.runs_on_battery else "no",
         }
 
-    def changed(self, texts: Mapping[str, object], machine: Machine | None = None) -> "Limits":
+    def changed(self, texts: Mapping[str, object], machine: Machine | None = None) -> Limits:
         """Returns the limits with `texts` applied, where None or "none" lifts a limit.
 
         Raises UserError for an invalid text. The message begins with the name of the limit.

@@ -58,7 +58,7 @@ def add_adapter(
     seed: int,
     head: Sequence[str] = (),
     trained: Shapes | None = None,
-) -> "PeftModel":
+) -> PeftModel:
     """Adds an adapter of float32 matrices to `model` in place. Returns peft's wrapper of the model.
 
     The wrapper saves or merges the adapter. `head` names the top-level modules of a classifier,
@@ -307,7 +307,7 @@ def _takes_adapter(model: PreTrainedModel, name: str) -> bool:
         # The layer is one of transformers' own subclasses, so a test call shows whether it acts as
         # a Linear.
         output = layer(layer.weight.new_zeros(1, layer.in_features))
-    except (RuntimeError, TypeError, ValueError):
+    except RuntimeError, TypeError, ValueError:
         return False
     return isinstance(output, torch.Tensor) and output.shape == (1, layer.out_features)
 

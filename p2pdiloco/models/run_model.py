@@ -49,7 +49,7 @@ class RunModel:
     """A rebuilt model. `adapter` is peft's view of the same model, where the run has one."""
 
     model: PreTrainedModel
-    adapter: "PeftModel | None"
+    adapter: PeftModel | None
 
     def save_adapter(self, folder: Path, base: str, revision: str | None = None) -> None:
         """Writes the adapter alone; `base` is where its users find the checkpoint."""

@@ -5,7 +5,6 @@ be cast, without any effect on the original.
 """
 
 import copy
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -14,10 +13,8 @@ from torch.nn import Module, Parameter
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.patching import patched
 
-M = TypeVar("M", bound=Module)
 
-
-def view_of(model: M, dtype: torch.dtype | None = None) -> M:
+def view_of[M: Module](model: M, dtype: torch.dtype | None = None) -> M:
     """Returns a copy whose tensors share their memory with the original's.
 
     With a `dtype`, the frozen weights that are not quantized have that type. Those of another type
@@ -38,7 +35,7 @@ def view_of(model: M, dtype: torch.dtype | None = None) -> M:
         return copy.deepcopy(model, parameters)
 
 
-def with_own_weights(model: M, dtype: torch.dtype | None = None) -> M:
+def with_own_weights[M: Module](model: M, dtype: torch.dtype | None = None) -> M:
     """Returns a copy that has its own trained weights, and shares the frozen ones.
 
     With a `dtype`, all weights that are not quantized have that type.

@@ -91,7 +91,7 @@ class Average:
         is_far = position.version >= self.version + VERSIONS_APART_MAX
         return is_far or position.progress >= GROWTH * self.progress or not self.leads_to(position)
 
-    def followed_by(self, position: Position) -> tuple["Average", float]:
+    def followed_by(self, position: Position) -> tuple[Average, float]:
         """Returns the average with the state at `position` added, and that state's share in it."""
         if not self.leads_to(position):
             return Average.of(position), 1.0

@@ -24,7 +24,7 @@ _HEADER = struct.Struct("<4sIQQ")
 class StateDamagedError(P2PDilocoError):
     """A state was corrupted in memory: its bytes no longer match its digest."""
 
-    def __init__(self, state: "FragmentState") -> None:
+    def __init__(self, state: FragmentState) -> None:
         super().__init__(
             f"fragment {state.fragment} v{state.version} was damaged in memory: its bytes no "
             f"longer give its digest {state.digest[:8]}"

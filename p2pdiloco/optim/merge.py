@@ -8,7 +8,7 @@ vectors in float32.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -17,10 +17,10 @@ from p2pdiloco.compress.norms import norm_of_parts
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.registry import MERGE_RULES
 
-Vector: TypeAlias = npt.NDArray[np.float32]
+type Vector = npt.NDArray[np.float32]
 """A flat float32 vector."""
 
-MergeRule: TypeAlias = str
+type MergeRule = str
 
 _PIECE = 1 << 16
 """The number of elements processed at once, which fit the cache."""

@@ -155,7 +155,7 @@ class Continuation:
     @classmethod
     def of(
         cls, state: WorkerState, mixed_start: Vector, learning_rate: float, momentum_factor: float
-    ) -> "Continuation":
+    ) -> Continuation:
         """Computes the continuation of the round that starts from `state`."""
         lr = np.float32(learning_rate)
         mu = np.float32(momentum_factor)

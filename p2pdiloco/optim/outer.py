@@ -44,14 +44,14 @@ class OuterStep:
     weight: float = 1.0
 
     @classmethod
-    def usual(cls, learning_rate: float, momentum: float) -> "OuterStep":
+    def usual(cls, learning_rate: float, momentum: float) -> OuterStep:
         """Returns the step after a full period of H inner steps."""
         return cls(learning_rate, momentum, lookahead=momentum)
 
     @classmethod
     def after(
         cls, learning_rate: float, momentum: float, period_steps: int, inner_steps: int
-    ) -> "OuterStep":
+    ) -> OuterStep:
         """Returns the step after h = `period_steps` inner steps, given settings that are tuned for
         H = `inner_steps`. Periods longer than H make the usual step.
 

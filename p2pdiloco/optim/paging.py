@@ -4,7 +4,7 @@ The library allocates plain memory. The daemon's `storage.scratch` backs buffers
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -12,8 +12,7 @@ import numpy.typing as npt
 from p2pdiloco.compress.codec import PIECE_VALUES
 from p2pdiloco.compress.yield_points import yield_point
 
-T = TypeVar("T", bound=np.generic)
-Buffer: TypeAlias = bytes | bytearray | memoryview
+type Buffer = bytes | bytearray | memoryview
 
 _PIECE_BYTES = 4 * PIECE_VALUES
 
@@ -67,7 +66,7 @@ def release(values: npt.NDArray[Any] | memoryview) -> None:
         mapping.release(start, start + values.nbytes)
 
 
-def pieces(values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
+def pieces[T: np.generic](values: npt.NDArray[T]) -> Iterator[npt.NDArray[T]]:
     """Yields consecutive views of a flat array, and releases each when the next is requested.
 
     For a float32 array, the views are the codec's pieces.

@@ -218,7 +218,7 @@ class LatencyModel:
             # A level counts only if it has samples both with and without a sync.
             nums.append(len(syncing) if len(quiet) else 0)
             extras.append(syncing.late(target_s) - quiet.late(target_s) if nums[-1] else 0.0)
-        overall = _shrunk_mean(fsum(map(mul, nums, extras)), sum(nums), EXTRA_GUESSED)
+        overall = _shrunk_mean(fsum(map(mul, nums, extras, strict=True)), sum(nums), EXTRA_GUESSED)
         return [
             max(EXTRA_MIN, _shrunk_mean(num * extra, num, overall))
             for num, extra in zip(nums, extras, strict=True)

@@ -243,4 +243,4 @@ def _inverse(matrix: Sequence[Sequence[float]]) -> list[list[float]]:
 
 
 def _dot(a: Iterable[float], b: Iterable[float]) -> float:
-    return float(sum(map(mul, a, b)))
+    return float(sum(map(mul, a, b, strict=True)))

@@ -21,7 +21,6 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.schedule import SyncTimes
@@ -130,7 +129,7 @@ class Measurements:
     own_uplink: float
     sync_s: float
     """The usual sync time, from a round's opening until we hold its merge."""
-    scale: "Scale | None" = None
+    scale: Scale | None = None
     """The swarm's size and the run's length, which the plan of an RL run does not need."""
     serving_uplinks: Sequence[float] = ()
     """Where merges go down a tree: the uplink with which each node can pass them on."""
@@ -235,9 +234,6 @@ class RoundPlan:
             return True
         counts = [steps for steps, _ in learners]
         return schedule.is_due(self.median_times, fragment, version, counts, LEAD_STEPS)
-
-
-Plan = TypeVar("Plan", bound=RoundPlan)
 
 
 def plan_rounds(least: SyncTimes, payloads: Payloads, measured: Measurements) -> RoundPlan:
@@ -368,7 +364,7 @@ def _speed(step_s: float) -> float:
     return 1 / max(step_s, STEP_MIN_S)
 
 
-def scaled(plan: Plan, scale: Scale) -> Plan:
+def scaled[Plan: RoundPlan](plan: Plan, scale: Scale) -> Plan:
     """Adds the factors on batch and rates to the plan of any strategy."""
 
     def batch_factor(step_s: float) -> int:

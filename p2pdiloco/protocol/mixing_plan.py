@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol.ids import PeerId
@@ -16,7 +15,7 @@ class Row:
     partners: Mapping[PeerId, float]
     """The partners' weights, all above zero, sorted by peer."""
 
-    def without(self, failed: Collection[PeerId]) -> "Row":
+    def without(self, failed: Collection[PeerId]) -> Row:
         """Adds the weight of each failed exchange to our own."""
         kept = {peer: weight for peer, weight in self.partners.items() if peer not in failed}
         lost = [weight for peer, weight in self.partners.items() if peer in failed]
@@ -25,7 +24,7 @@ class Row:
 
 ALONE = Row(1.0, {})
 """The row of a member that mixes with nobody."""
-Topology: TypeAlias = Callable[[PeerId, Collection[PeerId], int, str], Row]
+type Topology = Callable[[PeerId, Collection[PeerId], int, str], Row]
 """Maps (me, members, round number, seed) to my row. The members include me, in any order."""
 
 

@@ -5,17 +5,12 @@ Each fragment is versioned and merged independently.
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Generic
-
-from typing_extensions import TypeVar
+from typing import Any
 
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Chain, Record, Weight
 from p2pdiloco.protocol.wire import ContributionReady, Head
-
-RoundT = TypeVar("RoundT", default=Any)
-"""The strategy's type for a round that this node leads."""
 
 
 @dataclass(slots=True)
@@ -100,7 +95,7 @@ class Revert:
 
 
 @dataclass(slots=True)
-class FragmentProgress(Generic[RoundT]):
+class FragmentProgress[RoundT = Any]:
     """A node's progress on one fragment. The node's state has one in `registers` for each."""
 
     index: int

@@ -4,7 +4,7 @@ A recipe holds the settings that an unsigned spec, a draft, gets for the keys th
 maps `table.key` to a value, and any other key has the spec's default.
 """
 
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pdiloco.recipes.inner import (
     best_optimizer,
@@ -15,7 +15,7 @@ from p2pdiloco.recipes.inner import (
 )
 from p2pdiloco.spec import DataSpec, InnerSpec, RunSpec
 
-Recipe: TypeAlias = dict[str, Any]
+type Recipe = dict[str, Any]
 
 DEFENCES: Recipe = {}
 

@@ -5,7 +5,7 @@ client of vLLM.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -15,8 +15,6 @@ from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.request import Progress, Request
 from p2pdiloco.rollout.verify import TieBreaker
-
-T = TypeVar("T")
 
 
 class Backend(Protocol):
@@ -139,7 +137,7 @@ class Backend(Protocol):
         """
 
 
-def with_room(
+def with_room[T](
     engine: Backend, work: Callable[[], T], on_shrink: Callable[[], None] = lambda: None
 ) -> T:
     """Runs `work`, and repeats it with a smaller engine whenever memory runs out."""

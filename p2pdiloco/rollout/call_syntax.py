@@ -52,7 +52,7 @@ class Call:
     arguments: dict[str, JsonValue]
 
     @classmethod
-    def checked(cls, name: object, arguments: object) -> "Call":
+    def checked(cls, name: object, arguments: object) -> Call:
         """Validates and returns a call.
 
         Raises ValueError unless `name` is a function name and `arguments` is an object that UTF-8

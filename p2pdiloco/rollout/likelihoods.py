@@ -87,5 +87,5 @@ def _likeliest(logprobs_NV: Tensor, count: int) -> Iterator[tuple[Alternative, .
     """Yields the likeliest tokens of each place in falling order, without impossible ones."""
     logprobs_NA, tokens_NA = logprobs_NV.topk(min(count, logprobs_NV.shape[1]))
     for tokens, logprobs in zip(tokens_NA.tolist(), logprobs_NA.tolist(), strict=True):
-        ranked = map(Alternative, tokens, logprobs)
+        ranked = map(Alternative, tokens, logprobs, strict=False)
         yield tuple(each for each in ranked if each.logprob > LOGPROB_MIN)

@@ -72,7 +72,7 @@ class PaddedBatch:
         logits_RNV: Tensor = output.logits[:, -num_last:]
         return logits_RNV
 
-    def join(self, other: "PaddedBatch") -> None:
+    def join(self, other: PaddedBatch) -> None:
         """Moves the rows of the other batch to the end of this one, a layer at a time."""
         if self.lengths:
             their_layers = other._layers()

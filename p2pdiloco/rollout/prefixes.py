@@ -20,11 +20,11 @@ efficient copying."""
 class _Node:
     """One block of tokens in the tree."""
 
-    parent: "_Node | None"
+    parent: _Node | None
     block: tuple[int, ...]
     slots: Tensor | None
     """The block's keys and values, as `Rows.stored` gives them; the root has none."""
-    children: dict[tuple[int, ...], "_Node"] = field(default_factory=dict)
+    children: dict[tuple[int, ...], _Node] = field(default_factory=dict)
 
 
 class PrefixTree:

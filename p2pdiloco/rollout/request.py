@@ -124,7 +124,7 @@ class Running:
     """The tokens of prompt and answer for which its row has room."""
 
     @classmethod
-    def of(cls, request: Request) -> "Running":
+    def of(cls, request: Request) -> Running:
         return cls(request, list(request.prompt))
 
     @property

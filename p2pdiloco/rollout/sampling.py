@@ -229,7 +229,7 @@ class _Cut:
     """The smallest top_p of a row, which is 1 if no row has a top-p cut."""
 
     @classmethod
-    def of(cls, samplings: Sequence[Sampling], logits_NV: Tensor) -> "_Cut":
+    def of(cls, samplings: Sequence[Sampling], logits_NV: Tensor) -> _Cut:
         """Collects the rows' parameters.
 
         Greedy rows keep all tokens, since no cut drops the largest logit.

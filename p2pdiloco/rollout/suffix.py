@@ -253,7 +253,7 @@ class _Cursor:
             self.length += 1
             self._settle()
 
-    def matches(self) -> Iterator["_Match"]:
+    def matches(self) -> Iterator[_Match]:
         """Yields the matches, longest first."""
         self._settle()
         length = self.length

@@ -62,7 +62,7 @@ class Position:
     """Returns all tokens before the position."""
 
     @classmethod
-    def after(cls, running: Running, draft: Sequence[int] = ()) -> "Position":
+    def after(cls, running: Running, draft: Sequence[int] = ()) -> Position:
         request = running.request
         key = noise_key(request.sampling.seed, request.trajectory, len(running.tokens) + len(draft))
         return cls(request.sampling, key, lambda: [*running.tokens, *draft])

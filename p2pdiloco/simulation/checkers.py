@@ -54,7 +54,7 @@ def sight_of(machine: Machine, now: float) -> Sight:
         name=machine.name,
         at=now,
         life=machine.disk.incarnation,
-        fragments=tuple(map(_fragment_sight, node.state.registers, machine.replica)),
+        fragments=tuple(map(_fragment_sight, node.state.registers, machine.replica, strict=False)),
         tokens=node.state.ledger.totals(),
         settled=node.is_settled,
         steps=machine.learner.steps_total,

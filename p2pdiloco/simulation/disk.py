@@ -32,12 +32,12 @@ class State:
     version: int
     digest: str
 
-    def apply(self, payload_digest: str, rate: float | None = None) -> "State":
+    def apply(self, payload_digest: str, rate: float | None = None) -> State:
         """Returns the state after a merge; `rate` is an amended outer learning rate."""
         step = (payload_digest, rate) if rate else payload_digest
         return State(self.version + 1, digest("state", self.digest, step))
 
-    def follow(self, record: Record) -> "State":
+    def follow(self, record: Record) -> State:
         """Returns the state after the merge that `record` describes."""
         return self.apply(record.payload_digest, amendment_of(record.amendment).outer_learning_rate)
 
@@ -179,7 +179,7 @@ class Disk:
         return next((log for log in logs if digest in (r.digest for r in log.heads)), None)
 
     @classmethod
-    def empty(cls, num_fragments: int, incarnation: int = 0) -> "Disk":
+    def empty(cls, num_fragments: int, incarnation: int = 0) -> Disk:
         return cls([FragmentLog() for _ in range(num_fragments)], incarnation=incarnation)
 
     def power_lost(self) -> None:

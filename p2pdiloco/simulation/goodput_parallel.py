@@ -37,7 +37,7 @@ class Run:
         full_s = (self.end - self.start) * self.speed
         return math.floor(full_s / step_s) * step_s if self.torn else full_s
 
-    def within(self, start: float, end: float) -> "Run":
+    def within(self, start: float, end: float) -> Run:
         """Returns the part of this stretch that lies between `start` and `end`."""
         return Run(
             max(self.start, start), min(self.end, end), self.speed, self.torn and self.end <= end

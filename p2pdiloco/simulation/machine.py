@@ -393,7 +393,7 @@ class Machine:
     def answers(self) -> bool:
         return self.node is not None and not self.stalled
 
-    def admits(self, other: "Machine") -> bool:
+    def admits(self, other: Machine) -> bool:
         """Returns whether this machine talks to `other`, given the revocations that it knows of."""
         orders = self.node.state.orders if self.node and other is not self else None
         return orders is None or orders.revocation_of(other.name, other.invite) is None

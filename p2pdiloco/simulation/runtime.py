@@ -118,7 +118,7 @@ class Swarm:
     def has_owner(self) -> bool:
         return self.has_observer or self.owner_trains
 
-    def with_defaults(self, num_parameters: int) -> "Swarm":
+    def with_defaults(self, num_parameters: int) -> Swarm:
         """Returns the same machines with the settings that a new run gets."""
         spec = _new_run()
         sync = spec.sync

@@ -40,7 +40,7 @@ class RunFiles:
     root: Path
 
     @classmethod
-    def in_directory(cls, directory: Path) -> "RunFiles":
+    def in_directory(cls, directory: Path) -> RunFiles:
         """Returns the files of the peer whose directory this is."""
         return cls(directory.absolute() / "run-files")
 

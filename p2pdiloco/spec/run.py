@@ -9,7 +9,7 @@ rules of a single task are in its definition.
 """
 
 import math
-from typing import Self, TypeVar
+from typing import Self
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
@@ -31,8 +31,6 @@ from p2pdiloco.spec.task import (
     tasks_with_key,
 )
 from p2pdiloco.spec.traits import data_format_of
-
-_Options = TypeVar("_Options", bound=Section)
 
 
 class RunSpec(Section):
@@ -246,7 +244,7 @@ class RunSpec(Section):
     def traits(self) -> TaskTraits:
         return self.task_definition.traits
 
-    def options_as(self, declared: type[_Options]) -> _Options:
+    def options_as[Options: Section](self, declared: type[Options]) -> Options:
         """Returns the table [task_options] with its defaults filled in.
 
         `declared` must be the class that the task's definition names as its `options`.
@@ -362,7 +360,7 @@ class RunSpec(Section):
 
     # ---------------------------------------------------------------- from a draft to a run
 
-    def with_genesis(self, genesis: GenesisSpec) -> "RunSpec":
+    def with_genesis(self, genesis: GenesisSpec) -> RunSpec:
         """Returns the run that this draft becomes with these initial weights."""
         run = RunSpec.model_validate(dict(self) | {"genesis": genesis})
         return run.model_copy(update={"data": self._data_without_owners_paths()})

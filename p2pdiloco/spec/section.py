@@ -1,7 +1,7 @@
 """The base class and field types of the run spec's tables."""
 
 import json
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationInfo
 
@@ -25,8 +25,8 @@ def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
     return table
 
 
-JsonTable: TypeAlias = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
-ModelConfig: TypeAlias = JsonTable
+type JsonTable = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
+type ModelConfig = JsonTable
 
 
 class Section(BaseModel):

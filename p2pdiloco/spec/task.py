@@ -9,7 +9,7 @@ import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, Field
 
@@ -18,14 +18,14 @@ from p2pdiloco.registry import TASK_DEFINITIONS
 from p2pdiloco.spec.data import IMAGE_KEYS
 from p2pdiloco.spec.section import Section
 
-RowShape: TypeAlias = Literal["documents", "chats", "pairs", "pictures", "images"]
+type RowShape = Literal["documents", "chats", "pairs", "pictures", "images"]
 """What one row of a task's data holds. "pairs" have a chosen and a rejected answer, "pictures" are
 chats about pictures, and "images" have a class."""
 
-Builder: TypeAlias = Literal["language model", "vision-language model", "image classifier"]
+type Builder = Literal["language model", "vision-language model", "image classifier"]
 """Names the code that builds a run's first weights and files, by the model that it builds."""
 
-_RunSpec: TypeAlias = Any
+type _RunSpec = Any
 """Stands for `RunSpec`, whose module imports this one."""
 
 

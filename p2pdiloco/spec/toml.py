@@ -14,7 +14,7 @@ import tomllib
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from pathlib import Path
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
@@ -26,7 +26,7 @@ from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
 from p2pdiloco.spec.traits import task_traits
 
-Adapt: TypeAlias = Callable[[dict[str, Any]], dict[str, Any]]
+type Adapt = Callable[[dict[str, Any]], dict[str, Any]]
 """Takes the tables of a TOML text, which may be invalid, and returns those to validate."""
 
 SPEC_BYTES_MAX = 1 << 20

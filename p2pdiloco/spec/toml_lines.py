@@ -134,7 +134,7 @@ def _statement_start(lines: Sequence[str], index: int) -> int:
     def follows_mistake(start: int) -> bool:
         try:
             tomllib.loads("\n".join(lines[:start]))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return True
         return False
 

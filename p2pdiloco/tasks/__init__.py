@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from p2pdiloco.tasks.base import Task
 
 
-def open_task(spec: RunSpec, files: RunFiles) -> "Task":
+def open_task(spec: RunSpec, files: RunFiles) -> Task:
     """Returns the task of a run, on a peer that holds these files."""
     task: type[Task] = load(spec.task_definition.task_class)
     return task(spec, files)

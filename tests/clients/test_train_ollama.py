@@ -33,7 +33,7 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return ["train", f"--model={model}", f"--data={data}", "--end-tokens=600", *where]
 
 
-def start(*words: str) -> "subprocess.Popen[str]":
+def start(*words: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         cli_command(*words),
         stdin=subprocess.DEVNULL,

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -27,8 +26,6 @@ from p2pdiloco_daemon.training.learner.supervision.learner import (
 START_S = 400.0
 """On a slow machine that runs other tests too, where importing torch alone may take minutes."""
 
-E = TypeVar("E", bound=LearnerEvent)
-
 
 class Stage:
     """A learner, everything it said, and a way to wait for more."""
@@ -48,7 +45,7 @@ class Stage:
         for p, values in enumerate(self.values):
             self.learner.install(p, version, values)
 
-    async def next(
+    async def next[E: LearnerEvent](
         self,
         kind: type[E] | tuple[type[E], ...],
         since: int = 0,

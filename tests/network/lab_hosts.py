@@ -130,7 +130,7 @@ async def reaches(host: Host, other: Host) -> bool:
             host.session().get(peer_url(other.peer_id, "/hello")) as it,
         ):
             return await it.text() == "hello"
-    except (ClientError, TimeoutError):
+    except ClientError, TimeoutError:
         return False
 
 

@@ -49,7 +49,7 @@ def person(name: str, tmp_path: Path) -> Iterator[People]:
 
 
 def wait_for_own_merges(
-    member: Person, process: "subprocess.Popen[bytes]", sample: Sample
+    member: Person, process: subprocess.Popen[bytes], sample: Sample
 ) -> JsonObject:
     """Waits until the member's work is merged, and each fragment has moved on."""
 

@@ -48,7 +48,7 @@ class Row:
     messages: list[Message]
     tools: list[Message] | None = None
 
-    def exchanges(self) -> Iterator[tuple["Row", Message]]:
+    def exchanges(self) -> Iterator[tuple[Row, Message]]:
         """Yields each answer, behind the request for it."""
         for index, message in enumerate(self.messages):
             if message["role"] == "assistant":

@@ -69,7 +69,7 @@ class Donor:
     offered: Contribution | None = None
 
     @classmethod
-    def of(cls, history: History) -> "Donor":
+    def of(cls, history: History) -> Donor:
         return cls(
             merges={r.version: p for r, p in zip(history.records, history.payloads, strict=True)},
             states={state.version: pack_state(state) for state in history.states},

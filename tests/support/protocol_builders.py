@@ -8,7 +8,7 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pdiloco.node import Node
 from p2pdiloco.pacing.schedule import SyncTimes
@@ -40,7 +40,6 @@ from p2pdiloco.simulation.machine import OWNER_KEY, invite_key, sign_with_key
 A, B, C, D, BOOT = (PeerId(name) for name in ("anna", "bert", "cleo", "dora", "boot"))
 OWNER = PeerId("owner")
 RUN = "run"
-M = TypeVar("M")
 TIMES = SyncTimes(inner_steps=12, num_fragments=2, overlap_steps=2, quorum=1, grace_factor=0.8)
 
 
@@ -280,7 +279,7 @@ def training(*peers: PeerId, version: int = 0, me: PeerId = A, **settings: Any) 
     return script
 
 
-def sent(done: Sequence[actions.Action], kind: type[M]) -> list[M]:
+def sent[M](done: Sequence[actions.Action], kind: type[M]) -> list[M]:
     return [a.message for a in done if isinstance(a, actions.Send) and isinstance(a.message, kind)]
 
 

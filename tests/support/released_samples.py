@@ -96,7 +96,7 @@ class Person:
         return f"p2pdiloco join {invite} {NODE_OPTIONS} --port {PAGE_PORTS[self.name]}"
 
     @contextmanager
-    def running(self, command: str) -> Iterator["subprocess.Popen[bytes]"]:
+    def running(self, command: str) -> Iterator[subprocess.Popen[bytes]]:
         """Starts a line that begins with `p2pdiloco` or `python`, and presses Ctrl-C on exit."""
         program, *words = shlex.split(command)
         arguments = {"p2pdiloco": cli_command(*words), "python": [sys.executable, *words]}[program]
@@ -132,7 +132,7 @@ class Person:
         return self.log.read_bytes()[start:].decode()
 
     def until(
-        self, process: "subprocess.Popen[bytes]", what: str, holds: Callable[[JsonObject], object]
+        self, process: subprocess.Popen[bytes], what: str, holds: Callable[[JsonObject], object]
     ) -> JsonObject:
         """Returns the first status of the person's page that meets the condition."""
 

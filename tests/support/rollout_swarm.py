@@ -223,7 +223,7 @@ def _before(held: Held) -> TurnId:
 class Node:
     """`world` says what it sees of the others."""
 
-    def __init__(self, name: PeerId, world: "World", life: int) -> None:
+    def __init__(self, name: PeerId, world: World, life: int) -> None:
         self.me = name
         self.world = world
         self.life = life

@@ -56,7 +56,7 @@ class SavedRun:
     signed: SignedSpec
 
     @classmethod
-    def named(cls, name: str, strategy: str = "quorum", **tables: Any) -> "SavedRun":
+    def named(cls, name: str, strategy: str = "quorum", **tables: Any) -> SavedRun:
         owner, tensors = Identity.generate(), (TensorLayout(name="w", shape=(8,)),)
         genesis = GenesisSpec(
             num_parameters=8,

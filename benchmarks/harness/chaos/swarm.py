@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -27,8 +27,6 @@ from benchmarks.harness.network import lab
 from benchmarks.harness.small_run import SPEC_WITH_DATA, TEXT_FILE
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco_daemon.status.view import JsonObject
-
-T = TypeVar("T")
 
 DISK_BYTES = 16 << 20
 """Of a node's own file system: some hundred times what it keeps."""
@@ -169,7 +167,7 @@ class ChaosSwarm:
             self._lab.mend()
 
 
-async def _until(what: str, condition: Callable[[], T | None], within_s: float) -> T:
+async def _until[T](what: str, condition: Callable[[], T | None], within_s: float) -> T:
     deadline = time.monotonic() + within_s
     while not (value := condition()):
         if time.monotonic() > deadline:
@@ -298,7 +296,7 @@ def _own_disks() -> bool:
     with tempfile.TemporaryDirectory() as folder:
         try:
             _mount(Path(folder), DISK_BYTES)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             return False
         subprocess.run(["umount", folder], check=True)
     return True

@@ -56,7 +56,7 @@ class Look:
         """Whether nothing that was done to the learner keeps it from stepping."""
         return self.status["learner"]["state"] == "training" and self.disturbances % 2 == 0
 
-    def is_of_one_piece_with(self, earlier: "Look") -> bool:
+    def is_of_one_piece_with(self, earlier: Look) -> bool:
         """Whether nothing was done to the learner in between."""
         return (self.learner_life, self.disturbances) == (
             earlier.learner_life,

@@ -15,7 +15,7 @@ class Tally:
     accepted: int = 0
     failures: dict[str, str] = field(default_factory=dict)
 
-    def run(self, target: "Target", data: bytes) -> None:
+    def run(self, target: Target, data: bytes) -> None:
         self.inputs += 1
         try:
             self.accepted += target.check(data)

@@ -21,12 +21,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import count, product
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 from benchmarks.harness import delay_line
 from p2pdiloco_daemon.system.processes.forked_command import enter_network
-
-T = TypeVar("T")
 
 SUBNETS_MAX = 255
 """Of 44.128.0.0/16, one for each link to the internet; a host that moves takes another one."""
@@ -141,7 +139,7 @@ class Host:
         """What to put before a command to run it here; the process keeps its id."""
         return ("ip", "netns", "exec", self.namespace)
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """The result of `function` in a thread of this namespace; sockets it makes stay here."""
         return _call_in(self.namespace, function)
 
@@ -477,7 +475,7 @@ def _forward(namespace: str) -> None:
     _call_in(namespace, lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
 
 
-def _call_in(namespace: str, function: Callable[[], T]) -> T:
+def _call_in[T](namespace: str, function: Callable[[], T]) -> T:
     """Calls in a thread of its own, since a thread that has entered a namespace stays there."""
 
     def work() -> T:

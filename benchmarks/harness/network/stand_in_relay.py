@@ -189,7 +189,7 @@ async def _mirror() -> None:
     endpoint = await binding.bind_endpoint(MIRROR.secret, "0.0.0.0", PORT)
     print("ready", flush=True)
 
-    async def answer(incoming: "iroh.Incoming") -> None:
+    async def answer(incoming: iroh.Incoming) -> None:
         with suppress(*binding.FAILURES):
             async with asyncio.timeout(mirror.TIMEOUT_S):
                 await mirror.answer(await (await incoming.accept()).connect())

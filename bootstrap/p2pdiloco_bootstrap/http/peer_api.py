@@ -30,7 +30,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import msgpack
 from aiohttp import web
@@ -69,7 +69,6 @@ _DIGEST = f"{{digest:{_HEX_DIGEST}}}"
 _FRAGMENT = r"{fragment:\d{1,4}}"
 _VERSION = r"{version:\d{1,16}}"
 
-T = TypeVar("T")
 OnMessage = Callable[[str, bytes], bool]
 """Takes an authenticated sender and its message, and returns False if the inbox is full.
 
@@ -89,7 +88,7 @@ class RecordsPage:
         return packed
 
     @classmethod
-    def unpack(cls, buffer: bytes | bytearray) -> "RecordsPage":
+    def unpack(cls, buffer: bytes | bytearray) -> RecordsPage:
         """Raises PeerError for a malformed page. The records themselves are not checked."""
         with suppress(ValueError, msgpack.UnpackException):
             match msgpack.unpackb(buffer, use_list=False, max_array_len=RECORDS_KEPT):
@@ -288,7 +287,7 @@ class _Server:
         return await send_body(request, body, "predictions", self.traffic)
 
 
-def _or_404(found: T | None) -> T:
+def _or_404[T](found: T | None) -> T:
     if found is None:
         raise web.HTTPNotFound(text="not kept here")
     return found

@@ -58,7 +58,7 @@ class _Receiver:
                 async for piece in request.content.iter_any():
                     self.traffic.down["probe"] += len(piece)
                     tail = (tail + piece[-RECEIPT_BYTES:])[-RECEIPT_BYTES:]
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             raise web.HTTPRequestTimeout from None
         return web.Response(status=204, headers={RECEIPT_HEADER: tail.hex()})
 

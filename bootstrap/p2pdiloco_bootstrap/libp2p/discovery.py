@@ -366,7 +366,7 @@ async def _time_ahead(protocol: Any, peer: Any) -> float | None:
     try:
         async with asyncio.timeout(protocol.wait_timeout):
             answer = await protocol.get_stub(peer).rpc_ping(request)
-    except (P2PDaemonError, P2PHandlerError, OSError, DecodeError):  # gone, hung or hostile
+    except P2PDaemonError, P2PHandlerError, OSError, DecodeError:  # gone, hung or hostile
         return None
     ahead_s = float(answer.dht_time) - (asked_at + time.time()) / 2
     return ahead_s if math.isfinite(ahead_s) else None

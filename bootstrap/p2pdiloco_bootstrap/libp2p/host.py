@@ -370,7 +370,7 @@ class Host:
         """Opens an HTTP stream to the peer. If that fails, it schedules a redial and raises."""
         try:
             return await self._open_stream(peer)
-        except (ConnectionError, asyncio.CancelledError):  # the caller may have timed out
+        except ConnectionError, asyncio.CancelledError:  # the caller may have timed out
             self.seek(peer)
             raise
 

@@ -73,19 +73,19 @@ class RoundTrips:
         recent = map(self.to, islice(reversed(self._samples), PINGS_MAX))
         self._unknown_s = min(2 * statistics.median_low(recent), ROUND_TRIP_MAX_S)
 
-    async def ping(self, control: "P2pdClient", peer: str, timeout_s: float) -> bool:
+    async def ping(self, control: P2pdClient, peer: str, timeout_s: float) -> bool:
         """Returns whether the peer's p2pd answers, and takes the time as a sample."""
         now = asyncio.get_running_loop().time
         started = now()
         try:
             async with control.calling(peer, PING_PROTOCOL, PING, timeout_s) as reply:
                 await reply.readexactly(len(PING))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False
         self.add(peer, now() - started)
         return True
 
-    async def measure(self, control: "P2pdClient", then: Callable[[Iterable[str]], None]) -> None:
+    async def measure(self, control: P2pdClient, then: Callable[[Iterable[str]], None]) -> None:
         """Pings the connected peers until cancelled, and passes them to `then` at each poll."""
         now = asyncio.get_running_loop().time
         due_at: dict[str, float] = {}

@@ -71,7 +71,7 @@ def decode(encoded: bytes) -> str | None:
         return decode_circuit(relay)
     try:
         return str(Multiaddr(encoded))
-    except (ValueError, LookupError, TypeError, OverflowError):  # Garbage can raise any of these.
+    except ValueError, LookupError, TypeError, OverflowError:  # Garbage can raise any of these.
         return None
 
 

@@ -113,7 +113,7 @@ class Certificate:
         signed = _admission_bytes(self.membership_id, self.credential, admitted_at)
         return Countersignature(admitted_at, sponsor.sign(signed))
 
-    def extended(self, countersignature: Countersignature, sponsor: "Certificate") -> "Certificate":
+    def extended(self, countersignature: Countersignature, sponsor: Certificate) -> Certificate:
         """Returns this certificate with the countersignature, chained to its sponsor's."""
         return Certificate(
             self.membership_id, (ChainLink(self.credential, countersignature), *sponsor.links)

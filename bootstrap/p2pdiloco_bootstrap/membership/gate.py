@@ -27,7 +27,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import msgpack
 from pydantic import Field, TypeAdapter
@@ -79,8 +79,6 @@ TOO_OLD = (
 """The verdict on a peer of an older protocol. It names no source, since a user must not install
 what a peer suggests."""
 
-T = TypeVar("T")
-
 
 class HeldRun(NamedTuple):
     """The run whose spec a peer holds."""
@@ -126,11 +124,11 @@ HELLO = TypeAdapter(Hello)
 VERDICT = TypeAdapter(Verdict)
 
 
-def pack(kind: TypeAdapter[T], message: T) -> bytes:
+def pack[T](kind: TypeAdapter[T], message: T) -> bytes:
     return bytes(msgpack.packb(kind.dump_python(message)))
 
 
-def unpack(kind: TypeAdapter[T], data: bytes) -> T:
+def unpack[T](kind: TypeAdapter[T], data: bytes) -> T:
     try:
         return kind.validate_python(msgpack.unpackb(data))
     except (ValueError, TypeError, msgpack.UnpackException) as error:

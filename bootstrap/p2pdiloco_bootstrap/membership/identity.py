@@ -39,16 +39,16 @@ class Identity:
     """The public key as 64 hex digits, which is how a run spec names its owner."""
 
     @classmethod
-    def generate(cls) -> "Identity":
+    def generate(cls) -> Identity:
         return cls._of(Ed25519PrivateKey.generate())
 
     @classmethod
-    def from_secret(cls, secret: bytes) -> "Identity":
+    def from_secret(cls, secret: bytes) -> Identity:
         """Returns the identity with this `secret`. Raises ValueError unless it has 32 bytes."""
         return cls._of(Ed25519PrivateKey.from_private_bytes(secret))
 
     @classmethod
-    def load_or_create(cls, path: Path) -> "Identity":
+    def load_or_create(cls, path: Path) -> Identity:
         """Loads the identity in `path`. If there is none, writes a new one there with mode 0600."""
         try:
             return cls._of(_parse_key_file(path.read_bytes(), path))
@@ -67,7 +67,7 @@ class Identity:
         _write_key_file(path, self.private_key)
 
     @classmethod
-    def _of(cls, private_key: Ed25519PrivateKey) -> "Identity":
+    def _of(cls, private_key: Ed25519PrivateKey) -> Identity:
         public = private_key.public_key().public_bytes_raw()
         return cls(private_key, peer_id_of(public), public.hex())
 
@@ -90,7 +90,7 @@ def verify_with_key(public_key: str, data: bytes, signature: bytes) -> bool:
     """Verifies a signature like `verify`, but takes the public key in hex."""
     try:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key)).verify(signature, data)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

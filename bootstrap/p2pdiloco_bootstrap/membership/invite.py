@@ -225,7 +225,7 @@ def unpack_or_none(buffer: object) -> Any:
     """Decodes untrusted msgpack bytes. Returns None for anything else."""
     try:
         return msgpack.unpackb(buffer) if isinstance(buffer, bytes) else None
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
 
 

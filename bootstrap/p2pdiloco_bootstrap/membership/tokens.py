@@ -31,7 +31,7 @@ def undamaged_start(text: str) -> str | None:
     unpacker.feed(raw)
     try:
         unpacker.skip()
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
     encoded = encode(raw[: unpacker.tell()])
     return encoded if letters.startswith(encoded) else None

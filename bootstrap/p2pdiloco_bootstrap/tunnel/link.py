@@ -67,7 +67,7 @@ class Link:
         connection: iroh.Connection,
         own_session: bytes,
         target: Sequence[str],
-        on_change: Callable[["Link"], None],
+        on_change: Callable[[Link], None],
     ) -> None:
         """Wraps a connection, whose incoming streams lead to p2pd at the address `target`.
 

@@ -53,7 +53,7 @@ class PeerSearch:
             self._has_unsent.clear()
             try:
                 await self._use_connection()
-            except* (RelayError, OSError):
+            except* RelayError, OSError:
                 self._on_failure(self._url)
 
     async def _use_connection(self) -> None:

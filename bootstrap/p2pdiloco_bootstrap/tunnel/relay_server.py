@@ -89,7 +89,7 @@ class RelayServer:
             if self._outboxes.get(key) is outbox:
                 del self._outboxes[key]
 
-    def _route(self, frame: bytes, sender: bytes, senders_outbox: "Outbox") -> None:
+    def _route(self, frame: bytes, sender: bytes, senders_outbox: Outbox) -> None:
         """Answers a ping, or queues a datagram for its recipient with the sender's key in front."""
         kind = frame[:1]
         if kind == protocol.PING:

@@ -21,7 +21,7 @@ This gives every member time to receive the order before the first merge that us
 """
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "amend",
         description="Changes a run that has started, for all members. New learning rates apply "

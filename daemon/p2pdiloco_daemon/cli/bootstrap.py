@@ -25,7 +25,7 @@ from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.upgrade.run_file import read_run_file
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "bootstrap",
         description="Starts the bootstrap peer, through which members find the run, and keeps it "

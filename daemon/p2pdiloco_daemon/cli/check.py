@@ -29,7 +29,7 @@ IGNORED_LABEL = -100
 """The label of a token without loss, as in transformers."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "check",
         description="Reads the data, rebuilds the model as a node would, compares its logits with "
@@ -85,7 +85,7 @@ def _print_examples(draft: RunSpec, base: Path, count: int) -> None:
         print(f"warning: {warning}", file=sys.stderr)
 
 
-def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
+def _text_rows(inputs: Inputs) -> Iterator[dict[str, object]]:
     """Yields each tokenized sequence with its decoded text and its labels."""
     from p2pdiloco.data.checks.dropped_data import with_length_advice
 
@@ -100,7 +100,7 @@ def _text_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
             yield {"text": text, "input_ids": ids, "labels": labels.tolist()}
 
 
-def _image_rows(inputs: "Inputs") -> Iterator[dict[str, object]]:
+def _image_rows(inputs: Inputs) -> Iterator[dict[str, object]]:
     """Yields each resized image as a data URL, with its origin and its label."""
     from p2pdiloco.data.classification.reader import open_images, prepare_images
     from p2pdiloco_daemon.owner.preflight.vision_build import architecture_of

@@ -80,7 +80,7 @@ _UNFINISHED = ".unfinished-warm-start-"
 """The prefix of the temporary folder in which the task agent is prepared."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "demo",
         description="Runs `train`, and several nodes that `join` it on this machine, each a "
@@ -167,7 +167,7 @@ def run(arguments: argparse.Namespace) -> int:
                 forkserver=forkserver,
             )
             outcome = asyncio.run(run_demo(options))
-    except (KeyboardInterrupt, asyncio.CancelledError):  # Aborted, so nobody needs the logs.
+    except KeyboardInterrupt, asyncio.CancelledError:  # Aborted, so nobody needs the logs.
         if is_temporary:
             shutil.rmtree(work)
         raise

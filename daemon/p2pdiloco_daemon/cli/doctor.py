@@ -48,7 +48,7 @@ REPORT = Path("p2pdiloco-device.txt")
 CONNECTION_REPORT = Path("p2pdiloco-connection.txt")
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "doctor",
         description="Checks Python, torch, memory, disk, clock and the way to the run's bootstrap "

@@ -76,7 +76,7 @@ A node's average reaches this weight once the node has followed about 7 % of the
 """
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "export",
         description="Writes the merged model that a node or bootstrap peer holds to DIR: "
@@ -263,7 +263,7 @@ def _print_warnings(warnings: Iterable[str], not_final: str | None) -> None:
 
 
 def _tell_evaluation(
-    exported: "Exported", source: LocalPeer, local: LocalRun, *, is_final: bool
+    exported: Exported, source: LocalPeer, local: LocalRun, *, is_final: bool
 ) -> None:
     """Prints which model was exported, and the result of its evaluation."""
     scale = exported.scale

@@ -26,7 +26,7 @@ COOL_DOWN_SHARE = Fraction(1, 5)
 """The default length of a cool-down, as a share of the tokens merged so far."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "finish",
         description="Ends the run for good. The members stop training, merge their last work, and "

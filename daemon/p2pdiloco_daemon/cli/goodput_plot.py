@@ -67,7 +67,7 @@ def draw_goodput(cells: Sequence[Cell], path: Path) -> None:
     pyplot.close(figure)
 
 
-def _draw_line(axes: "Axes", line: Sequence[Cell], colour: str) -> None:
+def _draw_line(axes: Axes, line: Sequence[Cell], colour: str) -> None:
     """Draws one row's goodput, with its confidence band and a circle for each published value."""
     chips = [cell.chips for cell in line]
     percents = [100 * cell.goodput for cell in line]
@@ -82,7 +82,7 @@ def _draw_line(axes: "Axes", line: Sequence[Cell], colour: str) -> None:
         axes.scatter(paper_chips, paper_percents, s=34, zorder=3, lw=1.4, fc="white", ec=colour)
 
 
-def _style_axes(axes: "Axes", chips: Sequence[int]) -> None:
+def _style_axes(axes: Axes, chips: Sequence[int]) -> None:
     axes.set_xscale("log")
     axes.set_xticks(chips, [short(count) for count in chips])
     axes.minorticks_off()

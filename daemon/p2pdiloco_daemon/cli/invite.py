@@ -17,7 +17,7 @@ LIFETIME_DAYS_MAX = 3650
 """The longest time that `--expires` accepts, which is ten years."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "invite",
         description="Prints a new invite to the run. Whoever has it can join with any number of "

@@ -43,7 +43,7 @@ _COLUMNS = {
 }
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "join",
         description="Runs a node that trains in the run of the INVITE until the run is finished "

@@ -15,7 +15,7 @@ from p2pdiloco_daemon.cli.runs.node_client import (
 from p2pdiloco_daemon.storage.page_file import is_listening
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "leave",
         description="The node saves, tells its peers and exits. Nothing is deleted: "

@@ -60,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         write_to_log_file(f"ERROR {message}")
         print(as_printed(f"p2pdiloco: {message}"), file=sys.stderr)
         return 2 if isinstance(error, UserError) else 1
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         return 130
     except OSError as error:
         if error.filename or error.errno not in (errno.ENOSPC, errno.EPIPE):
@@ -202,7 +202,7 @@ def build_parser(load: Collection[str] = COMMANDS) -> argparse.ArgumentParser:
 class _ProgramParser(argparse.ArgumentParser):
     """The top-level parser. Its help lists the commands in groups, which argparse cannot do."""
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         return all_commands()
 
 

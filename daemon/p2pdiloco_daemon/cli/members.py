@@ -29,7 +29,7 @@ _PIPE_COLUMNS = 200
 """The width of the tables, in characters, when the output is not a terminal."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "members",
         description="Lists what the bootstrap peer knows of each member: its invite's name, its "

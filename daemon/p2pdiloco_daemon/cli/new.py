@@ -14,7 +14,7 @@ from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.owner.run_file import owner_key_path
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "new",
         description="Writes a commented run spec to FILE (TOML) and the key that will sign it "

@@ -9,7 +9,7 @@ from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco_daemon.workflows.export import ollama
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "ollama",
         description="Gives Ollama a model that `export --gguf` or `train --gguf` has written. "

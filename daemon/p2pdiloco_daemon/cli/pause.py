@@ -12,7 +12,7 @@ from p2pdiloco_daemon.cli.runs.node_client import (
 )
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "pause",
         description="The node saves, tells its peers and frees its memory. It then uses no "

@@ -32,7 +32,7 @@ from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "relay",
         description="Serves one run as relay and meeting point, on a machine that others can "

@@ -11,7 +11,7 @@ from p2pdiloco_daemon.cli.runs.node_client import (
 from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "resume",
         description="Ends the pause that the node shows. Outside its hours, it then runs until "

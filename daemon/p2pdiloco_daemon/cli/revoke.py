@@ -22,7 +22,7 @@ LAST_RELAY = (
 )
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "revoke",
         description="A revoked member is out for good, and its invite is closed to newcomers, "

@@ -30,7 +30,7 @@ _AMEND_FLAGS = {
 """The flag of `p2pdiloco amend` that sets each field of an `Amendment`."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "rollback",
         description="Takes the run back to a state that its bootstrap peer has kept. Every member "
@@ -179,7 +179,7 @@ def _table(owned: OwnedRun, states: Sequence[KeptState]) -> str:
         loss = "-" if kept.loss is None else f"{scale.of(kept.loss):.4f}"
         rows.append((str(kept.version), _age(kept), f"{kept.tokens:,}", loss))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ("  ".join(map(str.rjust, row, widths)) for row in rows)
+    lines = ("  ".join(map(str.rjust, row, widths, strict=False)) for row in rows)
     return "\n".join(f"{line}  {note}".rstrip() for line, note in zip(lines, notes, strict=True))
 
 

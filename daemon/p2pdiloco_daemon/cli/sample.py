@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from p2pdiloco_daemon.workflows.export.generate import Sampler
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "sample",
         description="A chat model in DIR answers the PROMPT, or without one each line that you "
@@ -101,7 +101,7 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _chat(sampler: "Sampler", arguments: argparse.Namespace) -> None:
+def _chat(sampler: Sampler, arguments: argparse.Namespace) -> None:
     """Answers `--prompt`, or else each line that the user types.
 
     If there are pictures but no prompt, and the model was trained on one fixed question, it is

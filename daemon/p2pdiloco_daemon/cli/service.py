@@ -49,7 +49,7 @@ A relay's directory also has the file of a node, so the relay comes first.
 """
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "service",
         description="Runs a node that has joined a run, a bootstrap peer or a relay in the "

@@ -46,7 +46,7 @@ _CLUSTER_OPTIONS = {
 """The fields of `Cluster` that have an option of the same name, each with its help text."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "simulate",
         description="Lets chips fail and return, and tells which share of their time is spent on "

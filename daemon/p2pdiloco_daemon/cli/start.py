@@ -6,7 +6,7 @@ from p2pdiloco.protocol.signed.orders import Start
 from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "start",
         description="Ends the wait of a run that was made with --wait-for, or that waits for a "

@@ -40,7 +40,7 @@ _MEMBERS_IN_BRIEF = 5
 """With this many members, the brief form fits a terminal of 24 lines."""
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "status",
         description="Asks the run's node and bootstrap peer on this machine what they do, and "

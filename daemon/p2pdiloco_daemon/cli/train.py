@@ -21,7 +21,7 @@ from p2pdiloco_daemon.workflows.train.job import run_train
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 
-def add_parser(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "train",
         description="Does the owner's whole job: writes a run's description and key as `new` "

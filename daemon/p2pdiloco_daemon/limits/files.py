@@ -11,7 +11,7 @@ import logging
 from dataclasses import dataclass, field, replace
 from datetime import date
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 from pydantic import (
     ConfigDict,
@@ -38,7 +38,6 @@ TRAFFIC_FILE = "node-traffic.json"
 _INSTANT_MAX = 1e11
 """The year 5138; `datetime` ends in 9999."""
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +72,7 @@ class Record:
         if self.name is not None and shown_name("", self.name) != self.name:
             raise ValueError("the name is not valid")
 
-    def left(self) -> "Record":
+    def left(self) -> Record:
         """Returns this record after the user has left the run, which also ends any pause."""
         return replace(self, standing=PauseState(), ended="left")
 
@@ -148,10 +147,10 @@ def save_usage(directory: Path, usage: Usage) -> None:
     write_whole(directory / TRAFFIC_FILE, json.dumps(days, indent=1).encode(), ())
 
 
-def _load(path: Path, adapter: TypeAdapter[T], advice: str) -> T | None:
+def _load[T](path: Path, adapter: TypeAdapter[T], advice: str) -> T | None:
     try:
         return adapter.validate_json(path.read_bytes())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise UserError(f"{path} cannot be read ({error.strerror}); make it readable") from error

@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol.events import SealFound
@@ -59,8 +58,6 @@ from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 from p2pdiloco_daemon.training.shell.finish import leave_when_finished, mark_undelivered
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
 
-T = TypeVar("T")
-
 logger = logging.getLogger(__name__)
 
 
@@ -101,7 +98,7 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
     return control.comes_back and not signalled.is_set()
 
 
-async def _until_stopped(wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
+async def _until_stopped[T](wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
     """Returns the result, or None if `stop` is set first."""
     finding = asyncio.ensure_future(wanted)
     stopping = asyncio.create_task(stop.wait(), name="stop")

@@ -41,7 +41,7 @@ class Lowest(BaseModel, frozen=True):
         own = self.score.precision, self.score.num_examples, self.epoch
         return own == (score.precision, score.num_examples, epoch)
 
-    def followed_by(self, newest: "Lowest") -> "Lowest":
+    def followed_by(self, newest: Lowest) -> Lowest:
         """Adds a loss. One that is not comparable begins the count anew."""
         if not self.is_comparable(newest.score, newest.epoch):
             return newest

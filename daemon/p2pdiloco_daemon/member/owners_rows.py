@@ -36,17 +36,17 @@ class OwnersRows:
     rows: tuple[RunFile, ...]
 
     @classmethod
-    def held_in(cls, directory: Path, spec: RunSpec) -> "OwnersRows | None":
+    def held_in(cls, directory: Path, spec: RunSpec) -> OwnersRows | None:
         """Returns None if the run carries no rows."""
         rows = tuple(row_files(spec))
         return cls(RunFiles.in_directory(directory), rows) if rows else None
 
-    async def until_unneeded(self, shell: "NodeShell") -> None:
+    async def until_unneeded(self, shell: NodeShell) -> None:
         """Returns once the node has finished a run that is over, or at once without the rows."""
         if not await asyncio.to_thread(self.files.are_rows_deleted):
             await shell.changes.until(lambda: shell.finished.is_set() and is_over(shell))
 
-    async def delete_until_resumed(self, shell: "NodeShell") -> None:
+    async def delete_until_resumed(self, shell: NodeShell) -> None:
         """Deletes the rows, and returns when the run resumes. The next start then fetches them."""
         await asyncio.to_thread(self.delete)
         await shell.changes.until(lambda: not shell.node.read.progress().is_ending)
@@ -76,7 +76,7 @@ class OwnersRows:
             self.files.deletion_mark.unlink(missing_ok=True)
 
 
-def is_over(shell: "NodeShell") -> bool:
+def is_over(shell: NodeShell) -> bool:
     """Returns whether a final model is confirmed, be it this node's or one that it has missed."""
     progress = shell.node.read.progress()
     return progress.is_final or progress.lacks_final_model

@@ -47,7 +47,7 @@ class Audience:
         """Whether only this machine can reach the host."""
         return all(map(multiaddrs.is_loopback, self.addresses))
 
-    def outdates(self, earlier: "Audience") -> bool:
+    def outdates(self, earlier: Audience) -> bool:
         """Returns whether an invite with the `earlier` addresses should be replaced.
 
         That is so if it misses people who could join now, or promises access that no longer works.

@@ -112,8 +112,8 @@ def run_bootstrap(path: Path, draft: RunSpec, options: BootstrapOptions) -> None
             forkserver = checking.enter_context(running_forkserver(preloaded=()))
 
         async def prepare(
-            peer: "BootstrapPeerOptions", on_base: OnBase | None
-        ) -> "BootstrapPeerOptions":
+            peer: BootstrapPeerOptions, on_base: OnBase | None
+        ) -> BootstrapPeerOptions:
             with checking:  # The forkserver's memory is not needed after the check.
                 return await signed_run(file, peer, on_base, forkserver)
 
@@ -145,7 +145,7 @@ def settled(options: BootstrapOptions) -> BootstrapOptions:
 
 
 @contextmanager
-def opened_run(file: SpecFile, options: BootstrapOptions) -> Iterator["BootstrapPeerOptions"]:
+def opened_run(file: SpecFile, options: BootstrapOptions) -> Iterator[BootstrapPeerOptions]:
     """Locks the run's directory, and yields the options with which to start its bootstrap peer.
 
     A run that has not started yet is still unsigned in them, until `signed_run` has checked it.
@@ -175,13 +175,13 @@ def opened_run(file: SpecFile, options: BootstrapOptions) -> Iterator["Bootstrap
 
 async def signed_run(
     file: SpecFile,
-    peer: "BootstrapPeerOptions",
+    peer: BootstrapPeerOptions,
     on_base: OnBase | None,
     forkserver: Forkserver | None,
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
     time_row: Callable[[Report], str] | None = None,
-) -> "BootstrapPeerOptions":
+) -> BootstrapPeerOptions:
     """Checks and signs the run unless it has started, and returns the options with its files.
 
     The check forecasts the costs for a group of `num_members`. `time_row` replaces what the summary
@@ -217,7 +217,7 @@ async def signed_run(
 
 
 def serve(
-    options: "BootstrapPeerOptions", prepare: "Prepare", companion: "Companion | None" = None
+    options: BootstrapPeerOptions, prepare: Prepare, companion: Companion | None = None
 ) -> None:
     """Runs the bootstrap peer until it is stopped, or until `companion` returns.
 
@@ -340,7 +340,7 @@ def _tell_of_change(draft: RunSpec, file: Path, directory: Path) -> None:
 
 def _prepare_peer(
     options: BootstrapOptions, owner: Identity, run: SignedSpec | UnsignedRun
-) -> "BootstrapPeerOptions":
+) -> BootstrapPeerOptions:
     """Saves the choice of relays in the directory, and returns the bootstrap peer's options."""
     directory = options.directory
     limits = load_kept(directory)

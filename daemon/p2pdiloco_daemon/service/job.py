@@ -90,14 +90,14 @@ class Job:
         return [self.role.command, f"--dir={self.directory}", *self.options]
 
     @staticmethod
-    def of_arguments(python: str, log_folder: str, directory: str, *words: str) -> "Job":
+    def of_arguments(python: str, log_folder: str, directory: str, *words: str) -> Job:
         """Builds a job from the supervisor's arguments. If they name no command, it is `join`."""
         named = next((role for role in ROLES if words[:1] == (role.command,)), None)
         options = words[1:] if named else words
         return Job(Path(python), Path(log_folder), Path(directory), options, named or NODE)
 
     @staticmethod
-    def of_command(command: object) -> "Job | None":
+    def of_command(command: object) -> Job | None:
         """Parses a `command` from a service file. Returns None unless it starts our supervisor."""
         if isinstance(command, list) and all(isinstance(word, str) for word in command):
             match command:

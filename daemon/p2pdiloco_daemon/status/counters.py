@@ -5,9 +5,8 @@ tables forget their rarest rows. A counter therefore adds up only the increases 
 """
 
 from collections.abc import Hashable, Mapping
-from typing import TypeAlias
 
-Totals: TypeAlias = Mapping[str, Mapping[Hashable, float]]
+type Totals = Mapping[str, Mapping[Hashable, float]]
 """Values by the name of their metric, and then by their labels."""
 
 SERIES_MAX = 256

@@ -11,7 +11,7 @@ from functools import cache, reduce
 from math import inf
 from string import Formatter
 from types import UnionType
-from typing import Any, Literal, TypeVar, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 from rich.filesize import decimal
 
@@ -19,7 +19,6 @@ from p2pdiloco.display import duration
 from p2pdiloco.planning.gain import rounded_down
 
 JsonObject = dict[str, Any]
-_T = TypeVar("_T")
 Card = Literal[
     "headline", "setup", "plan", "rates", "rollouts", "dispatching", "experts", "machine"
 ]
@@ -128,7 +127,7 @@ UNITS: dict[str, Callable[[Any], str]] = {
 }
 
 
-def declared(schema: type, kind: type[_T]) -> Iterator[tuple[tuple[str, ...], _T]]:
+def declared[T](schema: type, kind: type[T]) -> Iterator[tuple[tuple[str, ...], T]]:
     """Yields the path and the annotation of each field of `schema` that is annotated with `kind`.
 
     Nested dataclasses are searched too, but lists of dataclasses are not.

@@ -17,7 +17,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Annotated, Any, TypeAlias, TypeVar
+from typing import Annotated, Any
 
 from p2pdiloco.limits.settings import WRITE_BYTES_PER_DAY_DEFAULT
 from p2pdiloco_daemon.status import whole_run
@@ -62,9 +62,8 @@ LEARNER_SECTIONS = ("learner", "tokens")
 """The sections that the owner's node lacks while it has no learner. Its JSON then has null for
 them, and its metrics omit them."""
 
-CurvePoint: TypeAlias = tuple[int, float]
+type CurvePoint = tuple[int, float]
 """An inner step, and a curve's value there."""
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -467,7 +466,7 @@ class Status:
         return document | dict.fromkeys(LEARNER_SECTIONS if self.only_follows else ())
 
 
-def snapshot(section: type[_T], source: object, **values: object) -> _T:
+def snapshot[T](section: type[T], source: object, **values: object) -> T:
     """Builds a section from `values`, and its other fields from the attributes of `source`."""
     assert dataclasses.is_dataclass(section)
     names = (f.name for f in dataclasses.fields(section) if f.name not in values)

@@ -9,14 +9,10 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import ParamSpec, TypeVar
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco_daemon.storage.write_budget import Clock, TokenBucket
 from p2pdiloco_daemon.system.disk_space import SaveFailure, is_disk_full
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 WRITES_WAITING_MAX = 64
 """The most saves that may wait for the disk. Further ones are skipped, and a later snapshot makes
@@ -74,12 +70,12 @@ class DiskQueue:
         """Whether the queue is half full. Data that can be fetched again is then not saved."""
         return self._num_waiting >= WRITES_WAITING_MAX // 2
 
-    async def run(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs `call` in the disk thread, after all that is queued, and returns its result."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._disk, lambda: call(*args, **kwargs))
 
-    def save(
+    def save[**P](
         self, what: str, call: Callable[P, None], *args: P.args, **kwargs: P.kwargs
     ) -> Future[None] | None:
         """Queues a write of the item `what`, or returns None if the queue is full.

@@ -8,7 +8,6 @@ same reason, the buffers are never saved.
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import numpy as np
 
@@ -27,7 +26,7 @@ OFFERS_NAMED_MAX = 256
 """The most offers for one version whose names are tracked. If a later offer is merged, the buffer
 is reset."""
 
-OfferName: TypeAlias = tuple[RoundId, int]
+type OfferName = tuple[RoundId, int]
 """How a merge record identifies an offer: by its round, and by our tokens in that round."""
 
 
@@ -105,7 +104,7 @@ class ErrorBuffer:
 
     def after(
         self, round_id: RoundId, tokens: int, merge: EncodedVector, lookahead: float
-    ) -> "ErrorBuffer":
+    ) -> ErrorBuffer:
         """Returns the buffer that follows the merge of a round.
 
         `tokens` is the number of our tokens in that merge, and 0 if it has none of our work.

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from errno import EDQUOT, EINVAL, ENOLCK, ENOSPC, ENOSYS, ENOTSUP
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -49,7 +49,6 @@ header and record follows, then the record, and then the body."""
 _CHECKSUM_BYTES = 32
 _UNFINISHED = "unfinished-export-"
 
-_ModelT = TypeVar("_ModelT", bound=BaseModel)
 
 _write_locks: WeakValueDictionary[Path, threading.Lock] = WeakValueDictionary()
 """The lock of each file that is being written. An entry disappears with its last writer."""
@@ -302,7 +301,7 @@ def read_small(path: Path) -> bytes | None:
     return None
 
 
-def read_json(path: Path, kind: type[_ModelT]) -> _ModelT | None:
+def read_json[ModelT: BaseModel](path: Path, kind: type[ModelT]) -> ModelT | None:
     """Reads a small JSON file. Returns None if it is missing, or with a warning if damaged."""
     content = read_small(path) if path.exists() else None
     try:

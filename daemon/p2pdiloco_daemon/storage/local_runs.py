@@ -111,7 +111,7 @@ class LocalPeer:
         return need is Need.ANY or self.is_node == (need is Need.NODE)
 
     @classmethod
-    def read(cls, directory: Path, started_at: float = 0.0) -> "LocalPeer":
+    def read(cls, directory: Path, started_at: float = 0.0) -> LocalPeer:
         """Reads the peer in a directory, and ignores files that are missing or damaged.
 
         The directory is closed to other accounts, in case it was copied or opened to them.

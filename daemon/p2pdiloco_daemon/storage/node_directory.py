@@ -192,7 +192,7 @@ def _read(path: Path) -> NodeDirectory | None:
                 relays = known_relay_names(rest.get("relays"))
                 contacts = valid_contacts(rest.get("contacts"))
                 return NodeDirectory(path.parent, membership_id, owner, addresses, relays, contacts)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError, RecursionError) as error:
         raise UserError(f"{path} cannot be read ({error}); remove it and join again") from error

@@ -28,7 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from p2pdiloco.compress.codec import EncodedVector, is_sparse
 from p2pdiloco.errors import P2PDilocoError
@@ -61,9 +61,6 @@ from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.seeded_genesis import SeededGenesis
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.write_budget import LEDGER_SHARE, Clock
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 PAYLOADS_IN_MEMORY = 2
 """The number of each fragment's newest merge payloads that are served from memory. Large fragments
@@ -145,7 +142,7 @@ class NodeStorage:
     def is_computing(self) -> bool:
         return self._num_computing > 0
 
-    async def compute(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def compute[**P, T](self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs arithmetic in the worker thread."""
         loop = asyncio.get_running_loop()
         self._num_computing += 1
@@ -449,7 +446,7 @@ class NodeStorage:
         key = fragment, version, digest
         return self.store.read_merge(*key) or self.fallback.read_merge(*key)
 
-    async def _find_merge(
+    async def _find_merge[T](
         self, fragment: int, version: int, digest: str, on_disk: Callable[[int, int, str], T]
     ) -> Buffer | T:
         """Returns a merge from memory, or else the result of `on_disk`.

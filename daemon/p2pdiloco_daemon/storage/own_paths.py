@@ -15,7 +15,7 @@ PATHS_FILE = "own-paths.json"
 def remembered_paths(files: RunFiles) -> list[str]:
     try:
         return [str(name) for name in json.loads((files.root / PATHS_FILE).read_bytes())]
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return []
 
 

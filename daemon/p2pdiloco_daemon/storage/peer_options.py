@@ -84,7 +84,7 @@ class PeerOptions:
                     unknown.append(word)
                 else:
                     values[name] = True
-            except (KeyError, StopIteration, ValueError, ArgumentTypeError):
+            except KeyError, StopIteration, ValueError, ArgumentTypeError:
                 unknown.append(word)
         return cls.parsed(values), unknown
 

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import ParamSpec, Protocol, TypeVar
+from typing import Protocol
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError
@@ -15,14 +15,13 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.group_record import GroupRecord
 from p2pdiloco.protocol.signed.lineage import Contributor, period_of
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class Compute(Protocol):
     """Runs a function in the worker thread, as `NodeStorage.compute` does."""
 
-    def __call__(self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]: ...
+    def __call__[**P, T](
+        self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[T]: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,7 +72,7 @@ class Scratch(Allocator):
         if not (file and file.keep(4 * start, part.data.cast("B"))):
             super()._put(values, start, part)
 
-    def _map(self, directory: Path, num_bytes: int) -> "_Mapping":
+    def _map(self, directory: Path, num_bytes: int) -> _Mapping:
         """Returns a mapping of a new file, and closes the files that are no longer in use."""
         with self._lock:
             self._files = {file: user for file, user in self._files.items() if user() is not None}

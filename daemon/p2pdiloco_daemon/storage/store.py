@@ -33,7 +33,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import BinaryIO, Self, TypeAlias
+from typing import BinaryIO, Self
 
 from p2pdiloco.errors import P2PDilocoError, StoreError
 from p2pdiloco.optim.fragment_state import (
@@ -65,7 +65,7 @@ from p2pdiloco_daemon.storage.part_files import PartFiles
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.write_budget import FILE_BYTES
 
-Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
+type Json = "dict[str, Json] | list[Json] | str | int | float | bool | None"
 
 SNAPSHOT_PERIOD = 4
 """The number of dense merges between two snapshots."""
@@ -232,7 +232,7 @@ class Store:
                 if not self._has(p, version, "merge", wanted):
                     self._path(p, version, "merge").unlink()
 
-    def link_log(self, fragment: int, records: Mapping[int, bytes], other: "Store") -> None:
+    def link_log(self, fragment: int, records: Mapping[int, bytes], other: Store) -> None:
         """Hard-links the snapshots and merges of these records into `other`, if that is
         supported."""
         p = fragment

@@ -19,7 +19,7 @@ from p2pdiloco.errors import install_command, one_line
 IMPORT_FAILED_CODE = 69
 """The exit code of a child whose import has failed, and whose last line on stderr is that sentence.
 It is EX_UNAVAILABLE of sysexits.h."""
-TESTED_PYTHON = "3.11"
+TESTED_PYTHON = "3.15"
 
 _OURS = {"__main__", "p2pdiloco", "p2pdiloco_bootstrap", "p2pdiloco_daemon"}
 _DISTRIBUTIONS = {

@@ -69,7 +69,7 @@ class _BriefFilter(logging.Filter):
             return is_essential(record)
         try:
             text = _PARTICULARS.sub("", record.getMessage())
-        except (TypeError, ValueError):  # The handler reports a bad format.
+        except TypeError, ValueError:  # The handler reports a bad format.
             return True
         if any(each == text and record.created < at + REPEAT_S for at, each in self._warnings):
             return False

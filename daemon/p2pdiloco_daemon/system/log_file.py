@@ -59,7 +59,7 @@ class LogFileHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             write_to_log_file(f"{record.levelname} {self.format(record)}")
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             self.handleError(record)
 
 

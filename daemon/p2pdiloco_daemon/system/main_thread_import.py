@@ -10,11 +10,8 @@ import asyncio
 import threading
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from p2pdiloco_daemon.system.lasting_import import import_lasting
-
-T = TypeVar("T")
 
 
 class MainThreadImport:
@@ -38,7 +35,7 @@ class MainThreadImport:
         self._requested.set()
         await self._finished.wait()
 
-    def run(self, work: Coroutine[None, None, T]) -> T:
+    def run[T](self, work: Coroutine[None, None, T]) -> T:
         """Runs `work` as `asyncio.run` does.
 
         If the import fails, `work` is cancelled and the import's error is raised.

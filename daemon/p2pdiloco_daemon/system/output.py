@@ -222,7 +222,7 @@ def _channel_like(fd: int) -> tuple[int, int]:
     try:
         size = termios.tcgetwinsize(fd)
         reading, writing = os.openpty()
-    except (OSError, termios.error):
+    except OSError, termios.error:
         return os.pipe()
     # The real terminal translates line ends later, so this one must pass bytes unchanged.
     tty.setraw(writing)

@@ -48,6 +48,6 @@ def ask(name: str, *arguments: str) -> str:
         done = subprocess.run(
             [program(name), *arguments], input=b"", capture_output=True, timeout=ANSWER_S
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return done.stdout.decode(errors="replace").strip()

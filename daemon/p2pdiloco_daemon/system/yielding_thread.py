@@ -8,13 +8,9 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from typing import ParamSpec, TypeVar
 
 from p2pdiloco.compress.yield_points import on_yield
 from p2pdiloco.pacing.pauses import PauseAllowance, PauseLog
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 PAUSE_S = 0.01
 """A paused job checks this often whether to go on, so that it uses the gaps between answers."""
@@ -53,7 +49,9 @@ class YieldingThread(ThreadPoolExecutor):
             )
         self._allowance = allowance
 
-    def submit(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](
+        self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]:
         key = object()
 
         def timed() -> T:

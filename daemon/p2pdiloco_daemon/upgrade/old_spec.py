@@ -8,7 +8,7 @@ import json
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -20,7 +20,7 @@ from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.upgrade.run_file import without_retired_keys
 
-Values: TypeAlias = dict[str, Any]
+type Values = dict[str, Any]
 """A spec or a merge record as plain JSON or msgpack. Keys that had their default may be missing."""
 
 
@@ -44,7 +44,7 @@ def read_old_spec(directory: Path) -> OldSpec | None:
     """Returns the directory's spec if it is of an earlier protocol and intact, and else None."""
     try:
         signed = OldSpec.unpack_envelope((directory / SPEC_FILE).read_bytes(), verify_with_key)
-    except (OSError, PeerError):  # The code that opens the directory reports the damage.
+    except OSError, PeerError:  # The code that opens the directory reports the damage.
         return None
     return signed if signed.is_outdated else None
 

@@ -21,7 +21,7 @@ from contextlib import suppress
 from copy import deepcopy
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -87,7 +87,6 @@ from p2pdiloco_daemon.training.rl.user_code.task import limited
 Values = dict[str, Any]
 """A signed spec, or one of its tables, as plain JSON."""
 
-_Table = TypeVar("_Table", bound=BaseModel)
 
 _RETIRED_KEYS = ("has_default_system", "needs_fallback_engine")
 """These keys of a manifest only kept older nodes out."""
@@ -124,7 +123,7 @@ def upgrade_run_files(
     return values
 
 
-def _known(table_class: type[_Table], table: Values) -> _Table:
+def _known[Table: BaseModel](table_class: type[Table], table: Values) -> Table:
     """Validates a table of an old spec without the keys that have been retired since."""
     fields = table_class.model_fields
     return table_class.model_validate_json(

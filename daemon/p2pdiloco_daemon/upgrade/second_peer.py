@@ -71,7 +71,7 @@ class SecondPeer:
     invite: str | None
 
     @classmethod
-    def find(cls, owners: Path, signed: SignedSpec) -> "SecondPeer":
+    def find(cls, owners: Path, signed: SignedSpec) -> SecondPeer:
         directory = _directory_of(signed.membership_id)
         invites = OwnerFiles(owners, signed).read().invites
         keys = (each.key for each in invites if (each.name, each.expires_at) == (OWNER_NAME, NEVER))

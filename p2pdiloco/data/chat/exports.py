@@ -70,7 +70,7 @@ def with_exports_read(
         parts = _parts(row, rejected_ids)
         try:
             chat: JsonValue | RowError = row if parts is None else _chat(parts, counts)
-        except (LookupError, TypeError, AttributeError):
+        except LookupError, TypeError, AttributeError:
             chat = RowError("a chat program's export in an unknown form; convert it")
         if parts is None or chat:
             has_rows = True

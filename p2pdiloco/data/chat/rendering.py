@@ -127,7 +127,7 @@ class RenderedChat:
         """Returns the spans of a turn without the parts that are marked not to be learnt."""
         return list(without(turn, _context_spans(self, index, turn)))
 
-    def moved_to(self, text: str, shift: int) -> "RenderedChat":
+    def moved_to(self, text: str, shift: int) -> RenderedChat:
         """Returns the chat in another text, in which its last answer lies `shift` later."""
         positions = {marker: position + shift for marker, position in self.positions.items()}
         return replace(self, text=text, positions=positions)
@@ -634,7 +634,9 @@ def _with_markers(message: Message, index: int) -> Message:
         marked["content"] = body + _marker(index) + rest
     calls = _calls(message)
     if calls:
-        marked["tool_calls"] = list(map(_marked_call, calls, _call_markers(message, index)))
+        marked["tool_calls"] = list(
+            map(_marked_call, calls, _call_markers(message, index), strict=False)
+        )
     return marked
 
 

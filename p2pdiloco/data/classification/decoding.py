@@ -69,7 +69,7 @@ def decode_image(
             raise
         except UnidentifiedImageError:
             raise RowError(_why_unknown(file, name)) from None
-        except (Image.DecompressionBombError, Image.DecompressionBombWarning, MemoryError):
+        except Image.DecompressionBombError, Image.DecompressionBombWarning, MemoryError:
             raise RowError(_TOO_LARGE) from None
         except Exception as error:  # Pillow's plugins raise nearly anything for invalid bytes.
             raise RowError(_DAMAGED) from error
@@ -110,7 +110,7 @@ def _in_rgb(image: Image.Image) -> tuple[Image.Image, str | None]:
 def _has_more_frames(image: Image.Image) -> bool:
     try:
         return bool(getattr(image, "is_animated", False))
-    except (OSError, IndexError, ValueError, struct.error):  # The second frame is damaged.
+    except OSError, IndexError, ValueError, struct.error:  # The second frame is damaged.
         return True
 
 

@@ -72,7 +72,7 @@ def _features(schema: Any) -> dict[str, Any]:
     """Returns the description of the columns that the library `datasets` stores in its files."""
     try:
         return dict(json.loads(schema.metadata[b"huggingface"])["info"]["features"])
-    except (KeyError, TypeError, ValueError, RecursionError):
+    except KeyError, TypeError, ValueError, RecursionError:
         return {}
 
 
@@ -83,7 +83,7 @@ def _periods(schema: Any) -> dict[str, str]:
     """
     try:
         dtypes = {each["name"]: each["numpy_type"] for each in schema.pandas_metadata["columns"]}
-    except (KeyError, TypeError, ValueError, RecursionError):
+    except KeyError, TypeError, ValueError, RecursionError:
         return {}
     return {name: dtype for name, dtype in dtypes.items() if str(dtype).startswith("period[")}
 

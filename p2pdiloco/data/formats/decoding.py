@@ -92,7 +92,7 @@ def check_encoding(name: str) -> None:
     """Refuses a value of data.encoding that names no text encoding."""
     try:
         b"text".decode(name, errors="replace")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise UserError(f'data.encoding: expected a name such as "cp1252", got "{name}"') from None
 
 

@@ -121,7 +121,10 @@ class _Repetition:
         self._half = (len(titles) - self._titles.count(None)) / 2
 
     def __call__(self, cells: Cells) -> bool:
-        return sum(map(eq, self._titles, map(str.lower, map(str.strip, cells)))) > self._half
+        return (
+            sum(map(eq, self._titles, map(str.lower, map(str.strip, cells)), strict=False))
+            > self._half
+        )
 
 
 def _candidates(rows: list[Cells], shapes: Shapes) -> Iterator[int]:

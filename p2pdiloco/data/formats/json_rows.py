@@ -117,7 +117,7 @@ class JsonRows:
                 raise UserError(f"{origin}: {after}{cause}") from error
             yield origin, RowError(cause)
 
-    def _rows(self, cursor: "_Cursor") -> Iterator[_RowInSplit]:
+    def _rows(self, cursor: _Cursor) -> Iterator[_RowInSplit]:
         """Yields the rows of all top-level values, which may be separated by commas."""
         while first := cursor.peek():
             if first == "[":
@@ -128,7 +128,7 @@ class JsonRows:
                 yield from self._unwrap(cursor.value())
             cursor.take(",")
 
-    def _rows_of_array(self, cursor: "_Cursor") -> Iterator[JsonValue]:
+    def _rows_of_array(self, cursor: _Cursor) -> Iterator[JsonValue]:
         """Yields each item of an array as a row. An array of chat messages is a single row."""
         first = cursor.first_items(1)
         if any(is_message(item) and not self._is_row(item) for item in first):
@@ -136,7 +136,7 @@ class JsonRows:
         else:
             yield from chain(first, cursor.items())
 
-    def _rows_of_large_object(self, cursor: "_Cursor") -> Iterator[_RowInSplit]:
+    def _rows_of_large_object(self, cursor: _Cursor) -> Iterator[_RowInSplit]:
         """Yields rows as `_unwrap` does, but streams a wrapper's lists instead of loading them."""
         num_characters = 0
         is_wrapper = False

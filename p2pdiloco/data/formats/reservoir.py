@@ -3,13 +3,11 @@
 import heapq
 from collections.abc import Callable, Iterable, Iterator
 from random import Random
-from typing import TypeVar
-
-T = TypeVar("T")
-K = TypeVar("K")
 
 
-def reservoir(items: Iterable[T], keep: Callable[[T], tuple[K, float]], room: float) -> list[K]:
+def reservoir[T, K](
+    items: Iterable[T], keep: Callable[[T], tuple[K, float]], room: float
+) -> list[K]:
     """Returns the first item and a sample of the others, in their order.
 
     `keep` returns what to keep of an item, and the room that it takes. Each item draws a priority,
@@ -31,7 +29,7 @@ def reservoir(items: Iterable[T], keep: Callable[[T], tuple[K, float]], room: fl
     return [value for *_, value in sorted(kept, key=lambda entry: entry[1])]
 
 
-def until_full(items: Iterable[T], cost: Callable[[T], float], room: float) -> Iterator[T]:
+def until_full[T](items: Iterable[T], cost: Callable[[T], float], room: float) -> Iterator[T]:
     """Yields the first items, including the one that exceeds the room."""
     for item in items:
         yield item

@@ -87,7 +87,7 @@ def sheets(
         raise NotDataError(place, "; ".join(mismatches[:3]) or "the file has no rows")
 
 
-def _note_columns(head: list["SheetRow"], shapes: Shapes) -> set[int]:
+def _note_columns(head: list[SheetRow], shapes: Shapes) -> set[int]:
     """Returns the columns beside the table: they hold nothing but a few merged cells."""
     texts = defaultdict[int, set[str]](set)
     plain = set()
@@ -102,7 +102,7 @@ def _note_columns(head: list["SheetRow"], shapes: Shapes) -> set[int]:
 
 
 def _header(
-    head: list["SheetRow"], notes: set[int], num_columns: int, shapes: Shapes
+    head: list[SheetRow], notes: set[int], num_columns: int, shapes: Shapes
 ) -> tuple[Header, int]:
     """Returns the header of a sheet that declares `num_columns`, and the rows before its data."""
     # A column that the spec names by its position may be empty in all the first rows.
@@ -140,7 +140,7 @@ def _shown(cells: list[str], width: int, hidden: Collection[int]) -> list[str]:
 
 
 def _visible_cells(
-    rows: Iterable["SheetRow"], width: int, hidden: Collection[int], place: str, report: DataReport
+    rows: Iterable[SheetRow], width: int, hidden: Collection[int], place: str, report: DataReport
 ) -> Iterator[tuple[str, list[str]]]:
     for row in rows:
         if row.is_hidden:
@@ -149,26 +149,26 @@ def _visible_cells(
             yield _origin(place, row), _shown(row.cells, width, hidden)
 
 
-def _has_texts(rows: list["SheetRow"]) -> bool:
+def _has_texts(rows: list[SheetRow]) -> bool:
     """Returns whether a column has other words in most rows, unlike those of a sheet of figures."""
     columns = zip_longest(*(row.cells for row in rows), fillvalue="")
     texts = ({cell for cell in column if any(map(str.isalpha, cell))} for column in columns)
     return any(2 * len(each) > len(rows) for each in texts)
 
 
-def _num_rows(sheet: Any, rows: Iterable["SheetRow"]) -> int:
+def _num_rows(sheet: Any, rows: Iterable[SheetRow]) -> int:
     """Counts the visible rows. Of a long sheet, it returns the number that the sheet declares."""
     count = sum(not row.is_hidden for row in islice(rows, BAD_ROWS_MAX))
     return count if count < BAD_ROWS_MAX else max(count, sheet.max_row or 0)
 
 
-def _origin(place: str, row: "SheetRow") -> str:
+def _origin(place: str, row: SheetRow) -> str:
     return f"{place}, row {row.number}"
 
 
 def _filled_rows(
     sheet: Any, place: str, report: DataReport, size: UnpackedSize
-) -> Iterator["SheetRow"]:
+) -> Iterator[SheetRow]:
     """Yields the rows that have content, and reports formulas without results."""
     from p2pdiloco.data.formats.sheet_cells import sheet_rows  # It imports openpyxl.
 

@@ -72,7 +72,7 @@ class PictureShapes(Shapes):
                 "data.completion_column and data.messages_column"
             )
 
-    def without_names(self) -> "PictureShapes":
+    def without_names(self) -> PictureShapes:
         return PictureShapes(self._unnamed, self.template)
 
     def mismatch(self, names: Collection[str]) -> str:

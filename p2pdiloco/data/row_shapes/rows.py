@@ -153,11 +153,11 @@ class Shapes:
         """Is like `matching`, but only for shapes that the spec names."""
         return self.matching(names) if self.named else []
 
-    def without_names(self) -> "Shapes":
+    def without_names(self) -> Shapes:
         """Returns the usual shapes, for a file that lacks the named columns."""
         return Shapes(self._unnamed, self.template)
 
-    def of_table(self, columns: tuple[str, ...]) -> "Shapes":
+    def of_table(self, columns: tuple[str, ...]) -> Shapes:
         """Returns the shape of one entry of `data.other_tables`."""
         keys = {"prompt_column": columns[:-1], "completion_column": columns[-1], "labelled": True}
         return Shapes(self._unnamed.model_copy(update=keys), self.template)

@@ -6,19 +6,16 @@ members with different blocks train on different examples. A span is a range of 
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from p2pdiloco.protocol.deck import BEGUN_KEPT, SHARD_BLOCKS
 from p2pdiloco.protocol.spans import Span, Spans, joined
-
-E = TypeVar("E")
-E_co = TypeVar("E_co", covariant=True)
 
 _CURSORS = 1 << 62
 """The number of values that a cursor can have. A cursor wraps around, so that it fits an int64."""
 
 
-class Source(Protocol[E_co]):
+class Source[E](Protocol):
     """A stream in the node's own order, which can also be read in the order that all nodes share.
 
     A *turn* is one shard in one epoch. Its number is epoch * number of shards + shard.
@@ -26,12 +23,12 @@ class Source(Protocol[E_co]):
 
     cursor: int
 
-    def next_examples(self, n: int) -> Sequence[E_co]: ...
+    def next_examples(self, n: int) -> Sequence[E]: ...
 
     def num_examples(self, turn: int) -> int | None:
         """Returns the number of examples in a turn's shard, or None if the shard is missing."""
 
-    def shared_examples(self, turn: int, places: range) -> Sequence[E_co]:
+    def shared_examples(self, turn: int, places: range) -> Sequence[E]:
         """Returns the examples at these places of the turn's shared order.
 
         The caller must just have called `num_examples` for the same turn.
@@ -39,7 +36,7 @@ class Source(Protocol[E_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class _State(Generic[E]):
+class _State[E]:
     """The state of a `DealtStream` between two batches."""
 
     unread: tuple[Span, ...] = ()
@@ -51,7 +48,7 @@ class _State(Generic[E]):
     checksum: int = 0
 
 
-class DealtStream(Generic[E]):
+class DealtStream[E]:
     """A stream of the examples in the assigned blocks, which never waits.
 
     Blocks of a missing shard are postponed. When no block can be read, as before the first

@@ -21,14 +21,14 @@ class Continued(Example):
     __slots__ = ()
 
 
-def end_of_document_id(tokenizer: "PreTrainedTokenizerBase") -> int | None:
+def end_of_document_id(tokenizer: PreTrainedTokenizerBase) -> int | None:
     """Returns the token that ends a document, if there is one."""
     ids = (tokenizer.eos_token_id, tokenizer.sep_token_id)
     return next((int(token) for token in ids if token is not None), None)
 
 
 def pack(
-    examples: Iterable[Example], tokenizer: "PreTrainedTokenizerBase", length: int, width: int
+    examples: Iterable[Example], tokenizer: PreTrainedTokenizerBase, length: int, width: int
 ) -> Iterator[bytes]:
     """Yields windows of `length` + 1 tokens of `width` bytes each. The last may be shorter.
 
@@ -46,7 +46,7 @@ def pack(
 
 
 def _joined(
-    examples: Iterable[Example], tokenizer: "PreTrainedTokenizerBase"
+    examples: Iterable[Example], tokenizer: PreTrainedTokenizerBase
 ) -> Iterator[npt.NDArray[np.int64]]:
     """Joins documents, with a blank line between them where they have no end token."""
     needs_separator = end_of_document_id(tokenizer) is None

@@ -68,7 +68,7 @@ class RowFormat:
         """Returns the most tokens of the row that a model must compute in one pass."""
         return self.num_tokens(row)
 
-    def simplest(self, rows: list[bytes]) -> tuple["RowFormat", list[bytes]]:
+    def simplest(self, rows: list[bytes]) -> tuple[RowFormat, list[bytes]]:
         """Returns the smallest format that can hold these rows, and the rows in that format."""
         return self, rows
 

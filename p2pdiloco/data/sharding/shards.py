@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
-from typing import TYPE_CHECKING, TypeVar, overload
+from typing import TYPE_CHECKING, overload
 
 import numpy as np
 
@@ -75,8 +75,6 @@ SHARD_EXAMPLES_MAX = (1 << 26) - 1
 """The most examples in a shard for which a stream's cursor has room. `write_shards` stays well
 below this limit."""
 
-E = TypeVar("E")
-"""The type that a shard's rows are read as."""
 
 _PREAMBLE = struct.Struct("<8sI")
 _SHAPE = struct.Struct("<HHQ")
@@ -121,7 +119,7 @@ class ShardSummary:
             )
 
 
-class ShardFile(Sequence[E]):
+class ShardFile[E](Sequence[E]):
     """A memory-mapped shard. Opening raises StoreError unless the file is whole and valid."""
 
     MAGIC: bytes
@@ -225,7 +223,7 @@ def shard_writer_for(task: TaskDefinition, data: DataSpec) -> Callable[..., Shar
 def write_shards(
     examples: Iterable[Example],
     task: DataFormat,
-    tokenizer: "PreTrainedTokenizerBase",
+    tokenizer: PreTrainedTokenizerBase,
     sequence_length: int,
     folder: Path,
     max_tokens: int | None = None,

@@ -7,13 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
-from typing import Generic
 
 import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.sharding.shards import SHARD_EXAMPLES_MAX, E, Shard, ShardFile
+from p2pdiloco.data.sharding.shards import SHARD_EXAMPLES_MAX, Shard, ShardFile
 from p2pdiloco.data.sharding.spool import permutation
 from p2pdiloco.errors import StoreError
 from p2pdiloco.spec.files import first_shard, shard_name
@@ -25,7 +24,7 @@ numbers wrap around at `_VISITS`, so that the cursor fits an int64."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Visit(Generic[E]):
+class _Visit[E]:
     """One pass over a shard, with the order in which its rows are read."""
 
     number: int
@@ -33,7 +32,7 @@ class _Visit(Generic[E]):
     order: npt.NDArray[np.intp]
 
 
-class RowStream(Generic[E]):
+class RowStream[E]:
     """Reads one shard in a shuffled order, and then moves on to the next shard that is present."""
 
     shard_type: type[ShardFile[E]]

@@ -93,11 +93,11 @@ class DataSurvey:
             return []
         return sources
 
-    def without_header(self) -> "DataSurvey":
+    def without_header(self) -> DataSurvey:
         """Returns the survey in which the first line of a table is a row."""
         return DataSurvey(self.data.model_copy(update={"header": False}), self.base, self._cache)
 
-    def of_whole_split(self) -> "DataSurvey":
+    def of_whole_split(self) -> DataSurvey:
         """Returns the survey of "train" for a slice such as "train[:10%]", which has no files."""
         split = "train" if self.data.split == "all" else self.data.split.partition("[")[0]
         if split == self.data.split:

@@ -62,7 +62,7 @@ class Table:
         only if it is named like an answer."""
 
     @cached_property
-    def learnable_columns(self) -> list["Column"]:
+    def learnable_columns(self) -> list[Column]:
         """The columns that could be an input or an answer, from the longest to the shortest."""
         columns = [each for each in self.columns if each.may_be_learnt]
         columns = [each for each in columns if not any(map(each.numbers, columns))]
@@ -189,7 +189,7 @@ class Column:
         values_as_names = {"_".join(value.lower().split()) for value in self.values}
         return self.name in values_as_names
 
-    def numbers(self, other: "Column") -> bool:
+    def numbers(self, other: Column) -> bool:
         """Returns whether this column merely numbers the classes that `other` names."""
         if not (CLASS_NAME.fullmatch(other.name) and self.is_numeric) or other.is_numeric:
             return False

@@ -7,27 +7,24 @@ batches, so neither the examples nor the report depend on how many processes the
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from dataclasses import dataclass, fields
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pdiloco.data.classes import add_answers
 from p2pdiloco.data.records import DataReport, Example, LongChats, add_notes
 from p2pdiloco.data.tokenizing.examples import Encoder
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
-
 
 class BatchMap(Protocol):
     """Like `Executor.map`, this takes all items at once, and yields their results in order."""
 
-    def __call__(
-        self, function: Callable[[_Item], _Result], items: Iterable[_Item], /
-    ) -> Iterator[_Result]: ...
+    def __call__[Item, Result](
+        self, function: Callable[[Item], Result], items: Iterable[Item], /
+    ) -> Iterator[Result]: ...
 
 
-def map_in_process(
-    function: Callable[[_Item], _Result], items: Iterable[_Item]
-) -> Iterator[_Result]:
+def map_in_process[Item, Result](
+    function: Callable[[Item], Result], items: Iterable[Item]
+) -> Iterator[Result]:
     """The `BatchMap` without any other process."""
     return map(function, list(items))
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate, chain, pairwise, repeat
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -98,8 +98,6 @@ _UNKNOWN_TEXT = "some text becomes the tokenizer's unknown token"
 _TEXT_KEYS = (*REASONING_KEYS, "content", "tool_calls")
 
 Tokens = npt.NDArray[np.int64]
-_Item = TypeVar("_Item")
-_Piece = TypeVar("_Piece")
 
 
 def to_examples(
@@ -120,18 +118,18 @@ def to_examples(
     return task, nonempty(checked(encoder.examples(pieces), report), report)
 
 
-class Encoder(Protocol[_Piece]):
+class Encoder[Piece](Protocol):
     """Makes a task's examples from records.
 
     The constructor takes the `DataSpec`, the tokenizer and a `DataReport`.
     """
 
-    def pieces(self, records: Iterable[Record]) -> Iterator[_Piece]:
+    def pieces(self, records: Iterable[Record]) -> Iterator[Piece]:
         """Turns records into the pieces to tokenize. This is cheap, so a resumed job repeats it."""
 
-    def num_characters(self, piece: _Piece) -> int: ...
+    def num_characters(self, piece: Piece) -> int: ...
 
-    def examples(self, pieces: Iterable[_Piece]) -> Iterator[Example]:
+    def examples(self, pieces: Iterable[Piece]) -> Iterator[Example]:
         """Tokenizes pieces into examples.
 
         The caller may divide the pieces in any way among calls, and among copies of this process.
@@ -330,7 +328,7 @@ class ChatEncoder:
         texts = [each.text for each in sequences]
         if encoding is not None and texts == [chat.text]:
             return [TokenizedSequence(sequences[0], encoding)]
-        return list(map(TokenizedSequence, sequences, self._long_enough(texts)))
+        return list(map(TokenizedSequence, sequences, self._long_enough(texts), strict=False))
 
     def _truncated(
         self, chat: RenderedChat, encoding: TokenizedText, sequences: list[TokenizedSequence]
@@ -635,9 +633,9 @@ def num_characters(record: Record) -> int:
     return len(record.text if isinstance(record, Document) else _plain_text(record))
 
 
-def in_batches(items: Iterable[_Item], size: Callable[[_Item], int]) -> Iterator[list[_Item]]:
+def in_batches[Item](items: Iterable[Item], size: Callable[[Item], int]) -> Iterator[list[Item]]:
     """Groups items into batches that end at `BATCH_CHARACTERS` or `BATCH_ROWS`."""
-    batch: list[_Item] = []
+    batch: list[Item] = []
     total = 0
     for item in items:
         batch.append(item)

@@ -1,11 +1,8 @@
 """Reports how far the reading and the tokenizing of the data have come, as one number of bytes."""
 
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from p2pdiloco.data.records import Example, Progress
-
-_Item = TypeVar("_Item")
 
 
 class ProgressMeter:
@@ -25,14 +22,14 @@ class ProgressMeter:
         self.num_taken = 0
         """The records that have been handed to the encoder."""
 
-    def reading(self, records: Iterator[_Item]) -> Iterator[_Item]:
+    def reading[Item](self, records: Iterator[Item]) -> Iterator[Item]:
         """Yields and counts the records of a new reading."""
         self._num_read = 0
         for record in records:
             self._num_read += 1
             yield record
 
-    def taking(self, records: Iterator[_Item]) -> Iterator[_Item]:
+    def taking[Item](self, records: Iterator[Item]) -> Iterator[Item]:
         """Yields and counts the records of that reading on their way to the encoder."""
         self.num_taken = 0
         for record in records:

@@ -118,8 +118,8 @@ class ToolsSlot:
 @dataclass(frozen=True, slots=True)
 class Branch:
     fact: Fact
-    then: "Pattern"
-    otherwise: "Pattern"
+    then: Pattern
+    otherwise: Pattern
 
 
 Pattern = tuple[str | Slot | ToolsSlot | Branch, ...]

@@ -87,6 +87,6 @@ def _json_objects_in(text: str) -> Iterator[dict[str, Any]]:
         if opening.start() >= end:
             try:
                 found, end = decoder.raw_decode(text, opening.start())
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 continue
             yield found

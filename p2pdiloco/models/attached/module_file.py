@@ -127,7 +127,7 @@ def read_module_file(path: Path) -> tuple[ModuleLayout, dict[str, Tensor]]:
             layout = ModuleLayout.model_validate_json(metadata[_METADATA_KEY])
             carried = [name for name, tensor in layout.tensors.items() if tensor.digest is None]
             return layout, {name: file.get_tensor(name) for name in carried}
-    except (KeyError, ValidationError):
+    except KeyError, ValidationError:
         problem = "it was not written by p2pdiloco.new_run"
     except (OSError, SafetensorError) as error:
         problem = one_line(error)

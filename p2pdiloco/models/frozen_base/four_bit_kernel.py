@@ -92,7 +92,7 @@ def _dequantized_product(
 ) -> Tensor:
     """Stands in for `matmul_4bit`, whose callers name its last two arguments."""
     weight_oi = PackedWeight(values.data.view(-1, 1), quant_state)
-    output_o: Tensor = _DequantizedProduct.apply(input_i, weight_oi)  # type: ignore[no-untyped-call]
+    output_o: Tensor = _DequantizedProduct.apply(input_i, weight_oi)
     return output_o if bias is None else output_o + bias
 
 

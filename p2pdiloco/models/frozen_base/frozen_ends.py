@@ -112,7 +112,7 @@ def _upcast_output(_layer: object, _inputs: object, output: Tensor) -> Tensor:
 
 
 def _apply_in_float32(layer: torch.nn.Linear, hidden_h: Tensor) -> Tensor:
-    output_v: Tensor = _BlockProduct.apply(hidden_h.float(), layer.weight)  # type: ignore[no-untyped-call]
+    output_v: Tensor = _BlockProduct.apply(hidden_h.float(), layer.weight)
     return output_v if layer.bias is None else output_v + layer.bias
 
 

@@ -146,7 +146,7 @@ def _base_product(experts: Any, name: str, rows_ni: Tensor, ends_e: Tensor) -> A
         rows_ni = rows_ni.to(torch.get_autocast_dtype(device_type))
     starts = [0, *ends_e.tolist()]
     multiply = partial(_multiply, experts.packed_stacks[name], ends_e, starts)
-    return _PackedProduct.apply(rows_ni, multiply)  # type: ignore[no-untyped-call]
+    return _PackedProduct.apply(rows_ni, multiply)
 
 
 def _adapter_product(adapter: Any, rows_ni: Tensor, ends_e: Tensor) -> Any:

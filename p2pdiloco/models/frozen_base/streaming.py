@@ -32,7 +32,7 @@ class PackedWeight:
     values: Tensor
     state: Any
 
-    def to(self, device: torch.device | str) -> "PackedWeight":
+    def to(self, device: torch.device | str) -> PackedWeight:
         """Returns the weight with its values and scales on this device.
 
         The state's small tables stay on the device that has quantized it.
@@ -123,7 +123,7 @@ def _forward(layer: Any, weight_oi: PackedWeight, input_i: Tensor) -> Tensor:
     """Stands in for `forward` of a `Linear4bit`."""
     dtype = layer.compute_dtype
     bias_o = None if layer.bias is None else layer.bias.detach().to(dtype)
-    output_o: Tensor = _StreamedProduct.apply(input_i.to(dtype), weight_oi, bias_o)  # type: ignore[no-untyped-call]
+    output_o: Tensor = _StreamedProduct.apply(input_i.to(dtype), weight_oi, bias_o)
     return output_o.to(input_i.dtype)
 
 

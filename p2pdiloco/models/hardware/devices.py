@@ -53,7 +53,7 @@ class DeviceTraits:
         """The 16-bit type in which the device holds a frozen base."""
         return "fp16" if self.precision == "fp16" else "bf16"
 
-    def without_fp16(self) -> "DeviceTraits":
+    def without_fp16(self) -> DeviceTraits:
         """Returns the row for a model that overflows fp16. A 4-bit base then computes in float32,
         and a base in 16 bits is held in bf16."""
         return replace(self, precision="float32") if self.precision == "fp16" else self

@@ -39,14 +39,14 @@ class ImageProcessing:
         self._require_faithful()
 
     @classmethod
-    def square(cls, side: int) -> "ImageProcessing":
+    def square(cls, side: int) -> ImageProcessing:
         """Returns a new model's processor, which scales to a square with values from -1 to 1."""
         from transformers import ViTImageProcessorPil
 
         return cls(ViTImageProcessorPil(size={"height": side, "width": side}))
 
     @classmethod
-    def load(cls, source: str) -> "ImageProcessing":
+    def load(cls, source: str) -> ImageProcessing:
         """Loads a checkpoint's processor, or the one that `save` wrote."""
         try:
             processor = AutoImageProcessor.from_pretrained(

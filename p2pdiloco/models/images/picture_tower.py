@@ -33,7 +33,7 @@ _TOKEN_TYPE_INPUTS = ("token_type_ids", "mm_token_type_ids")
 _INNER_STATES = ("last_hidden_state", "hidden_states", "attentions")
 """The tower returns these too. They are many times larger than what the text model reads."""
 
-_TOWERS: WeakKeyDictionary[torch.nn.Module, "PictureTower"] = WeakKeyDictionary()
+_TOWERS: WeakKeyDictionary[torch.nn.Module, PictureTower] = WeakKeyDictionary()
 
 
 def split_off_tower(
@@ -56,7 +56,7 @@ def require_supported_tower(model: PreTrainedModel) -> None:
         )
 
 
-def tower_of(model: torch.nn.Module) -> "PictureTower":
+def tower_of(model: torch.nn.Module) -> PictureTower:
     """Returns the tower that `split_off_tower` has taken out of the model."""
     return _TOWERS[model]
 

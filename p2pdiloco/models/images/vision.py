@@ -156,7 +156,7 @@ def pretrained_classifier(
     return model
 
 
-def adapt(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> "PeftModel":
+def adapt(model: PreTrainedModel, spec: AdapterSpec, seed: int) -> PeftModel:
     """Adds LoRA below the head, which is trained whole and in float32.
 
     The model is changed in place. A hook casts the head's inputs, since the frozen layers below it

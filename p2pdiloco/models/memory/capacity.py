@@ -35,15 +35,15 @@ class MemoryEstimate:
     num_ranks_on_host: int
     worker_bytes: int = 0
     """The memory of a rollout worker that shares the first device."""
-    unquantized: "MemoryEstimate | None" = None
+    unquantized: MemoryEstimate | None = None
     """The estimate for a 16-bit base, if these figures are for the node's fallback to 4 bits."""
-    offloading: tuple["MemoryEstimate", ...] = ()
+    offloading: tuple[MemoryEstimate, ...] = ()
     """The estimates for the fits that move ever more from the GPU to RAM."""
     offloaded_bytes: int = 0
     """The part of `other_bytes` that such a fit has moved."""
     num_streamed_layers: int = 0
 
-    def given(self, gpu_bytes: float = math.inf, host_bytes: float = math.inf) -> "MemoryEstimate":
+    def given(self, gpu_bytes: float = math.inf, host_bytes: float = math.inf) -> MemoryEstimate:
         """Returns the estimate that applies on a machine with this much free memory.
 
         That is the unquantized estimate if it fits. Otherwise it is the one that offloads the least

@@ -26,7 +26,7 @@ _MAP_NORESERVE = 0x4000 if sys.platform == "linux" else 0
 class DryRun(TorchDispatchMode):
     """A context that counts the bytes of the tensors made within it, for as long as they live."""
 
-    def __init__(self, earlier: "DryRun | None" = None) -> None:
+    def __init__(self, earlier: DryRun | None = None) -> None:
         """Starts a new count, and reuses the result shapes that an `earlier` run has cached."""
         super().__init__()  # type: ignore[no-untyped-call]
         self.used_bytes = 0

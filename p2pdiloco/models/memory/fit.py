@@ -113,7 +113,7 @@ class Preferences(BaseModel):
     may_stream: bool = True
     """False on a node that also generates text."""
 
-    def in_precision(self, precision: Precision) -> "Preferences":
+    def in_precision(self, precision: Precision) -> Preferences:
         return self.model_copy(update={"precision": precision})
 
 
@@ -166,7 +166,7 @@ class Fit:
     resident_budget: TokenBudget | None = None
     """If set, a checkpointed pass is offloaded only if it exceeds this budget."""
 
-    def smaller(self) -> "Fit | None":
+    def smaller(self) -> Fit | None:
         """Returns the fit to try after running out of memory, or None if this is the smallest.
 
         The micro-batch is halved down to one row. Checkpointing is then turned on, and the budget
@@ -184,10 +184,10 @@ class Fit:
             budget = replace(budget, num_tokens=budget.num_tokens // 2)
         return replace(self, gradient_checkpointing=True, budget=budget)
 
-    def without_budgets(self) -> "Fit":
+    def without_budgets(self) -> Fit:
         return replace(self, budget=None, checkpointed_budget=None, resident_budget=None)
 
-    def at_most(self, size: int) -> "Fit":
+    def at_most(self, size: int) -> Fit:
         """Returns this fit, reduced to at most `size` of the longest rows."""
         if size >= self.micro_batch_size:
             return self

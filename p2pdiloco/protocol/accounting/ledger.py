@@ -311,7 +311,7 @@ class Ledger:
         }
 
     @classmethod
-    def load(cls, saved: Mapping[str, Any]) -> "Ledger":
+    def load(cls, saved: Mapping[str, Any]) -> Ledger:
         """Inverts `save`. Bad data raises KeyError, TypeError, ValueError or OverflowError."""
         ledger = cls(len(saved["pending"]))
         ledger._processed = int(saved["processed"])

@@ -307,7 +307,7 @@ class Record:
         """Returns why the peer's contribution was not merged, if the record says so."""
         return next((r.reason for r in self.refused if r.peer == peer), None)
 
-    def signed(self, signer: Signer) -> "Record":
+    def signed(self, signer: Signer) -> Record:
         return replace(self, signature=signer.sign(self.signed_part))
 
     def pack(self) -> bytes:

@@ -92,7 +92,7 @@ class Verdict:
     """The `result` of the `Refusal`."""
 
     @classmethod
-    def of(cls, refusal: Refusal | None, evidence: float = 0.0) -> "Verdict":
+    def of(cls, refusal: Refusal | None, evidence: float = 0.0) -> Verdict:
         if refusal is None:
             return cls(evidence=evidence)
         is_unchecked = refusal.reason is Reason.UNCHECKED
@@ -101,7 +101,7 @@ class Verdict:
             str(refusal), refusal.position, is_unchecked, is_borderline, evidence, refusal.result
         )
 
-    def excused(self) -> "Verdict":
+    def excused(self) -> Verdict:
         """Returns the verdict without blame if it rests on an environment's result.
 
         Use this for an environment that may be nondeterministic.

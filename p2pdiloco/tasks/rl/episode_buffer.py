@@ -34,7 +34,7 @@ class Grown:
     def num_tokens(self) -> int:
         return len(self.episode.tokens)
 
-    def as_failed(self) -> "Grown":
+    def as_failed(self) -> Grown:
         """Ends the episode with its last answer, as one whose environment gave no result."""
         tokens = self.episode.tokens[: self.episode.answers[-1].end]
         episode = replace(

@@ -30,12 +30,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean, pstdev
-from typing import Literal, TypeAlias, assert_never
+from typing import Literal, assert_never
 
 import torch
 from torch import Tensor
 
-Variant: TypeAlias = Literal["grpo", "dapo", "dr_grpo"]
+type Variant = Literal["grpo", "dapo", "dr_grpo"]
 
 _STD_LEAST = 1e-6
 """A group whose rewards have a smaller standard deviation has no advantages."""

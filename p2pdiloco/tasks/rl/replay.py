@@ -19,7 +19,6 @@ import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -45,7 +44,7 @@ them."""
 REROUTED_MARGIN = 0.1
 """The assumed bound on how far other experts at an earlier token move a logit."""
 
-Logits: TypeAlias = Callable[[Sequence[int], Sequence[int], int], Iterator[Tensor]]
+type Logits = Callable[[Sequence[int], Sequence[int], int], Iterator[Tensor]]
 """`logits_in_chunks` of a policy."""
 
 

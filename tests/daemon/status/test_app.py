@@ -1,7 +1,5 @@
 """The status page's HTTP side, over a real loopback socket."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The status document and the metrics: stable names, exact sums, text from strangers."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

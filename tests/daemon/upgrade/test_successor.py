@@ -136,7 +136,7 @@ def test_the_successor_begins_with_the_newest_model_and_its_progress(
 
     assert (signed.membership_id, signed.generation) == (old.signed.run_id, 1)
     assert np.array_equal(first_weights(run, signed), weights)
-    assert all(map(np.array_equal, base_anchors(run.directory, signed.spec), base))
+    assert all(map(np.array_equal, base_anchors(run.directory, signed.spec), base, strict=True))
     assert signed.spec.initial_tokens == tokens
     assert signed.spec.end_tokens == old.signed.spec.end_tokens
     assert served_files(signed.spec, run.directory).keys() == {
@@ -167,7 +167,7 @@ def test_the_orders_the_best_model_and_the_credits_go_on(run: Run) -> None:
     assert amendment and amendment.body.outer_learning_rate == AMENDED_OUTER_RATE
     kept, weights = read_best(run.directory, sizes)
     assert (kept.loss, kept.tokens) == (best.loss, best.tokens)
-    assert all(map(np.array_equal, weights, best_weights))
+    assert all(map(np.array_equal, weights, best_weights, strict=True))
     credits = {peer: tokens // len(sizes) for peer, tokens in Tally(run.directory).tokens.items()}
     assert credits == {each.peer: each.tokens_merged for each in members if each.tokens_merged}
 

@@ -28,7 +28,7 @@ def status_of(port: int) -> JsonObject | None:
         with urllib.request.urlopen(url, timeout=2) as response:
             status: JsonObject = json.load(response)
             return status
-    except (OSError, ValueError, http.client.HTTPException):
+    except OSError, ValueError, http.client.HTTPException:
         return None
 
 
@@ -37,7 +37,7 @@ def pid_of(directory: Path) -> int:
     return int((directory / "lock").read_text())
 
 
-def has_merged(demo: "subprocess.Popen[str]", port: int, merges: int) -> bool:
+def has_merged(demo: subprocess.Popen[str], port: int, merges: int) -> bool:
     assert demo.poll() is None, f"the demo ended early, with {demo.returncode}"
     status = status_of(port)
     return status is not None and status["merges_total"] >= merges

@@ -91,7 +91,7 @@ with forkserver.running_forkserver(["child_module"]) as server:
 class Daemon:
     """The script: told what a new child is told, it says what that said, and how it ended."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
         self.pid, self.server = map(int, self.hear().split())
 

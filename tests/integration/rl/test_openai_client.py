@@ -217,7 +217,7 @@ def test_an_echoed_text_is_the_sum_of_its_tokens_whatever_its_characters(
     found = choice.logprobs
     assert choice.text == "".join(found.tokens) == prompt
     assert len(found.tokens) == answer.usage.prompt_tokens == answer.usage.total_tokens
-    assert all(map(prompt.startswith, found.tokens, found.text_offset))
+    assert all(map(prompt.startswith, found.tokens, found.text_offset, strict=False))
     assert (found.token_logprobs[0], found.top_logprobs[0]) == (None, None)
     assert max(found.token_logprobs[1:]) < 0
 

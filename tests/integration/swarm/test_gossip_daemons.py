@@ -56,7 +56,7 @@ def test_too_few_for_a_merge_mix_until_the_third_is_back_and_lose_nothing(swarm:
         wait_until("they notice", partial(says, node, "fewer than the quorum of 3"))
     wait_until("they swap values", lambda: all(_swapped(node) > SEVERAL_BYTES for node in both))
     steps = [node.get()["learner"]["step"] for node in both]
-    wait_until("they train on", lambda: all(map(_has_stepped, both, steps)))
+    wait_until("they train on", lambda: all(map(_has_stepped, both, steps, strict=False)))
     alone = [node.get() for node in both]
     newest = [max(each) for each in zip(*map(_versions, alone), strict=True)]
     cleo = swarm.join("cleo")

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import pytest
@@ -64,7 +64,6 @@ from p2pdiloco_daemon.network.client import (
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(600)]
 
-T = TypeVar("T")
 
 LOOPBACK = ("127.0.0.1", 0)
 DATA = random.Random(1).randbytes(8 << 20)
@@ -187,7 +186,7 @@ class Swarm:
         self.addresses: tuple[str, ...] = ()
         self.nodes: list[Node] = []
 
-    def run(self, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         return self._runner.run(main)
 
     async def open(self) -> None:

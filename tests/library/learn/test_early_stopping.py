@@ -18,7 +18,7 @@ class Result(NamedTuple):
 
 
 def result_of(losses: Iterable[float], weights: Iterable[int] = (1500,) * 100) -> Result:
-    examples = tuple(map(ExampleLoss, losses, weights))
+    examples = tuple(map(ExampleLoss, losses, weights, strict=False))
     return Result(mean_loss(examples), None, len(examples), examples)
 
 

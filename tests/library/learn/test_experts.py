@@ -192,7 +192,7 @@ def test_the_moments_of_stacks_survive_a_restart() -> None:
     restarted.restore(copy.deepcopy(optimizer.state()))
     train(model, optimizer, 1)
     train(twin, restarted, 1)
-    assert all(map(torch.equal, model.parameters(), twin.parameters()))
+    assert all(map(torch.equal, model.parameters(), twin.parameters(), strict=True))
 
 
 @pytest.mark.parametrize("model_type", ARCHITECTURES)

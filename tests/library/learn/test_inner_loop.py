@@ -94,14 +94,14 @@ def test_the_overhead_is_that_of_the_quickest_pass_and_leaves_no_trace(text: Tex
     timed, plain = (make_loop(text, InnerSpec(batch_divisor=4)) for _ in range(2))
     assert timed.measure_overhead_s(iter([0, 9, 10, 12, 20, 23]).__next__) == 2
     assert timed.step() == plain.step()
-    assert all(map(np.array_equal, read_all(timed), read_all(plain)))
+    assert all(map(np.array_equal, read_all(timed), read_all(plain), strict=True))
 
 
 def test_two_loops_from_one_seed_are_bit_identical(text: Text) -> None:
     first, second = make_loop(text), make_loop(text)
     for _ in range(5):
         assert first.step() == second.step()
-    assert all(map(np.array_equal, read_all(first), read_all(second)))
+    assert all(map(np.array_equal, read_all(first), read_all(second), strict=True))
 
 
 def test_an_overwrite_touches_its_fragment_alone(text: Text) -> None:
@@ -145,7 +145,7 @@ def test_a_resumed_resume_equals_an_uninterrupted_run(text: Text, tmp_path: Path
         for _ in range(3):
             halting.step()
         halting = resume(halting, text, tmp_path / f"{part}.safetensors")
-    assert all(map(np.array_equal, read_all(straight), read_all(halting)))
+    assert all(map(np.array_equal, read_all(straight), read_all(halting), strict=True))
     straight.save(tmp_path / "straight")
     halting.save(tmp_path / "halting")
     assert (tmp_path / "straight").read_bytes() == (tmp_path / "halting").read_bytes()
@@ -227,7 +227,7 @@ def test_new_peaks_train_as_a_spec_with_those_peaks(
         amended.step()
         expected.step()
     assert amended.learning_rate == peaks[0] / 2  # half of the warm-up
-    assert all(map(np.array_equal, read_all(amended), read_all(expected)))
+    assert all(map(np.array_equal, read_all(amended), read_all(expected), strict=True))
 
 
 def test_the_learning_rate_warms_up_and_stays() -> None:

@@ -71,7 +71,7 @@ def test_a_checkpoint_gives_its_weights_back(tmp_path: Path) -> None:
     saved.save_pretrained(tmp_path)  # type: ignore[operator]
     loaded = build_model(ModelSpec(checkpoint=str(tmp_path)), 9, 64)
     assert parameter_shapes(loaded) == parameter_shapes(saved)
-    assert all(map(torch.equal, loaded.parameters(), saved.parameters()))
+    assert all(map(torch.equal, loaded.parameters(), saved.parameters(), strict=True))
 
 
 @pytest.mark.parametrize("spec", [ModelSpec(config=UNTIED), ModelSpec(preset="tiny")])
@@ -79,7 +79,7 @@ def test_a_model_is_built_again_from_its_configuration_alone(spec: ModelSpec) ->
     model = build_model(spec, 0, 64)
     again = build_model(ModelSpec(config=config_table(model)), 0, 64)
     assert parameter_shapes(again) == parameter_shapes(model)
-    assert all(map(torch.equal, again.parameters(), model.parameters()))
+    assert all(map(torch.equal, again.parameters(), model.parameters(), strict=True))
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ class Reach(StrEnum):
     DIRECT = "other nodes can dial this one"
 
     @classmethod
-    def of(cls, sentence: str) -> "Reach":
+    def of(cls, sentence: str) -> Reach:
         return next((each for each in cls if each in sentence), cls.DIRECT)
 
 

@@ -153,7 +153,7 @@ class Handshakes:
         certificate = self.gate.certificates.get(peer)
         return (certificate and self.gate.refusal_of(certificate)) or Refusal.MISSING
 
-    def _start(self, peer: str) -> "asyncio.Future[Refusal | OSError | None] | None":
+    def _start(self, peer: str) -> asyncio.Future[Refusal | OSError | None] | None:
         """Requests a handshake, and returns its future, or None if too many are pending."""
         if peer not in self._pending and len(self._pending) < HANDSHAKES_MAX:
             self._pending[peer] = asyncio.get_running_loop().create_future()

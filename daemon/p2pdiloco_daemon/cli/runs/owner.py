@@ -68,7 +68,7 @@ class OwnedRun:
         wanted_run: str | None,
         key_path: Path | None = None,
         purpose: Purpose = Purpose.CHANGE,
-    ) -> "OwnedRun":
+    ) -> OwnedRun:
         """Opens the run that `--dir` or `--run` chooses. Raises UserError if there is none."""
         directory = named or take_directory(wanted_run, Need.BOOTSTRAP_PEER, purpose)
         is_node = (directory / JOIN_FILE).exists()

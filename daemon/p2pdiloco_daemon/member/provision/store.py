@@ -13,7 +13,6 @@ import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco.spec import RunFile
@@ -24,7 +23,6 @@ from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 BLOCK_BYTES = 8 << 20
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -151,7 +149,7 @@ class FileStore:
         return False
 
 
-async def _on_disk(path: Path, action: Callable[[Path], T]) -> T:
+async def _on_disk[T](path: Path, action: Callable[[Path], T]) -> T:
     """Runs `action(path)` in a thread, after creating the path's folder."""
     with disk_access(path):
         await asyncio.to_thread(path.parent.mkdir, parents=True, exist_ok=True)

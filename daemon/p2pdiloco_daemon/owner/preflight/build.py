@@ -220,7 +220,7 @@ def _write_tokenizer(inputs: Inputs, files: RunFiles) -> None:
         pieces = cached_file(
             inputs.tokenizer.name_or_path, SENTENCEPIECE_FILE, local_files_only=True
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # most tokenizers have no SentencePiece model
     if pieces:
         shutil.copyfile(pieces, files.tokenizer / SENTENCEPIECE_FILE)

@@ -121,7 +121,7 @@ def changed_input(draft: RunSpec, base: Path, directory: Path, *, asks_hub: bool
         record = InputRecord.model_validate(json.loads(path.read_bytes()))
     except FileNotFoundError:
         return None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         warn_skipped(path, "is damaged, so a change of the run's data would go unnoticed")
         return None
     names = _listed(draft, base, known=record.files)

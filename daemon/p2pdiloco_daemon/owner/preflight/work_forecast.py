@@ -21,7 +21,7 @@ class WorkForecast(BaseModel, frozen=True):
     together: Work
 
     @classmethod
-    def of_loading(cls, load_s: float) -> "WorkForecast":
+    def of_loading(cls, load_s: float) -> WorkForecast:
         """Returns the forecast for a run whose steps cannot be timed beforehand, as in RL."""
         work = Work(
             elapsed_s=0.0, load_s=load_s, warm_up_s=0.0, steps_s=0.0, period_s=0.0, merge_s=0.0

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from typing import IO, Any, Generic, TypeVar
+from typing import IO, Any
 
 from pydantic import TypeAdapter
 
@@ -31,14 +31,9 @@ from p2pdiloco_daemon.system.processes.watchdog import Watchdog
 TEXT_CHARACTERS_MAX = 4000
 """The length to which `displayable` cuts a message."""
 
-Request = TypeVar("Request")
-Update = TypeVar("Update")
-Reply = TypeVar("Reply")
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class ChildFunction(Generic[Request, Update, Reply]):
+class ChildFunction[Request, Update, Reply]:
     """Describes a function that runs in a child: the module that serves it, and its types. pydantic
     must be able to convert each type to JSON and back."""
 
@@ -92,7 +87,7 @@ class _Message:
     body: str = ""
 
 
-async def call_in_child(
+async def call_in_child[Request, Update, Reply](
     function: ChildFunction[Request, Update, Reply],
     request: Request,
     timeouts: Timeouts = NO_TIMEOUTS,
@@ -147,7 +142,7 @@ async def call_in_child(
     raise ChildFailed(_cause_of_exit(code, stderr), code, stderr)
 
 
-def serve(
+def serve[Request, Update, Reply](
     function: ChildFunction[Request, Update, Reply],
     work: Callable[[Request, Callable[[Update], None]], Reply],
 ) -> None:
@@ -190,7 +185,7 @@ async def _start(
         raise ChildFailed(f"no process can be started ({error.strerror})") from error
 
 
-async def _unless_hung(reply: Awaitable[T], child: Child[_Message], watchdog: Watchdog) -> T:
+async def _unless_hung[T](reply: Awaitable[T], child: Child[_Message], watchdog: Watchdog) -> T:
     """Returns the reply. If the watchdog fires first, it logs the stacks and raises ChildHung."""
     receiving = asyncio.ensure_future(reply)
     hang = asyncio.create_task(watchdog.until_hung(child.process.pid), name="watchdog")
@@ -205,7 +200,7 @@ async def _unless_hung(reply: Awaitable[T], child: Child[_Message], watchdog: Wa
     raise ChildHung(f"its process hung: {hang.result()}")
 
 
-async def _receive_reply(
+async def _receive_reply[Request, Update, Reply](
     function: ChildFunction[Request, Update, Reply],
     child: Child[_Message],
     timeouts: Timeouts,
@@ -259,7 +254,7 @@ def _messages_from(control: socket.socket) -> Iterator[_Message]:
     raise SystemExit("the caller has gone")
 
 
-def _encode(kind: type[T], value: T, exclude_unset: bool = False) -> str:
+def _encode[T](kind: type[T], value: T, exclude_unset: bool = False) -> str:
     """Returns a value as JSON.
 
     It uses `json`, because pydantic's own writer loses NaN and refuses paths that are not UTF-8.
@@ -268,5 +263,5 @@ def _encode(kind: type[T], value: T, exclude_unset: bool = False) -> str:
     return json.dumps(plain, ensure_ascii=False, separators=(",", ":"))
 
 
-def _decode(kind: type[T], body: str) -> T:
+def _decode[T](kind: type[T], body: str) -> T:
     return TypeAdapter(kind).validate_python(json.loads(body), strict=False)

@@ -8,7 +8,7 @@ the message, and then its fields in order. The messages themselves are dataclass
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import fields
-from typing import TYPE_CHECKING, Generic, TypeVar, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, get_args, get_origin, get_type_hints
 
 import msgpack
 
@@ -27,31 +27,29 @@ _LENGTH_BYTES = 4
 _UNICODE_ERRORS = "surrogatepass"
 """The error handler for strings, which lets a directory's name pass even if it is not UTF-8."""
 
-M = TypeVar("M")
-
 
 class ChannelError(P2PDilocoError):
     """The control socket carried an invalid message; the other process should be ended."""
 
 
-def pack(message: "DataclassInstance") -> bytes:
+def pack(message: DataclassInstance) -> bytes:
     """Returns the frame of a message, which must not be too large."""
     body = _body(message)
     assert len(body) <= MESSAGE_BYTES_MAX, f"{type(message).__name__} of {len(body)} bytes"
     return len(body).to_bytes(_LENGTH_BYTES, "big") + body
 
 
-def is_too_large(message: "DataclassInstance") -> bool:
+def is_too_large(message: DataclassInstance) -> bool:
     """Returns whether `pack` would fail. Check this first if a peer or a user decides the size."""
     return len(_body(message)) > MESSAGE_BYTES_MAX
 
 
-def _body(message: "DataclassInstance") -> bytes:
+def _body(message: DataclassInstance) -> bytes:
     values = [getattr(message, field.name) for field in fields(message)]
     return bytes(msgpack.packb([type(message).__name__, *values], unicode_errors=_UNICODE_ERRORS))
 
 
-class MessageReader(Generic[M]):
+class MessageReader[M]:
     """Splits a byte stream into messages of the given kinds. Any other raises ChannelError."""
 
     def __init__(self, kinds: Sequence[type[M]]) -> None:

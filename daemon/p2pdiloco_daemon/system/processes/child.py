@@ -13,7 +13,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import psutil
 
@@ -57,14 +57,12 @@ _ABORTED_FOR_MEMORY = re.compile("out of memory|std::bad_alloc", re.IGNORECASE)
 _EXITED_FOR_MEMORY = re.compile("libgomp: Out of memory")
 """What OpenMP prints in that case. It does not abort, but exits with code 1."""
 
-C = TypeVar("C", bound="DataclassInstance")
-"""The type of the commands that a child takes."""
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True, kw_only=True)
-class Connection(Generic[C]):
+class Connection[C: DataclassInstance]:
     """The daemon's end of a control socket."""
 
     reader: asyncio.StreamReader
@@ -84,7 +82,7 @@ class Connection(Generic[C]):
 
 
 @dataclass(slots=True)
-class Child(Connection[C]):
+class Child[C: DataclassInstance](Connection[C]):
     """A process, the connection to it, and the tail of its stderr."""
 
     name: str
@@ -195,7 +193,7 @@ def _signal_name(number: int) -> str:
         return f"signal {number}"
 
 
-async def start_child(
+async def start_child[C: DataclassInstance](
     name: str,
     module: str,
     threads: int,

@@ -16,12 +16,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES
-from p2pdiloco_daemon.system.processes.child import C, Child
+from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.system.waiting import is_set_within
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
 
 _NUM_FDS = 3
 """A request has the control socket, the shared memory, and the socket for the thread's last words.
@@ -32,7 +35,7 @@ Exit = tuple[int, str]
 
 
 @dataclass(slots=True, kw_only=True)
-class ChildThread(Child[C]):
+class ChildThread[C: DataclassInstance](Child[C]):
     """A thread in the process of `host`."""
 
     host: Child[Any]
@@ -112,7 +115,7 @@ class ThreadHost:
         self._process = None
         self._is_open.clear()
 
-    async def start(self, name: str, module: str, data_fd: int) -> Child[C]:
+    async def start[C: DataclassInstance](self, name: str, module: str, data_fd: int) -> Child[C]:
         """Waits until a process serves requests, and starts a thread in it. Raises OSError.
 
         The process's own supervisor limits that wait, and shows its reason.

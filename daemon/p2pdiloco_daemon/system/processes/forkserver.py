@@ -84,7 +84,7 @@ class ForkRequest:
         socket.send_fds(requests, [self.module.encode()], self.all_fds)
 
     @staticmethod
-    def receive(requests: socket.socket) -> "ForkRequest | None":
+    def receive(requests: socket.socket) -> ForkRequest | None:
         """Waits for the next request. Returns None if the other end has closed."""
         module, all_fds, _flags, _address = socket.recv_fds(requests, _MODULE_BYTES_MAX, _FDS_MAX)
         if not module:

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
@@ -36,14 +36,8 @@ again."""
 
 UNKILLABLE = "but it does not exit: if it is stuck in a driver, restart this machine"
 
-C = TypeVar("C", bound="DataclassInstance")
-"""The type of the commands that the child takes."""
-M = TypeVar("M", bound="DataclassInstance")
-"""The type of the messages that the child sends."""
-K = TypeVar("K", bound="Supervisor")  # type: ignore[type-arg]
 
-
-class Supervisor(ABC, Generic[C, M]):
+class Supervisor[C: DataclassInstance, M: DataclassInstance](ABC):
     """Keeps one child process running, and restarts it until `stop` is called.
 
     A subclass names the `module` that the child runs, and the `messages` that it sends. To stop the
@@ -119,7 +113,7 @@ class Supervisor(ABC, Generic[C, M]):
             self._kill_reason = reason
             self._child.kill()
 
-    def _on_hang(self, reason: str) -> None:
+    def _on_hang(self, reason: str) -> None:  # noqa: B027
         """Is called before a child that hangs is killed."""
 
     def _has_work(self) -> bool:
@@ -251,7 +245,9 @@ class Supervisor(ABC, Generic[C, M]):
 
 
 @asynccontextmanager
-async def kept_alive(make: Callable[[int], K], sizes: Sequence[int]) -> AsyncIterator[K]:
+async def kept_alive[K: Supervisor[Any, Any]](
+    make: Callable[[int], K], sizes: Sequence[int]
+) -> AsyncIterator[K]:
     """Runs a supervisor during the block, and stops it afterwards.
 
     `make` builds the supervisor from the descriptor of a shared memory file, which holds vectors of

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 from itertools import chain, islice
 from multiprocessing import get_context
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
@@ -24,8 +24,6 @@ ITEMS_BEFORE_FORK = 2
 """The items that this process does itself. Small data therefore starts no worker, and workers
 inherit the function's caches."""
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 _function: Callable[[Any], Any]
 """In a worker, the function that it applies."""
@@ -51,14 +49,14 @@ class WorkerPool:
                 "programs, or use fewer cores with --threads"
             ) from error
 
-    def map(
-        self, function: Callable[[_Item], _Result], items: Iterable[_Item]
-    ) -> Iterator[_Result]:
+    def map[Item, Result](
+        self, function: Callable[[Item], Result], items: Iterable[Item]
+    ) -> Iterator[Result]:
         """Takes all items at once, and yields their results in order."""
         if self._num_cores == 1 or sys.platform != "linux":
             return map(function, list(items))
         items = iter(items)
-        first: list[_Result] = []
+        first: list[Result] = []
         if self._executor is None or function is not self._function:
             self._stop()
             os.environ["TOKENIZERS_PARALLELISM"] = "false"  # Its threads do not survive a fork.

@@ -44,12 +44,12 @@ def sample_prompts(task: Task) -> list[Prompt]:
     return prompts[:NUM_PROMPTS]
 
 
-def responses_of(task: Task, model: "PreTrainedModel", budget_s: float) -> Responses:
+def responses_of(task: Task, model: PreTrainedModel, budget_s: float) -> Responses:
     losses = task.general_losses(model) if task.general_prompt() else ()
     return Responses(answers_of(task, model, budget_s), tuple(losses))
 
 
-def answers_of(task: Task, model: "PreTrainedModel", budget_s: float = ANSWERS_S_MAX) -> Answers:
+def answers_of(task: Task, model: PreTrainedModel, budget_s: float = ANSWERS_S_MAX) -> Answers:
     """Returns the model's answers to the `sample_prompts`, as far as `budget_s` pays for them.
 
     If there is ample memory, the float32 copies of a 16-bit base are cached, so that the weights
@@ -67,7 +67,7 @@ def answers_of(task: Task, model: "PreTrainedModel", budget_s: float = ANSWERS_S
     return [(_end_of(prompt.text.strip()), *answer) for prompt, answer in answers]
 
 
-def time_token(model: "PreTrainedModel", clock: Callable[[], float]) -> float:
+def time_token(model: PreTrainedModel, clock: Callable[[], float]) -> float:
     """Returns the time of a pass over one token of each answer, which mostly reads the weights."""
     times_s = []
     with evaluating(model) as device:

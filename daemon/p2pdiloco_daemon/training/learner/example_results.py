@@ -35,7 +35,7 @@ class _Saved(BaseModel):
     by_digest: dict[str, list[JsonValue]]
 
 
-def restore_example_results(task: "Task", precision: str) -> None:
+def restore_example_results(task: Task, precision: str) -> None:
     """Gives the task the results that an earlier process has computed in this precision."""
     path = task.files.data / FILE_NAME
     content = read_small(path) if path.exists() else None
@@ -51,7 +51,7 @@ def restore_example_results(task: "Task", precision: str) -> None:
 
 
 def keep_example_results(
-    task: "Task",
+    task: Task,
     precision: str,
     on_count: Callable[[int, int], object],
     now: Callable[[], float] = time.monotonic,
@@ -77,7 +77,7 @@ def keep_example_results(
     task.evaluation_cache.on_progress = on_progress
 
 
-def _save(task: "Task", precision: str) -> None:
+def _save(task: Task, precision: str) -> None:
     path = task.files.data / FILE_NAME
     results = task.evaluation_cache.by_digest
     # It uses `json`, because pydantic's own writer loses NaN.

@@ -500,7 +500,7 @@ class Routed:
     packed_counts: bytes
 
     @classmethod
-    def of(cls, step: int, steps: int, counts: Mapping[str, Sequence[int]]) -> "Routed":
+    def of(cls, step: int, steps: int, counts: Mapping[str, Sequence[int]]) -> Routed:
         """Packs the token counts by layer and expert. Layers beyond `EXPERTS_MAX` are left out."""
         totals = accumulate(map(len, counts.values()))
         kept = {

@@ -40,7 +40,9 @@ class Ranks:
     def __init__(self, patience: timedelta = PATIENCE) -> None:
         self.rank = dist.get_rank()
         self.size = dist.get_world_size()
-        self._group = dist.new_group(backend="gloo", timeout=_NO_LIMIT if self.rank else patience)
+        group = dist.new_group(backend="gloo", timeout=_NO_LIMIT if self.rank else patience)
+        assert isinstance(group, dist.ProcessGroup)
+        self._group = group
         self._header = torch.zeros(3, dtype=torch.float64, device="cpu")
 
     def send(self, signal: int, index: int = 0, value: float = 0.0) -> None:

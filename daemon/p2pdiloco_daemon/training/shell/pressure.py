@@ -110,7 +110,7 @@ class ServedLog:
         self._reported = True
         self._answers.extend((now - answer.seconds_ago, answer) for answer in report.answers)
 
-    def since_last(self, now: float, spent_s: float, spans: "MergeSpans") -> Served | None:
+    def since_last(self, now: float, spent_s: float, spans: MergeSpans) -> Served | None:
         """Returns what was served since the last call, which was `spent_s` ago.
 
         Returns None if no local server is reporting.

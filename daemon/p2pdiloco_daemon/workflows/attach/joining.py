@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import safetensors.torch
 from torch import nn
@@ -42,8 +41,6 @@ POLL_S = 0.05
 TELL_S = 10.0
 """The reason for a wait is first shown after this long, and then at most this often."""
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttachRequest:
@@ -57,7 +54,7 @@ class AttachRequest:
     timeout_s: float
     say: Callable[[str], None]
 
-    def repeats(self, earlier: "AttachRequest") -> bool:
+    def repeats(self, earlier: AttachRequest) -> bool:
         """Returns whether this request asks for the same node as `earlier`.
 
         That happens when a notebook cell is run again. In a script, another model with the same
@@ -81,7 +78,7 @@ class _RunDescription:
     """A safetensors file, or nothing if the run trains every tensor."""
 
     @staticmethod
-    def read(signed: SignedSpec, files: RunFiles) -> "_RunDescription":
+    def read(signed: SignedSpec, files: RunFiles) -> _RunDescription:
         has_untrained = listed(signed.spec, f"model/{FIXED_FILE}")
         untrained = (files.model / FIXED_FILE).read_bytes() if has_untrained else b""
         layout = layout_of(signed.spec, files).model_dump_json().encode()
@@ -272,7 +269,7 @@ class Membership:
             leader.wait(POLL_S)
         return leader.is_held
 
-    def _wait(self, result: Callable[[], T | None], reason: Callable[[], str]) -> T:
+    def _wait[T](self, result: Callable[[], T | None], reason: Callable[[], str]) -> T:
         """Polls `result` until it returns a value. `reason` tells the user what is awaited."""
         told = None
         while not (value := result()):

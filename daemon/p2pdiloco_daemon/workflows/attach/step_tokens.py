@@ -22,7 +22,7 @@ SAMPLED_STEPS = 8
 TAGGED_BATCHES = 4
 """The number of first batches that the fingerprint covers."""
 
-_SAMPLING: "WeakKeyDictionary[nn.Module, StepTokens]" = WeakKeyDictionary()
+_SAMPLING: WeakKeyDictionary[nn.Module, StepTokens] = WeakKeyDictionary()
 """The counter of each hooked module. The hook itself is a plain function without state, so a copy
 of the model is harmless and counts nothing."""
 

@@ -51,7 +51,7 @@ Serving takes about 0.5 ms with cold caches, so it does not follow every quick s
 converted to a number of steps, so that the other ranks need no message in between.
 """
 
-_OPEN: "list[Swarm]" = []
+_OPEN: list[Swarm] = []
 """The swarms of this process that have not been closed, oldest first."""
 
 
@@ -67,7 +67,7 @@ def attach(
     bootstrap_options: str | Sequence[str] = (),
     timeout_s: float = 1800.0,
     say: Callable[[str], None] | None = None,
-) -> "Swarm":
+) -> Swarm:
     """Loads a run's weights into the model, and from then on merges it after optimizer steps.
 
     The call waits for the weights and for the run's start. After that, the script does not wait

@@ -91,7 +91,7 @@ def _write_here(request: WarmStart) -> None:
     save_tokenizer(tokenizer, request.folder)
 
 
-def _imitate(model: "PreTrainedModel", tokenizer: "PreTrainedTokenizerBase", in_bf16: bool) -> None:
+def _imitate(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, in_bf16: bool) -> None:
     """Trains for one epoch on the assistant's turns of the demonstrations."""
     import torch
     from torch.nn.utils.rnn import pad_sequence

@@ -3,15 +3,12 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 DISK_S = 30.0
 """The time limit for disk access. A sleeping disk spins up in ten seconds."""
 
 
-def within(timeout_s: float, call: Callable[[], T]) -> T:
+def within[T](timeout_s: float, call: Callable[[], T]) -> T:
     """Returns the result of `call`, or raises TimeoutError after `timeout_s`.
 
     The call runs in a daemon thread which, unlike an executor's, does not delay the exit.

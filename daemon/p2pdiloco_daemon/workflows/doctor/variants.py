@@ -54,7 +54,7 @@ class Variant:
     name: str
     fit: Fit
     shortcuts: Shortcuts = PLAIN
-    reference: "Variant | None" = None
+    reference: Variant | None = None
     """The earlier variant with whose gradient this one's is compared."""
     error_max: float = 0.0
     dequantizes: bool = False

@@ -290,7 +290,7 @@ def _ahead_s(date: str) -> float | None:
     """
     try:
         return time.time() - (parsedate_to_datetime(date).timestamp() + 0.5)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -122,7 +122,7 @@ class FinalExport:
                 "place with --out"
             ) from error
 
-    async def write_early(self, evaluating: "RunEvaluation") -> None:
+    async def write_early(self, evaluating: RunEvaluation) -> None:
         """Writes the likeliest model while each end of the run is evaluated, until the result.
 
         The model waits for `write` if it has yet to pass its check, or needs the learner's memory.
@@ -143,13 +143,13 @@ class FinalExport:
         lacks_memory = free_host_bytes() < 2 * export_bytes(result)
         return bool(result.unchecked) or lacks_memory or self._folder.was_delivered(result)
 
-    async def write(self, evaluating: "RunEvaluation") -> None:
+    async def write(self, evaluating: RunEvaluation) -> None:
         """Exports the result, converts and uploads it if asked to, and sets `exit_code`."""
         signed = await asyncio.to_thread(read_signed_spec, self.directory)
         assert signed, "the node is running"
         self.exit_code = await self._deliver(evaluating, signed.spec)
 
-    async def _deliver(self, evaluating: "RunEvaluation", spec: RunSpec) -> int:
+    async def _deliver(self, evaluating: RunEvaluation, spec: RunSpec) -> int:
         """Does the work of `write`, says how it has ended, and returns the exit code."""
         try:
             result = await evaluating.result()
@@ -190,7 +190,7 @@ class FinalExport:
             warn(solo.caveat)
         return 0 if is_done else 1
 
-    async def _keep(self, result: RunResult, evaluating: "RunEvaluation") -> Written:
+    async def _keep(self, result: RunResult, evaluating: RunEvaluation) -> Written:
         """Puts the model into its folder, which the page then names. Raises P2PDilocoError."""
         written = await self._folder.keep(result, self._writer(evaluating))
         assert self._folder.path
@@ -198,7 +198,7 @@ class FinalExport:
         evaluating.conclusion.saved_model = SavedModel(folder=folder, hints=written.page_hints)
         return written
 
-    def _writer(self, evaluating: "RunEvaluation") -> Writer:
+    def _writer(self, evaluating: RunEvaluation) -> Writer:
         return Writer(self.directory.absolute(), self.get_forkserver(), evaluating.export)
 
     def _is_repeated(self, result: RunResult) -> bool:

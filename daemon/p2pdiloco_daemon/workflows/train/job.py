@@ -173,9 +173,7 @@ def _serve(
     time_row = partial(until.time_row, trains_here=node is not None) if until.deadline else None
     forkserver = get_forkserver()
 
-    async def prepare(
-        peer: "BootstrapPeerOptions", on_base: OnBase | None
-    ) -> "BootstrapPeerOptions":
+    async def prepare(peer: BootstrapPeerOptions, on_base: OnBase | None) -> BootstrapPeerOptions:
         peer = await signed_run(file, peer, on_base, forkserver, num_members, hardware, time_row)
         time_limit = await asyncio.to_thread(until.settle, peer)
         await _require_exports(export, peer)
@@ -216,7 +214,7 @@ def _serve(
         serve(peer, prepare, part.run)
 
 
-async def _require_exports(export: FinalExport, peer: "BootstrapPeerOptions") -> None:
+async def _require_exports(export: FinalExport, peer: BootstrapPeerOptions) -> None:
     """Raises UserError if the signed run's model could not be delivered as the options ask."""
     spec = peer.signed.spec
     if export.ollama:
@@ -309,7 +307,7 @@ def _device_in(join: JoinOptions) -> str:
     return first_device(join.devices)
 
 
-def _has_finished(peer: "BootstrapPeerOptions") -> bool:
+def _has_finished(peer: BootstrapPeerOptions) -> bool:
     """Returns whether the bootstrap peer has finished its run, which was not extended since."""
     if not peer.run.run_id:
         return False
@@ -329,7 +327,7 @@ def _require_own_names(names: Sequence[str]) -> None:
         raise UserError(f"--invite takes {INVITES_MAX} names; `p2pdiloco invite` makes more")
 
 
-def _invitees(names: Sequence[str], peer: "BootstrapPeerOptions", num_own: int) -> tuple[str, ...]:
+def _invitees(names: Sequence[str], peer: BootstrapPeerOptions, num_own: int) -> tuple[str, ...]:
     """Returns the names for which invites are printed.
 
     These are the names given now, or else those of the last start. Names of the form friend-N are

@@ -104,7 +104,7 @@ class Until:
             fits.append(f"{self._what_fits(together, report)} with {num_members} such members")
         return f"{due}, which leaves time for {', or '.join(fits)}"
 
-    def settle(self, peer: "BootstrapPeerOptions") -> TimeLimit | None:
+    def settle(self, peer: BootstrapPeerOptions) -> TimeLimit | None:
         """Checks and stores the deadline, and returns it for the peer. Raises UserError.
 
         The end that an earlier deadline has set is lifted with it.
@@ -191,7 +191,7 @@ def _size_of(spec: RunSpec) -> int:
     return spec.genesis.num_parameters + num_frozen
 
 
-def _require_amendments(peer: "BootstrapPeerOptions") -> None:
+def _require_amendments(peer: BootstrapPeerOptions) -> None:
     """Raises UserError unless the bootstrap peer can measure the run and move its end."""
     if peer.flags.no_follow:
         raise UserError(

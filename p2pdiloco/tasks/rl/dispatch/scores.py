@@ -25,7 +25,7 @@ trajectory sooner, including any wait (`suits`).
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence, Set
 from dataclasses import dataclass
-from typing import Literal, Protocol, TypeAlias
+from typing import Literal, Protocol
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
@@ -54,8 +54,8 @@ REFUSALS_MAX = 8
 """A replica is found unsuitable for at most this many new turns, and as many resumed ones, per
 pass over the pairs. This bounds the cost of a decision."""
 
-Order: TypeAlias = Literal["short first", "long first", "by use"]
-Key: TypeAlias = tuple[float, ...]
+type Order = Literal["short first", "long first", "by use"]
+type Key = tuple[float, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +201,7 @@ def pairs(
 
 
 def _one_pass(
-    rankings: Sequence["_Ranking"], form: Form
+    rankings: Sequence[_Ranking], form: Form
 ) -> Generator[tuple[Candidate, Replica], None, bool]:
     """Yields or refuses the best pair, until none is left. Returns whether any pair was yielded."""
     has_placed = False

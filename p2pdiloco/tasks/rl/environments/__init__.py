@@ -11,7 +11,7 @@ parsed, never evaluated.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from pydantic import JsonValue
 
@@ -72,7 +72,7 @@ class Completion:
     """Whether the trajectory's token limit has stopped it."""
 
 
-Outcome: TypeAlias = Observed | Ended
+type Outcome = Observed | Ended
 
 
 @runtime_checkable

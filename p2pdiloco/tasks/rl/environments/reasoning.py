@@ -9,7 +9,7 @@ import importlib.metadata
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from p2pdiloco.errors import UserError, install_command
 from p2pdiloco.installation import REASONING_GYM_VERSION
@@ -25,7 +25,7 @@ UNREPEATABLE = frozenset({"isomorphic_strings", "list_functions", "ransom_note"}
 SCORERS_READ = frozenset({"chain_sum", "products"})
 """Generators whose own scorer is known to be safe: it compares numbers with `decimal`."""
 
-Entry: TypeAlias = Mapping[str, object]
+type Entry = Mapping[str, object]
 
 
 class _Dataset(Protocol):

@@ -6,11 +6,10 @@ environment. Tools are pure functions of untrusted text, with bounds of their ow
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Observed, Outcome, TextTask
 
-Tool: TypeAlias = Callable[[str], str]
+type Tool = Callable[[str], str]
 """Maps an argument to a result. It never raises: an invalid argument yields an error message."""
 
 RESULT_CHARS_MAX = 2000

@@ -22,7 +22,7 @@ class Judged:
         self._part = part
         self._num_failures = num_failures
 
-    def begin(self, _seed: int) -> "Judged":
+    def begin(self, _seed: int) -> Judged:
         if self._fails("begin"):
             raise EnvironmentFailed("the judge is down")
         return self

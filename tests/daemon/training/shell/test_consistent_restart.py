@@ -52,7 +52,7 @@ class _File:
         self._file = file
         self._fuse = fuse
 
-    def __enter__(self) -> "_File":
+    def __enter__(self) -> _File:
         return self
 
     def __exit__(self, *exception: object) -> None:

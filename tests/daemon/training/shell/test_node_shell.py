@@ -6,7 +6,7 @@ import traceback
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pytest
@@ -34,8 +34,6 @@ from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.shell.node_shell import INBOX_MAX, SENDS_PER_PEER_MAX
-
-E = TypeVar("E", bound=events.Event)
 
 ROUND = RoundId(P, 1, 0, 0)
 LEFT = wire.Left(incarnation=1)
@@ -97,13 +95,13 @@ class Bench:
         self.core.wanted += wanted
         self.shell.post(events.Woke())
 
-    async def told(self, kind: type[E]) -> E:
+    async def told[E: events.Event](self, kind: type[E]) -> E:
         async with asyncio.timeout(300):
             event = await self.core.told.get()
         assert isinstance(event, kind), event
         return event
 
-    async def answer(self, wanted: actions.Action, kind: type[E]) -> E:
+    async def answer[E: events.Event](self, wanted: actions.Action, kind: type[E]) -> E:
         self.want(wanted)
         return await self.told(kind)
 

@@ -53,4 +53,4 @@ def test_devices_of_every_type_can_quantize_to_the_same_weights(
     in_bf16 = quantized("bf16")
     assert in_bf16
     for products in ("fp16", "float32"):
-        assert all(map(torch.equal, quantized(products), in_bf16))
+        assert all(map(torch.equal, quantized(products), in_bf16, strict=True))

@@ -42,7 +42,7 @@ class Scripted:
     calls: list[JsonValue] = field(default_factory=list)
     heard: list[str] = field(default_factory=list)
 
-    def begin(self, seed: int) -> "Scripted":
+    def begin(self, seed: int) -> Scripted:
         self.heard = []
         return self
 

@@ -66,7 +66,7 @@ class ProcessOptions:
 @asynccontextmanager
 async def running_evaluation_process(
     spec: RunSpec, directory: Path, options: ProcessOptions, evaluations: LocalEvaluations
-) -> AsyncIterator["EvaluationProcess"]:
+) -> AsyncIterator[EvaluationProcess]:
     """Runs an evaluation process during the block, and keeps its account in `evaluations`.
 
     An exception in the block is raised as an ExceptionGroup.

@@ -206,7 +206,7 @@ class ModelProcess:
         for _ in range(FINAL_RETRIES if wanted.is_final else 0):
             try:
                 return await self._once(anchors, wanted)
-            except (NotEnoughMemory, EvaluationHangs, StoppedError):
+            except NotEnoughMemory, EvaluationHangs, StoppedError:
                 raise
             except P2PDilocoError as error:
                 logger.info("the evaluation is tried again: %s", error)

@@ -57,7 +57,7 @@ class ScoredModel(BaseModel, frozen=True):
     sample_share: float = STANDARD_SAMPLE
     """The size of the sample, relative to the standard one."""
 
-    def with_score(self, score: HeldOutScore, sample_share: float) -> "ScoredModel":
+    def with_score(self, score: HeldOutScore, sample_share: float) -> ScoredModel:
         """Returns the same model with the result of another evaluation."""
         return self.model_copy(update={**score._asdict(), "sample_share": sample_share})
 
@@ -65,7 +65,7 @@ class ScoredModel(BaseModel, frozen=True):
     def sample_words(self) -> str:
         return on_sample(self.num_examples, self.sample_share)
 
-    def has_weights_of(self, other: "ScoredModel") -> bool:
+    def has_weights_of(self, other: ScoredModel) -> bool:
         return self.digests == other.digests and self.is_average == other.is_average
 
 
@@ -81,7 +81,7 @@ class Scale(NamedTuple):
     loss_per: str = "token"
 
     @classmethod
-    def of_run(cls, spec: RunSpec) -> "Scale":
+    def of_run(cls, spec: RunSpec) -> Scale:
         traits = spec.traits
         return cls(traits.rolls_out, scored_on(spec), traits.accuracy_name, traits.loss_per)
 

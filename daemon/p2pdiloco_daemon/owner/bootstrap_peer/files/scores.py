@@ -73,7 +73,7 @@ class Scores(BaseModel, frozen=True):
     result_timing: ResultTiming | None = None
     """After a restart, it keeps the result's sample and the time that a deadline leaves for it."""
 
-    def on_sample(self, sample_share: float) -> "Scores":
+    def on_sample(self, sample_share: float) -> Scores:
         """Returns these results if they are of this sample, and otherwise empty ones."""
         if sample_share == self.sample_share:
             return self
@@ -108,7 +108,7 @@ class Scores(BaseModel, frozen=True):
         sample = replace(self.general.sample, earlier=earlier.sample.after)
         return replace(earlier, sample=sample, words=f"the best model shows {earlier.words}")
 
-    def followed_by(self, scored: ScoredModel, is_inconclusive: bool = False) -> "Scores":
+    def followed_by(self, scored: ScoredModel, is_inconclusive: bool = False) -> Scores:
         """Returns the results with a new model added, and without what described the previous
         one."""
         curve = _extended(self.curve, scored.tokens, scored.loss)
@@ -125,7 +125,7 @@ class Scores(BaseModel, frozen=True):
             accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
         )
 
-    def with_precision(self, score: HeldOutScore) -> "Scores":
+    def with_precision(self, score: HeldOutScore) -> Scores:
         """Adds the precision of a new evaluation to `precisions`."""
         precisions = tuple(dict.fromkeys((*self.precisions, score.precision)))
         return self.model_copy(update={"precisions": precisions})

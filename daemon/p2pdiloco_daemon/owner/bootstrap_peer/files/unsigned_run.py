@@ -46,7 +46,7 @@ class UnsignedRun:
     run_id: None = None
 
     @classmethod
-    def open(cls, directory: Path, draft: RunSpec, owner: str) -> "UnsignedRun":
+    def open(cls, directory: Path, draft: RunSpec, owner: str) -> UnsignedRun:
         """Takes the membership of the owner's last try in the locked directory, or founds one."""
         stored = read_json(directory / UNSIGNED_FILE, UnsignedFile)
         is_own = stored is not None and stored.owner == owner

@@ -141,7 +141,7 @@ class MemberStages:
             async with asyncio.timeout(MESSAGE_TIMEOUT_S):
                 body = await request.clone(client_max_size=REPORT_BYTES_MAX).read()
             report = StageReport.model_validate_json(body)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             raise web.HTTPRequestTimeout from None
         except ValidationError:
             raise web.HTTPBadRequest(text="expected the report of a stage") from None

@@ -197,7 +197,7 @@ def _refuse_trainer_at_import(trl_arguments: Sequence[Argument]) -> None:
 def _passed_to_trl(code: Code) -> list[Argument]:
     try:
         return Script(code.path.read_bytes()).arguments
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []  # Loading the code fails next, with a message that names the line.
 
 

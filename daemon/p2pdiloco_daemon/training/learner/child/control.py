@@ -112,7 +112,7 @@ class LearnerSocket:
                     self._unsent = pack(self._waiting.popleft())
                 try:
                     num_sent = self._socket.send(self._unsent)
-                except (BlockingIOError, TimeoutError):
+                except BlockingIOError, TimeoutError:
                     return
                 except ConnectionError as error:
                     raise EOFError from error

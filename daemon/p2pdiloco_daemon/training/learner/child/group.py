@@ -10,7 +10,7 @@ from datetime import timedelta
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import msgpack
 import torch
@@ -32,8 +32,6 @@ from p2pdiloco_daemon.training.learner.ranks import GroupTensors, Ranks
 
 COLLECTIVE_TIMEOUT = timedelta(minutes=10)
 """The longest wait for another rank within a step, or for it to build its model."""
-
-T = TypeVar("T")
 
 
 class _Signal(IntEnum):
@@ -162,7 +160,7 @@ class Group(LocalFragments):
         if self._is_sharded:
             self._ranks.send(signal)
 
-    def _run_evaluation(self, evaluate: Callable[[], T]) -> T:
+    def _run_evaluation[T](self, evaluate: Callable[[], T]) -> T:
         """Runs an evaluation, and then restores the sharding of a sharded model."""
         result = evaluate()
         if self._is_sharded:

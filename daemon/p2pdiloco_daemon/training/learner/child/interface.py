@@ -49,7 +49,7 @@ class Trainer(Fragments, Protocol):
     @property
     def learning_rate(self) -> float: ...
 
-    def step(self) -> "StepResult": ...
+    def step(self) -> StepResult: ...
 
     def save(self, path: Path) -> None: ...
 
@@ -57,7 +57,7 @@ class Trainer(Fragments, Protocol):
 class Evaluator(Protocol):
     """Evaluates the model between steps."""
 
-    def score(self, sample_share: float = 1.0, digest: str = "") -> "Score | None":
+    def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
         """Evaluates this multiple of the standard sample. Returns None if there is no result.
 
         `digest` names weights that may be evaluated again, on a sample of another size.
@@ -95,7 +95,7 @@ def reply_to(command: ScoreIncoming, evaluator: Evaluator, digest: str) -> Incom
     )
 
 
-def configure(trainer: "LocalModel", settings: LearnerSettings) -> None:
+def configure(trainer: LocalModel, settings: LearnerSettings) -> None:
     """Applies those of the settings that are present to the trainer."""
     if settings.progress is not None:
         trainer.follow(settings.progress)

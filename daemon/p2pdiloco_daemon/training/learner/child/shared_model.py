@@ -23,7 +23,7 @@ class SharedModel:
     device: SharedDevice
 
     @classmethod
-    def of(cls, model: PreTrainedModel, choice: Choice) -> "SharedModel":
+    def of(cls, model: PreTrainedModel, choice: Choice) -> SharedModel:
         """Shares a model that is neither compiled nor in a step. The caller gets the device."""
         dtype = float_type(product_type(choice.fit.precision, choice.device.traits))
         return cls(view_of(model, dtype), dtype, choice, SharedDevice())

@@ -3,9 +3,8 @@
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeAlias
 
-Clock: TypeAlias = Callable[[], float]
+type Clock = Callable[[], float]
 """A clock in seconds."""
 
 

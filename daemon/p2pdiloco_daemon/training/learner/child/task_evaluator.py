@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import torch
 
@@ -12,8 +11,6 @@ from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.answers import responses_of
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -40,7 +37,7 @@ class TaskEvaluator:
             return b""
         return self._if_it_fits("comparison of predictions", self._task.predictions) or b""
 
-    def _if_it_fits(self, name: str, evaluate: Callable[[torch.nn.Module], T]) -> T | None:
+    def _if_it_fits[T](self, name: str, evaluate: Callable[[torch.nn.Module], T]) -> T | None:
         """Runs `evaluate` on the model. If memory runs out, it warns and returns None."""
         if self._task.files.are_rows_deleted():
             return None

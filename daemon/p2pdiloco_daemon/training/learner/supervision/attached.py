@@ -85,7 +85,7 @@ def attached_learner(
     anchors: Callable[[], list[Vector] | None],
     finished: asyncio.Event,
     node: Node,
-) -> AbstractAsyncContextManager["AttachedLearner"]:
+) -> AbstractAsyncContextManager[AttachedLearner]:
     """Accepts an attached script during the block, as `running_learner` runs a process.
 
     `anchors` returns the node's model, or None while a fragment is missing.

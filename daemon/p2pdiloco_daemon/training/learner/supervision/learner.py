@@ -157,7 +157,7 @@ class LearnerOptions:
 
 def running_learner(
     options: LearnerOptions, on_event: OnEvent, executor: Executor
-) -> AbstractAsyncContextManager["Learner"]:
+) -> AbstractAsyncContextManager[Learner]:
     """Runs a learner process during the block, and passes its events to `on_event`.
 
     The events come in order, on the event loop. `executor` copies large vectors, and should have

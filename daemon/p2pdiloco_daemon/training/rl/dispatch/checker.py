@@ -38,7 +38,7 @@ class Checker:
     arbiter: Arbiter | None = None
     """Only with the owner's code. The built-in environments are deterministic."""
 
-    def replaying_all(self) -> "Checker":
+    def replaying_all(self) -> Checker:
         return replace(self, replayed_share=1.0)
 
     def should_replay(self) -> bool:

@@ -71,7 +71,7 @@ class WorkerClient:
         self._tasks = tasks
         self._connections: dict[asyncio.Task[None], _Connection] = {}
 
-    def connection(self, peer: str) -> "_Connection":
+    def connection(self, peer: str) -> _Connection:
         """Returns the open connection to a peer, and opens one if there is none."""
         for connection in self._connections.values():
             if connection.peer == peer and connection.is_open:
@@ -207,7 +207,7 @@ class _Connection:
             try:
                 async with asyncio.timeout(wire.WRITE_TIMEOUT_S):
                     await socket.send_bytes(data)
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 await socket.close()
                 return
             self._traffic.up[wire.TRAFFIC_KIND] += len(data)

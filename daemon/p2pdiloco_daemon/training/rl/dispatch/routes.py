@@ -190,7 +190,7 @@ class _Connection:
         try:
             async with asyncio.timeout(wire.WRITE_TIMEOUT_S):
                 await self._socket.send_bytes(data)
-        except (ConnectionError, TimeoutError):  # `listen` notices the disconnect.
+        except ConnectionError, TimeoutError:  # `listen` notices the disconnect.
             return
         self._traffic.up[wire.TRAFFIC_KIND] += len(data)
 

@@ -24,7 +24,7 @@ peer is blamed, the core avoids it for a while, and elects another dispatcher.
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgpack
 from aiohttp import web
@@ -343,10 +343,7 @@ async def _read(request: web.Request) -> bytes:
     return bytes(body)
 
 
-M = TypeVar("M", bound=BaseModel)
-
-
-def _unpacked(form: type[M], body: bytes | bytearray) -> M:
+def _unpacked[M: BaseModel](form: type[M], body: bytes | bytearray) -> M:
     try:
         return form.model_validate(
             msgpack.unpackb(body, max_map_len=1, max_array_len=EPISODES_MAX, list_hook=_flat)

@@ -6,7 +6,7 @@ client chooses each `id`. Closing the websocket withdraws all turns.
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
@@ -35,7 +35,6 @@ CLOSE_TIMEOUT_S = 2.0
 TRAFFIC_KIND = "rollouts"
 
 _Bytes = Annotated[bytes, Field(max_length=HISTORY_BYTES_MAX)]
-T = TypeVar("T")
 
 
 def held_path(step: int, trajectory: int) -> str:
@@ -116,7 +115,7 @@ def _value(item: object) -> object:
     return item.value
 
 
-def unpack(form: TypeAdapter[T], data: bytes | bytearray) -> T:
+def unpack[T](form: TypeAdapter[T], data: bytes | bytearray) -> T:
     """Parses a message. Raises PeerError unless the data is exactly one well-formed message."""
     try:
         return form.validate_python(msgpack.unpackb(data))

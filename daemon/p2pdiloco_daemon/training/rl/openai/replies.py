@@ -199,9 +199,7 @@ def _spelled(parts: Sequence[Part]) -> Iterator[_Spelled]:
         else:
             texts = json.loads(part.token_texts)
             alternatives = json.loads(part.alternatives)
-            yield from starmap(
-                _Spelled, zip(texts, array("f", part.logprobs), alternatives, strict=True)
-            )
+            yield from map(_Spelled, texts, array("f", part.logprobs), alternatives, strict=True)
 
 
 def _top_logprobs(token: _Spelled) -> dict[str, float] | None:

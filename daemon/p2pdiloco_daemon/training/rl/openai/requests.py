@@ -283,7 +283,7 @@ class _CalledFunction(_Object):
         """Parses a call's arguments, which the API has as JSON text and templates as an object."""
         try:
             return json.loads(arguments or "{}") if isinstance(arguments, str) else arguments
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ValueError("expected a JSON object") from None
 
 

@@ -36,7 +36,7 @@ def reward_names(folder: Path) -> list[str]:
     """Returns a distinct name for each of an episode's scores; none for a task without code."""
     try:
         names = Contents.model_validate_json((folder / CONTENTS_FILE).read_bytes()).rewards
-    except (OSError, ValueError):  # the task itself reports a damaged file
+    except OSError, ValueError:  # the task itself reports a damaged file
         return []
     return [f"{name} {i + 1}" if names.count(name) > 1 else name for i, name in enumerate(names)]
 

@@ -31,13 +31,13 @@ class History:
     """A request to the process, and those that came before it in the same attempt."""
 
     request: Mapping[str, object]
-    before: "History | None"
+    before: History | None
     key: bytes
     task: bytes
     """The key of the first request, which all trajectories of a group share."""
 
     @classmethod
-    def of(cls, request: Mapping[str, object], before: "History | None" = None) -> "History":
+    def of(cls, request: Mapping[str, object], before: History | None = None) -> History:
         text = (before.key if before else b"") + json.dumps(request).encode()
         key = blake2b(text, digest_size=16).digest()
         return cls(request, before, key, before.task if before else key)

@@ -132,7 +132,7 @@ class OwnTask:
         """What the owner's check found in the code and the rows, as the run's files record it."""
         return Contents.model_validate_json((self._folder / CONTENTS_FILE).read_bytes())
 
-    def at_step(self, step: int) -> "OwnTask":
+    def at_step(self, step: int) -> OwnTask:
         """Returns a copy on the same process, in which `trainer_state.global_step` is `step`."""
         task = copy(self)
         task._step = step

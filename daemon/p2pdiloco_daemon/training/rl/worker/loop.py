@@ -12,7 +12,7 @@ when the control socket closes.
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar, assert_never
+from typing import assert_never
 
 import torch
 
@@ -57,7 +57,6 @@ NO_VERSION = -1
 """The policy version before the first weights."""
 
 Clock = Callable[[], float]
-T = TypeVar("T")
 
 
 class WallClockRatio:
@@ -200,7 +199,7 @@ class RolloutLoop:
             self._engine.limit_cache(cache_bytes)
             self._has_capacity_changed = True
 
-    def _with_room(self, work: Callable[[], T]) -> T:
+    def _with_room[T](self, work: Callable[[], T]) -> T:
         note = Noted("the rollout worker ran out of memory, and now uses less")
         return with_room(self._engine, work, partial(self._control.post, note))
 

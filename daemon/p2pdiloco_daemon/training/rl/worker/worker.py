@@ -85,7 +85,7 @@ class Policy:
     """The sum of the fragments' versions."""
     values: Sequence[Vector]
 
-    def is_same(self, other: "Policy") -> bool:
+    def is_same(self, other: Policy) -> bool:
         """Returns whether both hold the same weights.
 
         Vectors are never changed, so identity decides.
@@ -142,7 +142,7 @@ class RolloutOptions:
 
 def running_rollouts(
     options: RolloutOptions, on_event: OnEvent, executor: Executor
-) -> AbstractAsyncContextManager["Rollouts"]:
+) -> AbstractAsyncContextManager[Rollouts]:
     """Runs a worker for the duration of the block. `executor` copies the weights."""
     return kept_alive(
         lambda memory_fd: Rollouts(options, on_event, executor, memory_fd),

@@ -59,7 +59,7 @@ class Code:
 
         self.result = result
 
-    def begin(self, seed: int) -> "Talk":
+    def begin(self, seed: int) -> Talk:
         return Talk(self, (seed,), f"task {self.result('prompt', seed)}:")
 
     def rules(self, step: int) -> RolloutConfig:

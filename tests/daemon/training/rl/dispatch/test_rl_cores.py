@@ -87,7 +87,7 @@ class ShareLearner(VirtualLearner):
 
 
 class RlNode:
-    def __init__(self, me: PeerId, living: VirtualNode, swarm: "RlSwarm") -> None:
+    def __init__(self, me: PeerId, living: VirtualNode, swarm: RlSwarm) -> None:
         self.me = me
         self.living = living
         self.worker = Worker(turn_s=0.5)

@@ -62,7 +62,7 @@ class Grammars:
         self._costly: deque[str] = deque(maxlen=COSTLY_SCHEMAS_KEPT)
         self._ids = count()
 
-    def constraint(self, schema: str) -> "JsonConstraint":
+    def constraint(self, schema: str) -> JsonConstraint:
         """Returns the constraint of one answer. Raises ValueError if it cannot be enforced."""
         constraint = JsonConstraint(self, next(self._ids), schema)
         constraint.allowed(())  # This compiles the schema, to find its errors now.
@@ -105,7 +105,7 @@ class Grammars:
         self._process = None
         self._num_told.clear()
 
-    def _running_process(self) -> "_Process":
+    def _running_process(self) -> _Process:
         if self._process is None or self._process.has_ended:
             self.close()
             self._process = _Process(self._tokenizer_json(), self._end_tokens)

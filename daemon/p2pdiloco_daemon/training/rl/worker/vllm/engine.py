@@ -19,7 +19,6 @@ from contextlib import ExitStack, aclosing, closing, nullcontext, suppress
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 from safetensors.torch import save
@@ -62,8 +61,6 @@ _DRAFTS = {
 }
 _TIMED_TOKENS = 4
 """The tokens that each request generates when `calibrate` times a batch size."""
-
-T = TypeVar("T")
 
 
 class VllmEngine:
@@ -220,7 +217,7 @@ class VllmEngine:
         self._interrupt(list(self._running))
         self._resources.close()
 
-    def _run(self, work: Awaitable[T]) -> T:
+    def _run[T](self, work: Awaitable[T]) -> T:
         with self._while_waiting():
             return self._loop.run_until_complete(work)
 

@@ -147,7 +147,7 @@ class Server:
             shutil.rmtree(folder)
             os.close(memory_fd)
 
-    async def complete(self, running: Running) -> AsyncGenerator[Mapping[str, Any], None]:
+    async def complete(self, running: Running) -> AsyncGenerator[Mapping[str, Any]]:
         """Yields the events of a streamed completion under the newest adapter; the last has the
         usage. Closing the iterator aborts the request."""
         request = running.request

@@ -21,7 +21,7 @@ vector's length.
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Self, TypeAlias, TypeVar
+from typing import Self
 
 import numpy as np
 
@@ -51,8 +51,6 @@ from p2pdiloco_bootstrap.http.peer_api import MixVector
 from p2pdiloco_daemon.network.client import Unreachable
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training.shell.interface import Expected, Shell
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,7 +105,7 @@ class MixSettings:
         )
 
 
-Coded: TypeAlias = tuple[MixVector, Vector]
+type Coded = tuple[MixVector, Vector]
 """The vector as it is sent, and as the partner holds it after that."""
 
 
@@ -309,7 +307,7 @@ class Vectors:
         return self._settings.last_wire if mix.part == "local" else None
 
 
-def _remember(kept: OrderedDict[PeerId, T], peer: PeerId, value: T) -> None:
+def _remember[T](kept: OrderedDict[PeerId, T], peer: PeerId, value: T) -> None:
     """Stores a partner's value, and evicts the oldest beyond `RETURNING_MAX`."""
     kept[peer] = value
     kept.move_to_end(peer)
