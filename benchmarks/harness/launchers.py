@@ -26,6 +26,7 @@ from p2pdiloco_daemon.system.processes.forkserver import (
     ForkRequest,
     Forkserver,
     adopt_orphans,
+    pidfd_open,
     request_sockets,
 )
 
@@ -74,7 +75,7 @@ class ForkedDaemon:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = pidfd_open(pid)
 
     def poll(self) -> int | None:
         with suppress(subprocess.TimeoutExpired):
