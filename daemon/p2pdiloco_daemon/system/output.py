@@ -24,6 +24,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import IO
 
+from p2pdiloco_daemon.system.memfd import memfd_create
 from p2pdiloco_daemon.system.output_queue import OutputQueue
 
 DRAIN_S = 1.0
@@ -208,8 +209,8 @@ def _backlogs() -> Iterator[tuple[int, bytes]]:
 @contextmanager
 def _file_of(data: bytes) -> Iterator[IO[bytes]]:
     """Yields an unnamed file with `data`. It is in memory if possible, as the disk may be full."""
-    in_memory = hasattr(os, "memfd_create")
-    with open(os.memfd_create("output"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
+    in_memory = sys.platform == "linux"
+    with open(memfd_create("output"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
         file.write(data)
         file.flush()
         file.seek(0)

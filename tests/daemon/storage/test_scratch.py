@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import re
+import sys
 import tracemalloc
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -178,8 +179,15 @@ def test_shared_memory_is_returned_without_touching_other_fragments() -> None:
         assert os.fstat(file.fileno()).st_blocks * 512 < LITTLE_BYTES
 
 
+def test_on_linux_the_size_of_dev_shm_limits_no_python(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # as in conda's build
+    with os.fdopen(open_memory_file(memory_bytes([5]))) as file:
+        assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:")
+        assert not os.get_inheritable(file.fileno())
+
+
 def test_without_memfd_shared_memory_is_no_file_on_a_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.setattr(sys, "platform", "darwin")
     with os.fdopen(open_memory_file(memory_bytes([5]))) as file:
         SharedTensors(file.fileno(), [5]).incoming[0][:] = 1
         assert SharedTensors(file.fileno(), [5]).incoming[0].all()

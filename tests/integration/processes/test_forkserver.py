@@ -37,10 +37,11 @@ if __name__ == "__main__":
 
 DAEMON = """
 import asyncio, os, sys
+from p2pdiloco_daemon.system.memfd import memfd_create
 from p2pdiloco_daemon.system.processes import forkserver
 from p2pdiloco_daemon.system.processes.child import start_child
 
-memory_fd = os.memfd_create("test")
+memory_fd = memfd_create("test")
 os.ftruncate(memory_fd, 7)
 
 async def child_of(server):
@@ -72,12 +73,13 @@ if __name__ == "__main__":
 """
 
 COMPUTING_DAEMON = """
-import asyncio, os, sys, torch
+import asyncio, sys, torch
+from p2pdiloco_daemon.system.memfd import memfd_create
 from p2pdiloco_daemon.system.processes import forkserver
 from p2pdiloco_daemon.system.processes.child import start_child
 
 async def main(server):
-    child = await start_child("the child", "child_module", 2, os.memfd_create("test"), server)
+    child = await start_child("the child", "child_module", 2, memfd_create("test"), server)
     await child.read_stderr()
     print(type(child.process).__name__, await child.process.wait())
 

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.optim.paging import buffer_of
+from p2pdiloco_daemon.system.memfd import memfd_create
 
 Vector = npt.NDArray[np.float32]
 
@@ -83,8 +84,8 @@ def open_memory_file(num_bytes: int) -> int:
     A file with a size is never written to a disk, and on macOS it can only be mapped. An empty file
     can be used in any way.
     """
-    if hasattr(os, "memfd_create"):
-        fd = os.memfd_create("p2pdiloco-learner")
+    if sys.platform == "linux":
+        fd = memfd_create("p2pdiloco-learner")
     elif num_bytes:
         posix = importlib.import_module("_posixshmem")  # `SharedMemory` hides its descriptor
         name = f"/p2pdiloco-{secrets.token_hex(8)}"

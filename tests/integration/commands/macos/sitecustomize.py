@@ -71,7 +71,7 @@ def audit(event: str, arguments: tuple[Any, ...]) -> None:
             address = os.fsencode(arguments[1])
             if b"\0" in address or len(address) > UNIX_PATH_BYTES:
                 raise OSError(f"macOS takes no such address: {address!r}")
-        case "ctypes.dlsym" if arguments[1] in {"malloc_trim", "mallopt", "prctl"}:
+        case "ctypes.dlsym" if arguments[1] in {"malloc_trim", "mallopt", "memfd_create", "prctl"}:
             raise AttributeError(arguments[1])
 
 

@@ -33,6 +33,7 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.rollout import sampling
 from p2pdiloco.rollout.request import Running
+from p2pdiloco_daemon.system.memfd import memfd_create
 from p2pdiloco_daemon.system.processes.watchdog import process_tree
 
 START_S = 1200.0
@@ -249,7 +250,7 @@ def _lay_out(directory: Path) -> None:
 
 def _write_adapter(folder: Path, config: str, weights: bytes) -> int:
     """Writes a folder in peft's format, and returns the memory file that holds its weights."""
-    memory_fd = os.memfd_create("adapter")
+    memory_fd = memfd_create("adapter")
     with open(memory_fd, "wb", closefd=False) as file:
         file.write(weights)
     folder.mkdir()
