@@ -30,6 +30,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -229,7 +230,7 @@ class _Cut:
     """The smallest top_p of a row, which is 1 if no row has a top-p cut."""
 
     @classmethod
-    def of(cls, samplings: Sequence[Sampling], logits_NV: Tensor) -> _Cut:
+    def of(cls, samplings: Sequence[Sampling], logits_NV: Tensor) -> Self:
         """Collects the rows' parameters.
 
         Greedy rows keep all tokens, since no cut drops the largest logit.
