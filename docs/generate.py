@@ -18,7 +18,17 @@ from enum import Enum
 from itertools import pairwise
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    NamedTuple,
+    TypeAliasType,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import tomlkit
 from prometheus_client.parser import text_string_to_metric_families
@@ -304,6 +314,8 @@ def _docstrings(kind: type) -> dict[str, str]:
 
 def _sample(kind: Any) -> Any:
     """Returns a value of that type in which nothing is None or empty."""
+    if isinstance(kind, TypeAliasType):
+        return _sample(kind.__value__)
     origin, arguments = get_origin(kind), get_args(kind)
     if origin in (Annotated, Union, UnionType):
         return _sample(arguments[0])

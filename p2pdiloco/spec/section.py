@@ -25,8 +25,8 @@ def _finite(table: dict[str, JsonValue]) -> dict[str, JsonValue]:
     return table
 
 
-type JsonTable = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
-type ModelConfig = JsonTable
+JsonTable = Annotated[dict[str, JsonValue], AfterValidator(_finite)]
+ModelConfig = JsonTable
 
 
 class Section(BaseModel):

@@ -65,7 +65,7 @@ from p2pdiloco_daemon.storage.part_files import PartFiles
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.write_budget import FILE_BYTES
 
-type Json = "dict[str, Json] | list[Json] | str | int | float | bool | None"
+type Json = dict[str, Json] | list[Json] | str | int | float | bool | None
 
 SNAPSHOT_PERIOD = 4
 """The number of dense merges between two snapshots."""

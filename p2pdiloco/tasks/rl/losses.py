@@ -35,7 +35,7 @@ from typing import Literal, assert_never
 import torch
 from torch import Tensor
 
-type Variant = Literal["grpo", "dapo", "dr_grpo"]
+Variant = Literal["grpo", "dapo", "dr_grpo"]
 
 _STD_LEAST = 1e-6
 """A group whose rewards have a smaller standard deviation has no advantages."""

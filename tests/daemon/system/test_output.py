@@ -110,7 +110,10 @@ def test_the_oldest_lines_are_dropped_and_counted(held: Held) -> None:
 
 
 @on_terminal
-def test_neither_an_exec_nor_a_crash_waits_or_loses_a_line(held: Held) -> None:
+def test_neither_an_exec_nor_a_crash_waits_or_loses_a_line(
+    held: Held, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHON_COLORS", "0")
     second = [sys.executable, "-c", PRELUDE + "print('after'); 1 / 0", "0.1"]
     program = f"print('before')\nwith output.passing_output_on(): os.execv({second[0]!r}, {second})"
     assert held.run(program) == 1
