@@ -35,7 +35,6 @@ IMPORT = re.compile(r"^(?:from (\w+)[\w.]* import |import (\w+))", re.MULTILINE)
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
     folder = tmp_path_factory.mktemp("dist")
     with tarfile.open(next(SdistBuilder(str(ROOT)).build(directory=str(folder)))) as sdist:
-        sdist.extraction_filter = getattr(tarfile, "data_filter", None)  # 3.11.2 has none
         sdist.extractall(folder / "source")
     builder = WheelBuilder(str(next((folder / "source").iterdir())))
     with zipfile.ZipFile(next(builder.build(directory=str(folder), versions=["standard"]))) as file:
@@ -74,24 +73,20 @@ def test_a_library_whose_private_parts_we_use_ends_at_the_tested_minor(name: str
 
 
 @pytest.mark.parametrize(
-    ("system", "machine", "release", "has_wheel"),
+    ("system", "machine", "has_wheel"),
     [
-        ("linux", "x86_64", "5.15.167.4-microsoft-standard-WSL2", True),
-        ("linux", "aarch64", "6.6.51+rpt-rpi-v8", True),
-        ("linux", "ppc64le", "6.1.0", False),
-        ("darwin", "arm64", "21.6.0", False),
-        ("darwin", "arm64", "22.6.0", False),
-        ("darwin", "arm64", "23.0.0", True),
-        ("darwin", "arm64", "25.1.0", True),
-        ("darwin", "x86_64", "24.1.0", False),
+        ("linux", "x86_64", True),
+        ("linux", "aarch64", True),
+        ("linux", "ppc64le", False),
+        ("darwin", "arm64", True),
+        ("darwin", "x86_64", False),
     ],
 )
 def test_bitsandbytes_is_required_exactly_where_it_has_wheels(
-    system: str, machine: str, release: str, has_wheel: bool
+    system: str, machine: str, has_wheel: bool
 ) -> None:
     marker = next(each for each in REQUIREMENTS if each.name == "bitsandbytes").marker
-    kernel = f"Darwin Kernel Version {release}: Mon" if system == "darwin" else "#1 SMP"
-    facts = {"sys_platform": system, "platform_machine": machine, "platform_version": kernel}
+    facts = {"sys_platform": system, "platform_machine": machine}
     assert marker and marker.evaluate(facts) == has_wheel
 
 
@@ -99,24 +94,6 @@ def test_the_pins_are_versions_that_users_may_get() -> None:
     linux = {"sys_platform": "linux"}
     required = [r for r in REQUIREMENTS if not r.marker or r.marker.evaluate(linux)]
     assert [r for r in required if r.name in PINS and PINS[r.name] not in r.specifier] == []
-
-
-@pytest.mark.parametrize(
-    ("system", "kernel", "allowed"),
-    [
-        ("linux", "#1 SMP", ["2.13.0"]),
-        ("darwin", "Darwin Kernel Version 23.0.0", ["2.14.0", "2.16.0"]),
-        ("darwin", "Darwin Kernel Version 22.6.0", ["2.11.0", "2.13.0", "2.14.0", "2.16.0"]),
-    ],
-)
-def test_no_pin_holds_a_mac_to_a_faulty_torch(system: str, kernel: str, allowed: list[str]) -> None:
-    constraints = re.findall(r"^torch==.*", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
-    facts = {"sys_platform": system, "platform_version": kernel}
-    releases = ["2.11.0", "2.13.0", "2.14.0", "2.16.0"]
-    for each in (*REQUIREMENTS, *map(Requirement, constraints)):
-        if each.name == "torch" and (not each.marker or each.marker.evaluate(facts)):
-            releases = list(each.specifier.filter(releases))
-    assert releases == allowed
 
 
 @pytest.mark.essential

@@ -46,7 +46,7 @@ IMPORTABLE = {
         "ops.aten._scaled_dot_product_flash_attention_for_cpu",
         "ops.aten._scaled_dot_product_flash_attention_for_cpu_backward",
         "Tensor._version",
-        "cuda.memory._set_allocator_settings",
+        "_C._accelerator_setAllocatorSettings",
     ],
     "torch._dynamo": ["config.suppress_errors", "exc.TorchDynamoException"],
     "torch._dynamo.callback": ["on_compile_start", "on_compile_end"],

@@ -60,5 +60,4 @@ def _compile_backward_with_forward() -> None:
     """
     from torch._functorch import config
 
-    if hasattr(config, "force_non_lazy_backward_lowering"):  # older torch lacks it
-        config.force_non_lazy_backward_lowering = True
+    config.force_non_lazy_backward_lowering = True

@@ -31,10 +31,6 @@ BLOCK_QUERIES = 64
 _KEYS_MULTIPLE = 16
 """A block's keys are padded to whole vectors of AVX-512, as the kernel is slow on a remainder."""
 
-_KERNEL_GROUPS_HEADS = torch.__version__ >= "2.9"
-"""Whether the kernel supports grouped heads. Older versions need keys and values for each head of
-the queries, and do not check that they get them."""
-
 TIMED_LENGTHS = (64, 256, 1024)
 """The row lengths at which `tune` times the kernel, whose products stop growing at the last one."""
 _TIMED_HEAD_SIZE = 64
@@ -150,10 +146,6 @@ class CpuAttention:
             blocks = self._blocks_of(attention_mask, query.shape[2])
         if not blocks:
             return None
-        if not _KERNEL_GROUPS_HEADS:
-            repeats = query.shape[1] // key.shape[1]
-            key = key.repeat_interleave(repeats, 1)
-            value = value.repeat_interleave(repeats, 1)
         query, key, value = (_with_contiguous_heads(each.to(dtype)) for each in (query, key, value))
         return _attention(query, key, value, blocks, scaling, self.upcast_pairs_max)
 

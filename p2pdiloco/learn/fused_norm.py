@@ -19,7 +19,6 @@ _OFFSETS = (0, 1)
 """The numbers that an architecture may add to the weight: Llama adds 0, and Gemma adds 1."""
 _TOLERANCE_EPSILONS = 8
 """The tolerance between our result and the layer's own, in epsilons of their type."""
-_TORCH_FUSES = torch.__version__ >= "2.9"
 
 
 def norm_forwards(model: torch.nn.Module) -> dict[torch.nn.Module, Forward]:
@@ -79,7 +78,7 @@ def _forward(layer: Any, offset: int, values_h: Tensor, *others: Any, **options:
 
 
 def _has_kernel(values_h: Tensor) -> bool:
-    return _TORCH_FUSES and not values_h.is_cpu and traits_of(values_h.device).fuses_norm
+    return not values_h.is_cpu and traits_of(values_h.device).fuses_norm
 
 
 class _Norm(torch.autograd.Function):

@@ -4,6 +4,7 @@ It serves the status page without torch, and waits for as long as the node is pa
 imports torch, while the page keeps answering.
 """
 
+import asyncio
 import logging
 import os
 import sys
@@ -27,8 +28,8 @@ from p2pdiloco_daemon.status.api_routes import api_error
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
+from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.log_file import close_log_file
-from p2pdiloco_daemon.system.main_thread_import import MainThreadImport
 from p2pdiloco_daemon.system.output import finish_output
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
@@ -74,20 +75,20 @@ class Standby:
     def wait(self) -> StandbyOutcome:
         """Waits until the node may run, must restart or should exit, and returns which.
 
-        Before it returns RUN, this thread has imported `APP`. No other thread has then run torch,
-        so the process can fork safely.
+        Before it returns RUN, a thread has imported `APP` and has been joined, so the process can
+        fork safely.
         """
         if APP in sys.modules:  # This process was forked from one that had imported torch.
             if self.control.status.pause:
                 return StandbyOutcome.RESTART
             self._begin()
             return StandbyOutcome.RUN
-        importing = MainThreadImport(APP)
-        return importing.run(self._serve(importing)) or StandbyOutcome.EXIT
+        return asyncio.run(self._serve()) or StandbyOutcome.EXIT
 
-    async def _serve(self, importing: MainThreadImport) -> StandbyOutcome | None:
+    async def _serve(self) -> StandbyOutcome | None:
         """Serves the page until the next step is known. Returns None after a second signal."""
         control = self.control
+        importing = asyncio.Event()
         name = self.control.state.record.name
         builder = StatusBuilder.of_member(self.node_dir, self.peer_id, name)
         builder.page_url = self.inherited.page.url
@@ -115,7 +116,7 @@ class Standby:
         def exit_if_importing() -> None:
             """Exits at once if the node ends during the import, which cannot be interrupted and may
             take minutes."""
-            if is_ending() and importing.is_under_way:
+            if is_ending() and importing.is_set():
                 close_log_file()
                 finish_output()
                 os._exit(0)
@@ -155,8 +156,11 @@ class Standby:
         except (UserError, OSError) as error:
             logger.warning("no script can attach until the node has started: %s", error)
 
-    async def _import_after_pause(self, importing: MainThreadImport) -> None:
-        """Waits until no pause holds, and then imports torch. Each reason for a pause is logged."""
+    async def _import_after_pause(self, importing: asyncio.Event) -> None:
+        """Waits until no pause holds, and then imports torch. Each reason for a pause is logged.
+
+        `importing` is set during the import.
+        """
         control = self.control
         while pause := control.status.pause:
             level = logging.WARNING if pause.cause in OBSTACLES else logging.INFO
@@ -165,7 +169,9 @@ class Standby:
             if control.has_left:
                 return
         self._begin()
-        await importing.perform()
+        importing.set()
+        await asyncio.to_thread(import_lasting, APP)
+        importing.clear()
 
     def _begin(self) -> None:
         """Tells the controller that the node starts, and sets the number of threads."""

@@ -114,5 +114,3 @@ async def _end(holder: asyncio.subprocess.Process) -> None:
     if holder.returncode is None:
         holder.kill()
         await holder.wait()
-    with suppress(OSError):  # or Python 3.11.2 logs the broken pipe of a tool that failed at once
-        await asyncio.wait_for(holder.stdin.wait_closed(), 1.0)

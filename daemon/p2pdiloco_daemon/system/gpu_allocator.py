@@ -5,7 +5,6 @@ of a segment is lost to larger tensors. An expandable segment grows and shrinks 
 """
 
 import os
-import warnings
 
 import torch
 
@@ -40,6 +39,5 @@ def expand_segments(device: str) -> str | None:
 
 
 def _configure(settings: str) -> None:
-    # torch may have read its variables already, and older torch lacks this call's successor.
-    with warnings.catch_warnings(action="ignore", category=FutureWarning):
-        torch.cuda.memory._set_allocator_settings(settings)
+    # torch may have read its variables already.
+    torch._C._accelerator_setAllocatorSettings(settings)

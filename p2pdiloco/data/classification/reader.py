@@ -105,7 +105,7 @@ def prepare_images(
 ) -> Iterator[PreparedImage]:
     """Yields the usable images in the source's order, and notes the others in `report`."""
     done_bytes = 0
-    num_threads = min(DECODING_THREADS_MAX, os.cpu_count() or 1)
+    num_threads = min(DECODING_THREADS_MAX, os.process_cpu_count() or 1)
     with ThreadPoolExecutor(num_threads) as threads:
         while chunk := list(islice(source.records, CHUNK_IMAGES)):
             with warnings.catch_warnings(action="ignore"):  # Pillow warns of odd metadata.

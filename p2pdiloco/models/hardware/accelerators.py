@@ -78,8 +78,7 @@ def has_native_bf16(device: torch.device) -> bool:
     """Returns whether the device is known to multiply bf16 matrices in hardware."""
     if device.type != "cpu":
         return traits_of(device).precision == "bf16"
-    capabilities: dict[str, object] = getattr(torch.cpu, "get_capabilities", dict)()
-    return bool(capabilities.get("avx512_bf16"))
+    return bool(torch.cpu.get_capabilities().get("avx512_bf16"))
 
 
 def float_type(precision: str) -> torch.dtype:
@@ -117,7 +116,7 @@ def limit_vram(device: torch.device | str, reserved_bytes: int = 0) -> None:
     device = torch.device(device)
     if device.type in ("cuda", "xpu") and not has_unified_memory(str(device)):
         module = torch.get_device_module(device)
-        with suppress(AttributeError, RuntimeError):  # On Intel GPUs: older torch, or WSL.
+        with suppress(RuntimeError):  # An Intel GPU under WSL does not tell its free memory.
             free, total = module.mem_get_info(device)
             available = max(0, free + module.memory_reserved() - reserved_bytes)
             module.set_per_process_memory_fraction(min(1.0, available / total))

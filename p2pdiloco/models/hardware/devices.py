@@ -44,7 +44,7 @@ class DeviceTraits:
     """Whether to recommend flash-linear-attention. Its kernels need Triton, which uses no tensor
     cores before Ampere."""
     fuses_norm: bool = False
-    """Whether torch's `rms_norm` is one kernel in each direction, from torch 2.9 on."""
+    """Whether torch's `rms_norm` is one kernel in each direction."""
     multiplies_into_views: bool = True
     """Whether every release of torch can write a matrix product into a part of a tensor."""
 

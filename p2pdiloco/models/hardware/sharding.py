@@ -25,9 +25,8 @@ def shard_model(model: torch.nn.Module, device: str) -> None:
         if not is_tied:
             fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
-    if hasattr(model, "set_reduce_scatter_unused_params"):  # older torch lacks it
-        assert isinstance(model, FSDPModule)
-        model.set_reduce_scatter_unused_params(True)
+    assert isinstance(model, FSDPModule)
+    model.set_reduce_scatter_unused_params(True)
 
 
 def reshard(model: torch.nn.Module) -> None:

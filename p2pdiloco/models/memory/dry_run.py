@@ -6,7 +6,6 @@ not with meta or fake tensors.
 """
 
 import mmap
-import sys
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -18,9 +17,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 COMPUTED_VALUES_MAX = 1 << 16
 """The largest tensor that is really computed. It covers a pass's positions and routers' choices."""
-
-_MAP_NORESERVE = 0x4000 if sys.platform == "linux" else 0
-"""The flag with which Linux maps a block that exceeds its memory. Python names it from 3.13 on."""
 
 
 class DryRun(TorchDispatchMode):
@@ -89,7 +85,7 @@ def untouched_like(like: Tensor) -> Tensor:
     num_bytes = like.untyped_storage().nbytes()
     if not num_bytes:
         return torch.empty_like(like, device="cpu")
-    pages = mmap.mmap(-1, num_bytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
+    pages = mmap.mmap(-1, num_bytes, mmap.MAP_PRIVATE | mmap.MAP_NORESERVE)
     return torch.frombuffer(pages, dtype=like.dtype).as_strided_(like.shape, like.stride())
 
 

@@ -31,7 +31,6 @@ with running_forkserver(["peft"]) if sys.argv[1] == "forked" else nullcontext() 
 
 HIVEMIND = """
 import torch
-vars(torch.jit).pop("script", None)
 import p2pdiloco, hivemind
 from hivemind.moe.server.layers.common import gelu_fast
 from hivemind.utils.math import orthogonalize_

@@ -1,4 +1,4 @@
-"""A child is never forked from a process in which another thread has run torch."""
+"""A child is never forked from a process in which another thread that has run torch is left."""
 
 import os
 import sys
@@ -25,10 +25,11 @@ torch_threads = set()
 class ImportRecorder:
     def find_spec(self, name, *_):
         if name.split(".")[0] == "torch":
-            torch_threads.add(threading.current_thread().name)
+            torch_threads.add(threading.get_native_id())
 
 def record_fork():
-    others = torch_threads - {threading.current_thread().name}
+    alive = set(map(int, os.listdir("/proc/self/task")))
+    others = torch_threads & alive - {threading.get_native_id()}
     with open(os.environ["RECORDED_FORKS"], "a") as file:
         print(f"torch loaded: {bool(torch_threads)}, other threads: {others or None}", file=file)
 
@@ -37,10 +38,10 @@ os.register_at_fork(before=record_fork)
 """
 
 
-def test_a_node_forks_only_on_the_thread_that_has_imported_torch(
+def test_a_node_forks_only_after_the_thread_that_has_imported_torch_has_exited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Any other thread takes MKL's locks as it exits, and a fork may copy them while held."""
+    """That thread takes MKL's locks as it exits, and a fork may copy them while held."""
     forks = tmp_path / "forks.txt"
     (tmp_path / "sitecustomize.py").write_text(FORK_RECORDER)
     with Swarm(tmp_path) as swarm:

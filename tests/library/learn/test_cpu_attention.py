@@ -7,7 +7,6 @@ import torch
 from torch.nn.functional import scaled_dot_product_attention
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-from p2pdiloco.learn import cpu_attention
 from p2pdiloco.learn.cpu_attention import BLOCK_QUERIES, CpuAttention, _cut_into_blocks
 
 LENGTH = 150
@@ -64,8 +63,3 @@ def test_float32_is_taken_up_to_the_length_at_which_it_is_faster(
     attention = CpuAttention()
     attention.tune(torch.bfloat16, iter(readings).__next__)
     assert attention.upcast_pairs_max == expected
-
-
-def test_an_older_kernel_gets_keys_for_each_head(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cpu_attention, "_KERNEL_GROUPS_HEADS", False)
-    test_output_and_gradients_are_those_of_torch(MASKS["packed"], torch.float32, 1e-5, 0)

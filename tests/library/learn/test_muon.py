@@ -23,7 +23,6 @@ def moves(make: type[torch.optim.Optimizer]) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("has_bf16", [False, True])
 @pytest.mark.parametrize("batch_values", [1, 400, 10_000])
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon to compare")
 def test_it_differs_from_torch_by_the_rounding_of_bf16(
     batch_values: int, has_bf16: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -5,7 +5,6 @@ runs `cli.forked`, and reads its arguments, environment and network namespace fr
 """
 
 import asyncio
-import ctypes
 import json
 import logging
 import os
@@ -20,7 +19,6 @@ from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserv
 from p2pdiloco_daemon.system.processes.parent_death import unbind
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
-_CLONE_NEWNET = 0x40000000
 _FORKED_MODULE = "p2pdiloco_daemon.cli.forked"
 
 logger = logging.getLogger(__name__)
@@ -81,15 +79,9 @@ def invocation_file(
 
 
 def enter_network(namespace: Path) -> None:
-    """Moves the calling thread into a network namespace.
-
-    Raises OSError. It calls libc, because `os.setns` needs Python 3.12.
-    """
-    libc = ctypes.CDLL(None, use_errno=True)
+    """Moves the calling thread into a network namespace, or raises OSError."""
     with namespace.open("rb") as handle:
-        if libc.setns(handle.fileno(), _CLONE_NEWNET) != 0:
-            error = ctypes.get_errno()
-            raise OSError(error, os.strerror(error), str(namespace))
+        os.setns(handle, os.CLONE_NEWNET)
 
 
 def receive_invocation(

@@ -184,8 +184,8 @@ async def reading(source: socket.socket) -> asyncio.StreamReader:
 def running_forkserver(preloaded: Sequence[str] = PRELOADED) -> Iterator[Forkserver | None]:
     """Yields a forkserver, or None if this system cannot have one.
 
-    Its children inherit the files that are open now. No thread but the caller's may have run torch,
-    for the reason that `main_thread_import` gives.
+    Its children inherit the files that are open now. Any other thread that has run torch must have
+    been joined, because it takes all of MKL's locks as it exits, and a fork would copy them.
     """
     if not has_pidfds():
         yield None

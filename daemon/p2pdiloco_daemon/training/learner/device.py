@@ -31,11 +31,6 @@ OTHER_BUILD = "install a torch that is built for this GPU (see docs/how-to/insta
 TORCH_BACKENDS: dict[Maker, str] = {"NVIDIA": "auto", "AMD": "rocm7.2", "Intel": "xpu"}
 """The value of uv's `--torch-backend` for each maker's GPUs, as in the manual."""
 
-MPS_TORCH_MIN = "2.14"
-"""Older torch loses products that are written to a view (pytorch 193385), and on an M1 or M2
-add stray memory to long ones, such as that of the head's backward pass (pytorch 193487). The latter
-depends on what lies in memory, so no probe finds it."""
-
 logger = logging.getLogger(__name__)
 
 
@@ -58,9 +53,7 @@ def choose_device(wanted: str) -> str:
         has = f"this machine has: {', '.join(available)}"
         raise UserError("; ".join([f"--device {wanted} cannot be used", has, *idle_gpus()]))
     why_not = unusable.get(_indexed(wanted))
-    if why_not and wanted == "mps":  # It does compute, and not every Mac is affected.
-        logger.warning("%s; upgrade torch, or take --device cpu", why_not)
-    elif why_not:
+    if why_not:
         raise UserError(
             f"--device {wanted} cannot be used: {why_not}; {OTHER_BUILD}, or take --device cpu"
         )
@@ -152,11 +145,6 @@ def unusable_gpus() -> dict[str, str]:
 
     It creates no CUDA context in this process.
     """
-    if torch.mps.is_available() and torch.__version__ < MPS_TORCH_MIN:
-        return {
-            "mps": f"mps can compute wrong gradients with torch {torch.__version__}, and needs "
-            f"torch {MPS_TORCH_MIN} or later, on macOS 14 or later"
-        }
     if not (torch.version.cuda or torch.version.hip):
         return {}
     with warnings.catch_warnings():

@@ -128,9 +128,7 @@ def _entries(module: nn.Module, is_root: bool = True) -> Iterator[nn.Module]:
 
 
 def _sample(module: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-    if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
-        return
-    if not torch.is_grad_enabled():
+    if torch.compiler.is_compiling() or not torch.is_grad_enabled():
         return
     counter = _SAMPLING.get(module)
     if counter:

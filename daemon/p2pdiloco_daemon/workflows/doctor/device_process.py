@@ -60,7 +60,7 @@ VARIANT_PARTS = ("shortcuts", "fits")
 def try_part(part: str, device: str, folder: Path) -> Finding:
     """Builds the part's sample run in an empty folder, and tests it on the device."""
     if part == "4bit" and find_spec("bitsandbytes") is None:
-        advice = f"on Linux, or macOS 14 or later: {install_command('bitsandbytes')}"
+        advice = f"install it with: {install_command('bitsandbytes')}"
         return Finding(part, Level.WARNING, "bitsandbytes is not installed", advice)
     if part in VARIANT_PARTS:
         return _try_variants(part, device, folder)

@@ -41,8 +41,8 @@ def _try(request: TorchRequest, report_progress: Callable[[TorchReport], None]) 
 
 
 def _name_of(device: str) -> str | None:
-    if device.startswith("mps"):  # older torch does not tell
-        return getattr(torch.backends.mps, "get_name", lambda: None)()
+    if device.startswith("mps"):
+        return torch.backends.mps.get_name()
     return getattr(torch.get_device_module(device), "get_device_name", lambda _: None)(device)
 
 

@@ -81,20 +81,6 @@ def test_wrong_devices_are_refused_by_name(wanted: str, num_gpus: int, words: st
         choose_devices(wanted, num_gpus)
 
 
-@pytest.mark.parametrize(
-    ("release", "chosen"), [("2.9.1", "cpu"), ("2.13.0", "cpu"), ("2.14.0", "mps")]
-)
-def test_a_mac_with_a_faulty_torch_takes_its_gpu_only_if_told_to(
-    release: str, chosen: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(device, "available_devices", lambda: ["cpu", "mps"])
-    monkeypatch.setattr(torch.mps, "is_available", lambda: True)
-    monkeypatch.setattr(torch, "__version__", torch.torch_version.TorchVersion(release))
-    assert choose_device("auto") == chosen
-    assert choose_device("mps") == "mps"
-    assert caplog.text.count("wrong gradients") == (2 if chosen == "cpu" else 0)
-
-
 CUDA_13 = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120"]
 
 

@@ -34,16 +34,6 @@ def test_accumulated_batches_add_up_but_evaluations_and_copies_do_not() -> None:
     assert counter.take() == 128
 
 
-@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="torch 2.16 has no tracing")
-@pytest.mark.filterwarnings("ignore:.torch.jit.trace")
-def test_tracing_the_model_counts_nothing() -> None:
-    model = nn.Embedding(2, 2)
-    counter = StepTokens(model)
-    torch.jit.trace(model, IDS, check_trace=False)
-    model(IDS)
-    assert repr(counter.take()) == "64"
-
-
 def test_the_estimate_outlasts_the_hook() -> None:
     model = nn.Embedding(2, 2)
     counter = StepTokens(model)

@@ -154,14 +154,11 @@ class AttachedLearner(Learner):
         self._script = script
         try:
             async with asyncio.TaskGroup() as tasks:
-                side_tasks = [
-                    tasks.create_task(self._run_alongside(script), name="installs for the script"),
-                    tasks.create_task(self._end(script), name="the end for the script"),
-                    tasks.create_task(self._advise(script), name="advice for the script"),
-                ]
+                tasks.create_task(self._run_alongside(script), name="installs for the script")
+                tasks.create_task(self._end(script), name="the end for the script")
+                tasks.create_task(self._advise(script), name="advice for the script")
                 reason = await self._listen_to(script)
-                for task in side_tasks:
-                    task.cancel()
+                tasks.cancel()
         finally:
             self._script = None
             writer.transport.abort()

@@ -94,9 +94,8 @@ class Audits:
                     group.create_task(work(), name="inputs of an audit")
         except* Expected as errors:
             failure = errors.exceptions[0]
-        else:
-            return found
-        raise failure  # Inside `except*`, Python 3.11.2 would wrap it in a group again.
+            raise failure from failure.__cause__
+        return found
 
     async def _get(
         self, record: Record, wanted: _Wanted, donors: Sequence[PeerId], slots: asyncio.Semaphore
