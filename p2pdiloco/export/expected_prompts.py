@@ -6,9 +6,10 @@ This module imports neither torch nor transformers, since the import needs no mo
 
 import hashlib
 import re
-from os.path import commonprefix
 
 from pydantic import BaseModel, JsonValue
+
+from p2pdiloco.prefixes import shared_length
 
 PROMPTS_FILE = "expected_prompts.json"
 
@@ -50,6 +51,6 @@ def digest_of(modelfile: str) -> str:
 
 def side_by_side(trained: str, asked: str) -> str:
     """Returns two indented lines that show both prompts around their first difference."""
-    place = len(commonprefix([trained, asked]))  # noqa: RUF071
+    place = shared_length(trained, asked)
     shown = slice(max(0, place - SHOWN_CHARACTERS), place + SHOWN_CHARACTERS)
     return f"  in training: {trained[shown]!r}\n  in Ollama:   {asked[shown]!r}"

@@ -1,7 +1,6 @@
 """Checks on some of a run's rows that its export asks for each answer as the training does."""
 
 from collections.abc import Iterator, Sequence
-from os.path import commonprefix
 
 from transformers import PreTrainedTokenizerBase
 
@@ -10,6 +9,7 @@ from p2pdiloco.data.formats.reservoir import evenly_spaced, until_full
 from p2pdiloco.data.records import Conversation, DataReport, Example
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.errors import UserError
+from p2pdiloco.prefixes import shared_length
 
 ANSWERS_TRIED = 8
 """The most answers of one chat that are tried. Each needs all that precedes it to be tokenized."""
@@ -78,6 +78,6 @@ def _decoded(tokens: list[int], tokenizer: PreTrainedTokenizerBase) -> str:
 
 def _difference(prompt: str, learnt: Sequence[str]) -> str:
     """Shows where the prompt departs from the sequence that agrees with it the longest."""
-    num_same, nearest = max((len(commonprefix([prompt, text])), text) for text in learnt)  # noqa: RUF071
+    num_same, nearest = max((shared_length(prompt, text), text) for text in learnt)
     shown = slice(max(0, num_same - CHARACTERS_BEFORE), num_same + CHARACTERS_AFTER)
     return f"the export has {prompt[shown]!r} where the training has {nearest[shown]!r}"

@@ -1,7 +1,6 @@
 """Compares a run's tokens with those that other programs make of the same texts."""
 
 from collections.abc import Iterator, Sequence
-from os.path import commonprefix
 from pathlib import Path
 
 from tokenizers import Tokenizer
@@ -9,6 +8,7 @@ from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.tokenizing.tokenizer import auto_tokenizer, tokenizer_in_file
 from p2pdiloco.errors import UserError
+from p2pdiloco.prefixes import shared_length
 
 _AWKWARD = "It's  12,345.6 o'CLOCK!\n\n7. Cafe\u0301 \ufb01t\t日本語 (x_y) \r\n  8 "
 _CONTEXT_TOKENS = 6
@@ -61,7 +61,7 @@ def difference(
         own = ours.encode(text, add_special_tokens=False, verbose=False)
         other = theirs.encode(text, add_special_tokens=False)
         if other.ids != own:
-            start = len(commonprefix([own, other.ids]))  # noqa: RUF071
+            start = shared_length(own, other.ids)
             near = slice(max(0, start - 2), start + _CONTEXT_TOKENS)
             return [
                 (

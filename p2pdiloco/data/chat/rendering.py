@@ -25,7 +25,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from os.path import commonprefix
 
 from jinja2 import TemplateError, TemplateSyntaxError
 from pydantic import JsonValue
@@ -44,6 +43,7 @@ from p2pdiloco.data.chat.reasoning import (
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.records import Change, Conversation, DataReport, Message, Omission, Span
 from p2pdiloco.errors import UserError
+from p2pdiloco.prefixes import shared_length
 
 IRREGULAR_TURNS_MAX = 1000
 """The most assistant turns in one conversation that call tools or do not follow a user message.
@@ -752,7 +752,7 @@ def _follow(text: str, start: int, expected: str) -> int:
     """Advances from `start` for as long as `text` agrees with `expected`."""
     if text.startswith(expected, start):
         return start + len(expected)
-    return start + len(commonprefix([text[start : start + len(expected)], expected]))  # noqa: RUF071
+    return start + shared_length(text[start : start + len(expected)], expected)
 
 
 def _after(marker: str, text: str) -> str:

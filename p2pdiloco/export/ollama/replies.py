@@ -3,12 +3,12 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from os.path import commonprefix
 
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.export.ollama.chats import Call, Chat, Turn, finished_text_of, prompt_of
 from p2pdiloco.export.ollama.layout import Form, Layout
+from p2pdiloco.prefixes import shared_length
 
 _QUESTION = Turn("user", "qu73059")
 _THOUGHT = "th73059"
@@ -63,7 +63,7 @@ def _call_tag(tokenizer: PreTrainedTokenizerBase) -> str:
     """Returns the text between the place where an answer would begin and a call's name or JSON."""
     with_text = _answered(Turn("assistant", _ANSWER), tokenizer)
     with_call = _answered(Turn("assistant", calls=(_CALL,)), tokenizer)
-    call = with_call.removeprefix(commonprefix([with_text, with_call]))  # noqa: RUF071
+    call = with_call[shared_length(with_text, with_call) :]
     return re.split(f'[{{"]|{_CALL.name}', call)[0].strip()
 
 

@@ -4,12 +4,12 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from itertools import islice
-from os.path import commonprefix
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.export.ollama.chats import Chat, Tool, Turn, prompt_of
+from p2pdiloco.prefixes import shared_length
 
 TOOLS_MAX = 1000
 """The most tools that are taken from the examples. Comparing that many takes about a second."""
@@ -56,7 +56,7 @@ def _introduction(tokenizer: PreTrainedTokenizerBase, system: str | None) -> str
     turns = [Turn("user", "Why?")]
     plain = prompt_of(Chat(turns, system), tokenizer) or ""
     offering = prompt_of(Chat(turns, system, [invented_tool(())]), tokenizer) or ""
-    added = offering.removeprefix(commonprefix([plain, offering]))  # noqa: RUF071
+    added = offering[shared_length(plain, offering) :]
     before, name, _ = added.partition(_NAME)
     lines = [line for line in before.splitlines() if name and line not in plain]
     return max(lines, key=len, default="")
