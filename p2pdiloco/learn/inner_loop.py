@@ -45,7 +45,6 @@ from p2pdiloco.learn.shortcuts import (
 )
 from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
 from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
-from p2pdiloco.models.frozen_base.frozen_experts import avoid_products_into_views
 from p2pdiloco.models.hardware.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.loader import repeat_grouped_heads
 from p2pdiloco.models.memory.fit import Fit, TokenBudget, product_type
@@ -115,8 +114,6 @@ class FittedLoop(LocalModel):
         product = product_type(fit.precision, traits)
         if product in traits.fuses_attention and product not in traits.fuses_grouped_attention:
             repeat_grouped_heads()
-        if not self._traits.multiplies_into_views:
-            avoid_products_into_views()
         self._offloading = Offloading(traits.pins_memory, self.remarks.add)
         self._adopt(fit)
         self._larger_fits: list[Fit] = []

@@ -5,8 +5,6 @@ from collections.abc import Callable
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UnsupportedModelError, UserError
-from p2pdiloco.models.frozen_base.frozen_experts import avoid_products_into_views
-from p2pdiloco.models.hardware.accelerators import traits_of
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.fallback import FallbackEngine
@@ -28,8 +26,6 @@ def open_engine(
 
     Raises UserError if no engine computes the model correctly.
     """
-    if not traits_of(model.device).multiplies_into_views:
-        avoid_products_into_views()
     attention = model.config._attn_implementation
     try:
         return Engine(

@@ -90,16 +90,6 @@ def test_each_kind_of_layer_rounds_in_bf16_as_transformers_does(
 
 
 @pytest.mark.usefixtures("ledger")
-def test_the_mac_of_these_tests_refuses_a_product_into_a_view() -> None:
-    square = torch.ones(4, 4, device=DEVICE)
-    for view in (square.repeat(2, 1)[4:], square.repeat(1, 2)[:, :4]):
-        with pytest.raises(RuntimeError, match="into a view"):
-            view.addmm_(square, square)
-        with pytest.raises(RuntimeError, match="into a view"):
-            torch.mm(square, square, out=view)
-
-
-@pytest.mark.usefixtures("ledger")
 @pytest.mark.parametrize(
     ("kind", "row"),
     [

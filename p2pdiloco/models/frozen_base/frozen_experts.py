@@ -12,21 +12,17 @@ R rank, H hidden.
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 from torch.nn.modules.module import register_module_parameter_registration_hook
-from transformers.integrations import moe
 from transformers.integrations.moe import _grouped_mm
 
 from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.models.frozen_base.streaming import PackedWeight
-from p2pdiloco.models.hardware.accelerators import row_of
 from p2pdiloco.models.memory.fit import UNPACKED_VALUES
-from p2pdiloco.patching import patch
 
 _RANK_MULTIPLE = 8
 """The multiple to which a rank is padded, as rows of a grouped product must be multiples of 16
@@ -57,11 +53,6 @@ def adapt_by_tokens(model: torch.nn.Module) -> None:
         if wrapper is not experts and _is_standard(experts):
             experts.forward = partial(_forward, experts)
             wrapper.forward = partial(_forward_adapted, wrapper)
-
-
-def avoid_products_into_views() -> None:
-    """Gives transformers' own experts our grouped product too, for the rest of the process."""
-    patch(moe, "_grouped_mm", lambda rows, matrices, offs: _grouped_product(rows, matrices, offs))
 
 
 def _is_standard(module: torch.nn.Module) -> bool:
@@ -140,7 +131,7 @@ def _forward(experts: Any, *inputs: Tensor, adapters: Sequence[Any] = (), **name
 def _base_product(experts: Any, name: str, rows_ni: Tensor, ends_e: Tensor) -> Any:
     stack = getattr(experts, name)
     if not hasattr(experts, "packed_stacks"):
-        return _grouped_product(rows_ni, stack if experts.is_transposed else stack.mT, ends_e)
+        return _grouped_mm(rows_ni, stack if experts.is_transposed else stack.mT, ends_e)
     device_type = rows_ni.device.type
     if torch.is_autocast_enabled(device_type):
         rows_ni = rows_ni.to(torch.get_autocast_dtype(device_type))
@@ -158,18 +149,8 @@ def _adapter_product(adapter: Any, rows_ni: Tensor, ends_e: Tensor) -> Any:
     rank_padding = (0, 0, 0, -rank % _RANK_MULTIPLE)
     a_eri = pad(a_eri, rank_padding).contiguous()
     b_ero = pad(b_ero, rank_padding).contiguous()
-    rows_nr = _grouped_product(rows_ni, a_eri.mT, ends_e) * adapter.scaling[name]
-    return _grouped_product(rows_nr, b_ero, ends_e)
-
-
-def _grouped_product(rows_ni: Tensor, matrices_eio: Tensor, ends_e: Tensor) -> Any:
-    """Multiplies each expert's rows by its matrix. torch's own loop writes into views."""
-    if row_of(rows_ni.device).multiplies_into_views:
-        return _grouped_mm(rows_ni, matrices_eio, ends_e)
-    counts = [end - start for start, end in pairwise([0, *ends_e.tolist()])]
-    groups = rows_ni.to(matrices_eio.dtype).split_with_sizes(counts)
-    pairs = zip(groups, matrices_eio.unbind(), strict=True)
-    return torch.cat([rows @ matrix for rows, matrix in pairs if len(rows)])
+    rows_nr = _grouped_mm(rows_ni, a_eri.mT, ends_e) * adapter.scaling[name]
+    return _grouped_mm(rows_nr, b_ero, ends_e)
 
 
 def _multiply(
@@ -190,7 +171,7 @@ def _multiply(
             block_eoi = block.dequantized_like(rows)
             ends = ends_e[first:last] - starts[first]
             matrices = block_eoi if is_backward else block_eoi.mT
-            products.append(_grouped_product(block_rows, matrices, ends))
+            products.append(_grouped_mm(block_rows, matrices, ends))
             del block_eoi, matrices  # This frees the block before the next one is dequantized.
     return torch.cat(products)
 

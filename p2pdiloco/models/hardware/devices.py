@@ -6,7 +6,6 @@ from measurements.
 """
 
 from dataclasses import dataclass, replace
-from importlib.metadata import version
 from typing import Literal
 
 FloatType = Literal["float32", "bf16", "fp16"]
@@ -45,8 +44,6 @@ class DeviceTraits:
     cores before Ampere."""
     fuses_norm: bool = False
     """Whether torch's `rms_norm` is one kernel in each direction."""
-    multiplies_into_views: bool = True
-    """Whether every release of torch can write a matrix product into a part of a tensor."""
 
     @property
     def half(self) -> FloatType:
@@ -100,13 +97,7 @@ XPU = DeviceTraits("xpu", "bf16", fuses_adamw=True, pins_memory=True, compiles=T
 """Intel's GPUs with matrix units, such as Arc. Some of them lack float64."""
 OLDER_XPU = replace(XPU, precision="float32")
 
-MPS = DeviceTraits(
-    "mps",
-    fuses_adamw=True,
-    shares_host_memory=True,
-    caches_shapes=True,
-    multiplies_into_views=False,
-)
+MPS = DeviceTraits("mps", fuses_adamw=True, shares_host_memory=True, caches_shapes=True)
 """Apple silicon, whose fastest type depends on the chip, so a learner measures that."""
 
 TABLE = (CPU, AMPERE, VOLTA, PASCAL, CDNA, RDNA3, OLDER_AMD, XPU, OLDER_XPU, MPS)
@@ -122,11 +113,4 @@ def best_traits(device: str) -> DeviceTraits:
 def hopeful_traits(device: str) -> DeviceTraits:
     """Returns `best_traits`, plus the fused attention that a learner's probe may find on a Mac."""
     row = best_traits(device)
-    if row is MPS and _torch_version() >= (2, 16):
-        return replace(row, fuses_attention=_ALL)
-    return row
-
-
-def _torch_version() -> tuple[int, ...]:
-    """Returns the major and minor version of torch, without importing it."""
-    return tuple(int(part) for part in version("torch").split(".")[:2])
+    return replace(row, fuses_attention=_ALL) if row is MPS else row
