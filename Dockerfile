@@ -1,7 +1,7 @@
 # A node, or by its command a relay; see docs/reference/installation.md#in-a-container.
 
 FROM python:3.15-slim AS build
-# PyTorch's name for a build of torch, such as cpu, cu126 or cu130.
+# PyTorch's name for a build of torch, such as cpu or cu132.
 ARG TORCH=cpu
 ENV PIP_NO_CACHE_DIR=1 PIP_CONSTRAINT=/source/constraints.txt
 WORKDIR /source

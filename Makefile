@@ -59,14 +59,14 @@ example: $(VENV)/installed
 demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
-# The null GPU needs the CUDA build of torch, in an environment of its own. uv links its files from
-# a cache, so only the first installation on a machine takes more than seconds.
+# The null GPU needs the CUDA build of torch, whichever build .venv has. uv links its files from a
+# cache, so only the first installation on a machine takes more than seconds.
 CUDA_VENV := _build/cuda
 IS_LINUX := $(filter Linux,$(shell uname -s))
 
 $(CUDA_VENV)/installed: pyproject.toml constraints.txt | $(BIN)/uv
 	$(BIN)/uv venv --quiet --allow-existing --python $(PYTHON) $(CUDA_VENV)
-	$(INSTALL) --python $(CUDA_VENV) --editable . --group cuda
+	env -u UV_TORCH_BACKEND $(INSTALL) --python $(CUDA_VENV) --editable . --group cuda
 	@touch $@
 
 # The tests of exports ask real clients. Each gets an environment of its own: in a shared one, Ollama

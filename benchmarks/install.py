@@ -1,6 +1,6 @@
 """Does one line install p2pdiloco without a checkout, and how much does it download?
 
-    python -m benchmarks.install OLDEST_PYTHON NEWEST_PYTHON
+    python -m benchmarks.install
 
 It needs git, pipx and uv on the PATH. Each case installs the committed HEAD, from its git URL or as
 a wheel built from the sdist, into a scratch folder, with the lines of docs/how-to/install.md. It
@@ -20,6 +20,7 @@ import re
 import shlex
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 import tomllib
@@ -33,7 +34,7 @@ from typing import Any
 from benchmarks.harness.reporting import REPOSITORY, RESULTS, read_json, table, write, write_json
 
 RESULT = RESULTS / "install"
-CPU_TORCH = "torch==2.13.0+cpu"
+CPU_TORCH = "torch==2.16.0+cpu"
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 DEADLINE_S = 1800.0
 """For one step: the CUDA build of torch is some GB."""
@@ -55,7 +56,6 @@ _HINT = "from p2pdiloco.errors import *; print(install_command('iniconfig'))"
 class Case:
     tool: str
     source: str
-    is_newest: bool
     is_cpu: bool
     """Else the torch that PyPI gives."""
 
@@ -65,19 +65,18 @@ class Case:
 
 
 CASES = (
-    Case("uv tool", "wheel", is_newest=True, is_cpu=False),
-    Case("pipx", "wheel", is_newest=False, is_cpu=True),
-    Case("pip", "git", is_newest=False, is_cpu=True),
-    Case("pipx", "git", is_newest=False, is_cpu=True),
-    Case("pip", "wheel", is_newest=False, is_cpu=True),
-    Case("uv tool", "git", is_newest=True, is_cpu=False),
+    Case("uv tool", "wheel", is_cpu=False),
+    Case("pipx", "wheel", is_cpu=True),
+    Case("pip", "git", is_cpu=True),
+    Case("pipx", "git", is_cpu=True),
+    Case("pip", "wheel", is_cpu=True),
+    Case("uv tool", "git", is_cpu=False),
 )
-"""Each tool with each source; between them, both Pythons and both builds of torch."""
+"""Each tool with each source; between them, both builds of torch."""
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("pythons", nargs=2, metavar="PYTHON")
     parser.add_argument("--cpu-index", default=CPU_INDEX, help="a mirror of %(default)s")
     parser.add_argument("--port", type=int, default=8700, help="the first of two for the demo")
     arguments = parser.parse_args()
@@ -100,7 +99,7 @@ def measure(case: Case, scratch: Path, arguments: argparse.Namespace) -> dict[st
         **{name: str(scratch / name) for name in ("PIPX_HOME", "PIPX_MAN_DIR", "UV_TOOL_DIR")},
         "PIP_COMPILE": "0",
     }
-    python = arguments.pythons[case.is_newest]
+    python = sys.executable
     if case.tool == "pip":
         run(python, "-m", "venv", str(scratch))
     line = install_line(case, source_of(case, scratch), python, scratch, arguments.cpu_index)
@@ -144,7 +143,7 @@ def demo(command: Path, scratch: Path, port: int) -> dict[str, Any]:
     home.mkdir()
     folder.mkdir()
     line = [str(command), "demo", "--nodes", "2", "--port", str(port), "--json"]
-    bare = {"HOME": str(home), "PATH": os.defpath}
+    bare = {"HOME": str(home), "PATH": os.defpath, "P2PDILOCO_RELAYS": "none"}
     with (
         log.open("wb") as output,
         subprocess.Popen(line, cwd=folder, env=bare, stdout=output, stderr=output) as process,
@@ -180,10 +179,10 @@ def fetch(port: int, path: str) -> bytes:
 
 
 def download(platform: str) -> dict[str, int]:
-    """Bytes by kind of package, for Python 3.13; of several suitable wheels the largest counts."""
+    """Bytes by kind of package; of several suitable wheels the largest counts."""
     lock = run(
         *("uv", "pip", "compile", "--format=pylock.toml", str(REPOSITORY / "pyproject.toml")),
-        *("--python-version=3.13", f"--python-platform={platform}"),
+        *(f"--python={sys.executable}", f"--python-platform={platform}"),
         variables={"MACOSX_DEPLOYMENT_TARGET": "14.0"},
     )
     sizes = {"torch": 0, "cuda": 0, "others": 0}

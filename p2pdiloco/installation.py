@@ -13,6 +13,10 @@ from urllib.parse import unquote, urlsplit
 
 from p2pdiloco.errors import install_command
 
+PYTHON_VERSION = "3.15"
+"""The Python that our install lines name. uv would otherwise keep that of an earlier installation.
+"""
+
 REASONING_GYM_VERSION = "0.1.25"
 """The version of that optional package which every member of a run with its questions needs."""
 
@@ -68,8 +72,7 @@ def upgrade_command(package: str) -> str:
         return shlex.join(["pipx", "runpip", Path(sys.prefix).name, "install", newer])
     if not is_uv_tool():
         return install_command(newer)
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    install = ["uv", "tool", "install", "--python", python, "--overrides", "-", source()]
+    install = ["uv", "tool", "install", "--python", PYTHON_VERSION, "--overrides", "-", source()]
     return f"echo {shlex.quote(newer)} | {shlex.join(install)}"
 
 

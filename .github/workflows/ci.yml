@@ -24,7 +24,7 @@ jobs:
       image: python:3.15-bookworm
       options: --init --privileged --shm-size 2g  # the network tests make namespaces
     env:
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      UV_TORCH_BACKEND: cpu
     steps:
       - uses: actions/checkout@v6
         with:

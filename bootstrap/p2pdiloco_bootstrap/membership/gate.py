@@ -34,6 +34,7 @@ from pydantic import Field, TypeAdapter
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
+from p2pdiloco.installation import PYTHON_VERSION
 from p2pdiloco.protocol.ids import Count, Sentence
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.signed.credentials import Credential
@@ -74,7 +75,8 @@ It is longer than any real chain, so that comparing lengths prefers a sponsor to
 
 TOO_OLD = (
     "its p2pdiloco is too old. Update it from where you got it, and start it again: "
-    "uv tool install SOURCE --reinstall-package p2pdiloco (with pipx: --force; with pip: --upgrade)"
+    f"uv tool install SOURCE --reinstall-package p2pdiloco --python {PYTHON_VERSION} "
+    "(with pipx or pip, see docs/how-to/upgrading.md)"
 )
 """The verdict on a peer of an older protocol. It names no source, since a user must not install
 what a peer suggests."""

@@ -27,7 +27,8 @@ def require_plot(path: Path) -> None:
         raise UserError(f"--plot: expected a file that ends in .png or .svg, got {path}")
     if find_spec("matplotlib") is None:
         raise UserError(
-            "--plot needs matplotlib, which is not installed: " + install_command("matplotlib>=3.8")
+            "--plot needs matplotlib, which is not installed: "
+            + install_command("matplotlib>=3.11.2")
         )
 
 

@@ -22,6 +22,7 @@ GIT_TIMEOUT_S = 5.0
 _PREFIX_IN_LINE = "P2PDiLoCo:"
 """`join` reads an invite's prefix in any case. With this spelling, a script that searches the
 output for `PREFIX` finds each invite once, and on a line of its own."""
+_UV_PYTHON = ("--python", installation.PYTHON_VERSION)
 _PACKAGE_FOLDERS = ("p2pdiloco", "bootstrap/p2pdiloco_bootstrap", "daemon/p2pdiloco_daemon")
 _WEB_URL = re.compile(
     r"(?P<scheme>https?)://([^/]*@)?(?P<host>[\w.-]+(:\d+)?)/(?P<path>[\w.~%+/-]+)", re.ASCII
@@ -48,7 +49,7 @@ class OwnSource:
         """Returns the line that installs and joins, with its heading, if there can be one."""
         if self.requirement is None or spec.model.module:
             return []
-        words = ["uv", "tool", "install", self.requirement]
+        words = ["uv", "tool", "install", self.requirement, *_UV_PYTHON]
         if spec.rl and spec.rl.environment.startswith("reasoning-gym:"):
             words += ["--with", f"reasoning-gym=={installation.REASONING_GYM_VERSION}"]
         install = shlex.join(words)
@@ -65,10 +66,11 @@ class OwnSource:
     def notes(self, *, is_script: bool) -> list[str]:
         """Returns the sentence that says what to send, for invites that have no `join_lines`."""
         if self.requirement is None:
-            installer = "pip install" if is_script else "uv tool install"
+            with_uv = shlex.join(["uv", "tool", "install", "WHEEL", *_UV_PYTHON])
+            install = "pip install WHEEL" if is_script else with_uv
             what_to_send = (
                 f"friends need p2pdiloco too, and {self.obstacle}, so send them a wheel for "
-                f"`{installer} WHEEL` (`uv build --wheel` makes one in the source folder)"
+                f"`{install}` (`uv build --wheel` makes one in the source folder)"
             )
             return [what_to_send]
         if is_script:

@@ -19,7 +19,6 @@ from p2pdiloco.errors import install_command, one_line
 IMPORT_FAILED_CODE = 69
 """The exit code of a child whose import has failed, and whose last line on stderr is that sentence.
 It is EX_UNAVAILABLE of sysexits.h."""
-TESTED_PYTHON = "3.15"
 
 _OURS = {"__main__", "p2pdiloco", "p2pdiloco_bootstrap", "p2pdiloco_daemon"}
 _DISTRIBUTIONS = {
@@ -84,7 +83,8 @@ def command_for_tested_versions() -> str:
     source = installation.source()
     requirement = f"p2pdiloco[tested] @ {source}"
     if installation.is_uv_tool():
-        return f"uv tool install --reinstall --python {TESTED_PYTHON} {shlex.quote(requirement)}"
+        flags = ["--reinstall", "--python", installation.PYTHON_VERSION]
+        return shlex.join(["uv", "tool", "install", *flags, requirement])
     if installation.is_pipx():
         return f"pipx install --force {shlex.quote(requirement)}"
     if installation.is_editable():

@@ -388,7 +388,7 @@ def test_simulate_says_what_a_picture_needs(
 ) -> None:
     monkeypatch.setattr(goodput_plot, "find_spec", lambda name: None)
     words = complaint(capsys, "simulate", "--plot", str(tmp_path / "a.png"))
-    assert words.endswith(" -m pip install 'matplotlib>=3.8'")
+    assert words.endswith(" -m pip install 'matplotlib>=3.11.2'")
 
 
 def test_simulate_prints_and_writes_a_small_table(

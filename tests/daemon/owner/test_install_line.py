@@ -163,6 +163,12 @@ def test_a_shell_gives_each_program_its_arguments_unchanged(tmp_path: Path) -> N
     assert with_whole_invite(joined.split()) == ["join", INVITES["anna"]]
 
 
+def test_the_line_replaces_an_installation_with_an_older_python() -> None:
+    _, line = SOURCE.join_lines(INVITES["anna"], SPEC)
+    pinned = (Path(__file__).parents[3] / ".python-version").read_text().strip()
+    assert f" --python {pinned} && " in line
+
+
 def test_a_run_on_own_data_asks_for_the_file() -> None:
     spec = SPEC.model_copy(update={"data": DataSpec.model_construct(source="own")})
     _, line = SOURCE.join_lines(INVITES["anna"], spec)

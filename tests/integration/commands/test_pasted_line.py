@@ -46,6 +46,7 @@ def new_home(home: Path, libraries: Path) -> dict[str, str]:
     programs.mkdir()
     (programs / "uv").symlink_to(find_uv_bin())
     (programs / "git").symlink_to(shutil.which("git") or "")
+    (programs / "python3.15").symlink_to(Path(sys.executable).resolve())
     (programs / "uv.toml").write_text("no-index = true\nno-build-isolation = true")
     borrowed = (Requirement(each).name for each in PROJECT["dependencies"])
     (programs / "borrowed.txt").write_text("\n".join(borrowed))
@@ -55,7 +56,6 @@ def new_home(home: Path, libraries: Path) -> dict[str, str]:
         "PYTHONPATH": str(libraries),
         "UV_CONFIG_FILE": str(programs / "uv.toml"),
         "UV_EXCLUDE": str(programs / "borrowed.txt"),
-        "UV_PYTHON": sys.executable,
         "OMP_NUM_THREADS": "1",
         "P2PDILOCO_RELAYS": "none",
     }
@@ -112,7 +112,8 @@ def test_the_printed_line_installs_the_owner_s_commit_and_joins(tmp_path: Path) 
         owner = BootstrapProcess(tmp_path, launcher=launcher)
         stack.callback(owner.end)
         line = owner.line_starting("uv tool install")
-        assert line.startswith(f"uv tool install git+http://127.0.0.1:{port}/.git@{commit} && ")
+        source = f"git+http://127.0.0.1:{port}/.git@{commit}"
+        assert line.startswith(f"uv tool install {source} --python 3.15 && ")
         assert str(tmp_path) not in line
 
         friends_home = new_home(tmp_path / "friend", libraries)

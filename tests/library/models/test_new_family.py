@@ -56,5 +56,4 @@ def test_the_command_is_that_of_the_manual(
     monkeypatch.setattr(sys, "prefix", str(environment))
     monkeypatch.setattr(installation, "source", lambda: "SOURCE")
     monkeypatch.setattr(installation, "version", lambda _: "VERSION")
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    assert upgrade_command("transformers").replace(python, "3.11") in MANUAL.read_text()
+    assert upgrade_command("transformers") in MANUAL.read_text()

@@ -72,7 +72,7 @@ def gpu_unused(facts: Facts) -> Finding | None:
         Cause.GPU_UNUSED,
         "This node trains on the CPU, although the machine has a GPU.",
         as_sentence("; ".join(facts.idle_gpus)),
-        "Install a torch that fits the GPU and its driver (docs/how-to/install.md#which-torch), "
+        "See whether a build of torch fits the GPU (docs/how-to/install.md#which-torch), "
         "or join with `--device cpu` to keep using the CPU.",
     )
 

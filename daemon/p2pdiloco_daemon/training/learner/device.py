@@ -26,10 +26,15 @@ RANKS_MAX = 64
 """The most ranks of one learner, which is more than any machine has GPUs. Each rank is a process
 with its own copy of torch's state."""
 
-OTHER_BUILD = "install a torch that is built for this GPU (see docs/how-to/install.md#which-torch)"
+WHICH_TORCH = "see docs/how-to/install.md#which-torch"
 
-TORCH_BACKENDS: dict[Maker, str] = {"NVIDIA": "auto", "AMD": "rocm7.2", "Intel": "xpu"}
-"""The value of uv's `--torch-backend` for each maker's GPUs, as in the manual."""
+TORCH_BACKENDS: dict[Maker, str] = {"NVIDIA": "cu132", "Intel": "xpu"}
+"""The value of uv's `--torch-backend` for each maker's GPUs. It has none for today's ROCm."""
+
+CAPABILITY_MIN = 75
+"""The least compute capability of CUDA 13, written as in `sm_75`. torch has no build for older
+versions of CUDA."""
+_NVIDIA_NEEDS = "compute capability 7.5 or more (GTX 16, RTX 20 and newer)"
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +52,7 @@ def choose_device(wanted: str) -> str:
         reasons = tuple(unusable.values()) if gpus else idle_gpus()
         if reasons:
             why = "; ".join(reasons)
-            logger.warning("training on %s, because %s; %s", chosen, why, OTHER_BUILD)
+            logger.warning("training on %s, because %s; %s", chosen, why, WHICH_TORCH)
         return chosen
     if wanted not in available:
         has = f"this machine has: {', '.join(available)}"
@@ -55,7 +60,7 @@ def choose_device(wanted: str) -> str:
     why_not = unusable.get(_indexed(wanted))
     if why_not:
         raise UserError(
-            f"--device {wanted} cannot be used: {why_not}; {OTHER_BUILD}, or take --device cpu"
+            f"--device {wanted} cannot be used: {why_not}; take --device cpu, or {WHICH_TORCH}"
         )
     return wanted
 
@@ -132,12 +137,16 @@ def _why_unseen(maker: Maker) -> str:
     if getattr(torch.version, versions[maker], None) is None:
         builds = {"NVIDIA": "CUDA", "AMD": "ROCm", "Intel": "XPU"}
         why = f"there is an {maker} GPU, but this torch is not built for {builds[maker]}"
-        command = torch_command(TORCH_BACKENDS[maker])
-        return f"{why} (`{command}` installs one that is)" if command else why
-    why = "its driver is missing, or this user may not open /dev/dri and /dev/kfd"
+        if maker in TORCH_BACKENDS and (command := torch_command(TORCH_BACKENDS[maker])):
+            why += f" (`{command}` installs one that is)"
+    else:
+        driver = "its driver is missing, or this user may not open /dev/dri and /dev/kfd"
+        if maker == "NVIDIA":
+            driver = f"its driver is missing or too old for CUDA {torch.version.cuda}"
+        why = f"torch does not see the {maker} GPU: {driver}, or a container or a variable hides it"
     if maker == "NVIDIA":
-        why = f"its driver is missing or too old for CUDA {torch.version.cuda}"
-    return f"torch does not see the {maker} GPU: {why}, or a container or a variable hides it"
+        why += f"; every build needs driver 580 or newer, and {_NVIDIA_NEEDS}"
+    return why
 
 
 def unusable_gpus() -> dict[str, str]:
@@ -173,11 +182,15 @@ def _why_unusable(index: int) -> str | None:
             f"({failure}); to use those of a related GPU, set HSA_OVERRIDE_GFX_VERSION, for "
             "example to 10.3.0 for an RX 6700"
         )
-    if not built_for or _has_code(built_for, 10 * card.major + card.minor):
+    capability = 10 * card.major + card.minor
+    if not built_for or _has_code(built_for, capability):
         return None
+    has = f"({card.name}) has compute capability {card.major}.{card.minor}"
+    if capability < CAPABILITY_MIN:
+        return f"{has}, for which there is no torch for this Python: it needs {_NVIDIA_NEEDS}"
     return (
-        f"({card.name}) has compute capability {card.major}.{card.minor}, but torch "
-        f"{torch.__version__} has code only for {' '.join(built_for)}"
+        f"{has}, but torch {torch.__version__} has code only for {' '.join(built_for)}, so it "
+        "needs another build"
     )
 
 
@@ -225,7 +238,7 @@ def choose_devices(wanted: str, num_gpus: int) -> tuple[str, ...]:
         _require_one_learner(devices, num_gpus)
         reasons = [why for name, why in unusable_gpus().items() if name in devices]
         if reasons:
-            raise ValueError(f"{'; '.join(reasons)}; {OTHER_BUILD}, or name other devices")
+            raise ValueError(f"{'; '.join(reasons)}; name other devices, or {WHICH_TORCH}")
     except ValueError as error:
         raise UserError(f"--devices {wanted.strip()!r:.80}: {error}") from None
     return devices

@@ -82,7 +82,7 @@ def torch_finding(report: TorchReport) -> Finding:
         return Finding("torch", Level.PROBLEM, text, advice)
     text = f"{report.version} computes on {where}"
     if report.idle_gpus:
-        advice = f"to use the GPU, install a torch that fits it and its driver ({_INSTALL})"
+        advice = f"to learn whether a build of torch can use the GPU, see {_INSTALL}"
         return Finding("torch", Level.WARNING, text, advice, report.idle_gpus)
     return Finding("torch", Level.OK, text)
 

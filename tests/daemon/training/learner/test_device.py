@@ -124,11 +124,18 @@ def test_auto_passes_over_a_gpu_for_which_torch_has_no_code_and_says_why(
 @pytest.mark.parametrize("name", ["cuda", "cuda:0"])
 def test_a_named_gpu_that_is_too_old_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     plug_in(monkeypatch, CUDA_13, 61, 86)
-    with pytest.raises(UserError, match=r"capability 6\.1, but torch .* only for sm_75.*install"):
+    with pytest.raises(UserError, match=r"capability 6\.1, for which there is no torch") as refusal:
         choose_device(name)
+    assert "build" not in str(refusal.value)
     with pytest.raises(UserError, match=r"cuda:0 \(Card\) has compute capability 6\.1"):
         choose_devices(name, 2)
     assert choose_devices("cuda:1", 2) == ("cuda:1",)
+
+
+def test_a_gpu_that_is_too_new_needs_another_build(monkeypatch: pytest.MonkeyPatch) -> None:
+    plug_in(monkeypatch, ["sm_90"], 120)
+    with pytest.raises(UserError, match="only for sm_90, so it needs another build"):
+        choose_device("cuda")
 
 
 @pytest.mark.parametrize(
@@ -187,9 +194,12 @@ def test_a_tool_of_uv_is_told_the_command_that_installs_torch_for_its_gpu(
     (tmp_path / "uv-receipt.toml").touch()
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr(torch.version, "hip", None)
+    monkeypatch.setattr(torch.version, "xpu", None)
     monkeypatch.setattr(device, "available_devices", lambda: ["cpu"])
-    monkeypatch.setattr(device, "card_makers", lambda: ["AMD"])
-    assert "uv tool install --reinstall --torch-backend rocm7.2 " in device.idle_gpus()[0]
+    monkeypatch.setattr(device, "card_makers", lambda: ["Intel", "AMD"])
+    intel, amd = device.idle_gpus()
+    assert "uv tool install --reinstall --torch-backend xpu " in intel
+    assert "uv tool install" not in amd
 
 
 @pytest.mark.parametrize(
