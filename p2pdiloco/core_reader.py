@@ -180,10 +180,10 @@ class CoreReader:
             batches_tag=state.learner.batches_tag,
         )
 
-    def activity(self, peers: str, doing: str) -> str:
-        """Returns the status sentence, from phrases such as "2 other nodes" and "learns"."""
+    def activity(self, peers: str) -> str:
+        """Returns the status sentence, from a phrase such as "2 other members"."""
         with self._state.restoring_caches():
-            return self._strategy.describe(peers, doing)
+            return self._strategy.describe(peers)
 
     def activity_alone(self) -> str:
         """Returns a phrase for what happens while no peer can be reached."""

@@ -137,19 +137,19 @@ class GainEstimate:
         if self.num_merges is None:
             return f"each value is merged only once in about {_rough(self.period_s / 60)} minutes"
         merges = max(1, round(self.num_merges))  # The end of a run always brings one merge.
-        has = f"about {_rough(merges)} merge{'s' if merges > 1 else ''} per fragment"
+        has = f"about {_rough(merges)} merge{'s' if merges > 1 else ''} of the whole model"
         is_cause = self._strictness > 1 if self.speed_up is None else self.is_dominated
         percent = 100 * self.fastest_share
         dominance = f", since one member does {percent:.0f} % of the work" if is_cause else ""
         if self.speed_up is not None:
             speed = f"{rounded_down(self.speed_up)} times the fastest machine's speed"
-            return f"the whole run has {has}, which gives about {speed}{dominance}"
+            return f"the run has {has}, which gives about {speed}{dominance}"
         needs = f"{_rough(round(MERGES_MIN * self._strictness))} merges"
         bits = self.bits_per_parameter
         if bits is not None:
             has += f" and {_rough(bits)} bits of uplink per trained parameter"
             needs += f" and {_rough(BITS_PER_PARAMETER_MIN * self._strictness)} bits"
-        return f"the whole run has {has}; a swarm begins to gain at roughly {needs}{dominance}"
+        return f"the run has {has}; a swarm begins to gain at roughly {needs}{dominance}"
 
     @property
     def _strictness(self) -> float:

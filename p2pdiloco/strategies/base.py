@@ -63,8 +63,8 @@ class Strategy(ABC):
         """Returns the peers that need the next heartbeat."""
 
     @abstractmethod
-    def describe(self, peers: str, activity: str) -> str:
-        """Returns the status sentence, from phrases such as "2 other nodes" and "learns"."""
+    def describe(self, peers: str) -> str:
+        """Returns the status sentence, from a phrase such as "2 other members"."""
 
     @abstractmethod
     def describe_alone(self) -> str:

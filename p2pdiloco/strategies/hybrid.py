@@ -31,9 +31,9 @@ class HybridStrategy(QuorumStrategy):
         else:
             super().receive(sender, message)
 
-    def describe(self, peers: str, activity: str) -> str:
+    def describe(self, peers: str) -> str:
         if not self.below_quorum.active:
-            return super().describe(peers, activity)
+            return super().describe(peers)
         return (
             f"Training with {peers}, fewer than the quorum of {self.state.config.times.quorum}: "
             "nothing can be merged; until more are back, learners' values are mixed by gossip."

@@ -26,7 +26,7 @@ PLAIN_READS = [
 def read_all(node: Node) -> list[Any]:
     return [
         *(method(node.read) for method in PLAIN_READS),
-        node.read.activity("others", "learns"),
+        node.read.activity("others"),
         node.read.may_synchronize(B, 0),
         node.read.last_heard(),
         node.read.ready_heartbeats(),

@@ -163,9 +163,7 @@ def test_when_their_only_relay_dies_they_say_that_they_are_alone_and_train_on(
     for node in swarm.nodes.values():
         wait_for_page(node, "alone", lambda status: status["state"] == "isolated")
         wait_for_page(node, "no relay", lambda status: "no relay" in reach(status))
-        wait_for_page(
-            node, "why", lambda status: "annot reach bootstrap peer" in status["sentence"]
-        )
+        wait_for_page(node, "why", lambda status: "annot reach owner" in status["sentence"])
         wait_for_a_step(node)
 
 

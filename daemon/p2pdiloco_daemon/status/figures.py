@@ -107,6 +107,11 @@ def speed_words(per_s: float, unit: str) -> str:
     return f"{_count(per_s)} {unit}s/s"
 
 
+def change_words(change: float) -> str:
+    """Returns the change of a loss without a sign, which would read as a negative loss."""
+    return f"{abs(change):.3f} {'lower' if change < 0 else 'higher'}"
+
+
 def _count(value: float) -> str:
     """Rounds to a whole number, unless that would show a slow rate as zero."""
     return f"{value:.2f}" if 0 < value < 1 else f"{value:,.0f}"
@@ -122,7 +127,7 @@ UNITS: dict[str, Callable[[Any], str]] = {
     "ms": "{:.1f} ms".format,
     "duration": duration,
     "ago": lambda s: "now" if s < 1 else f"{duration(int(s))} ago",
-    "fragments": lambda fragments: plural(len(fragments), "fragment"),
+    "change": change_words,
     "last_step": lambda curve: f"{curve[-1][0]:,}",
 }
 

@@ -52,7 +52,7 @@ class Cause(Enum):
     FINISHING = "finishing", "Finishing", "busy", NodeState.FINISHING
     AWAITING_START = "awaiting_start", "Waiting to start", "busy", NodeState.STARTING
     AWAITING_MEMBER = "awaiting_member", "Waiting for a member", "busy", NodeState.FOLLOWING
-    FOLLOWING = "following", "Following", "good", NodeState.FOLLOWING
+    FOLLOWING = "following", "Hosting", "good", NodeState.FOLLOWING
     SETTLING = "settling", "Settling", "busy", NodeState.TRAINING
     CUT_OFF = "cut_off", "Waiting for the others", "warn", NodeState.ISOLATED
     SLOW_UPLINK = "slow_uplink", "Uplink too slow", "warn", NodeState.FOLLOWING

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 
 from p2pdiloco.display import printable, rough_duration, short_id
 from p2pdiloco.protocol.names import DEFAULT_INVITE
-from p2pdiloco_daemon.status.figures import plural, speed_words
+from p2pdiloco_daemon.status.figures import change_words, plural, speed_words
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.stages import MemberStage
 from p2pdiloco_daemon.status.view import Member, NodeState, Remaining, Run, Status
@@ -222,8 +222,8 @@ def _evaluations(evaluation: Evaluation, run: Run) -> Iterator[str]:
     count = evaluation.num_examples
     sample = f" on {plural(count, 'example')}" if count else ""
     if evaluation.loss_change is not None:
-        side = "below" if evaluation.loss_change < 0 else "above"
-        yield f"{run.scored_on} loss {abs(evaluation.loss_change):.3f} {side} the base's{sample}"
+        change = change_words(evaluation.loss_change)
+        yield f"{run.scored_on} loss {change} than before training{sample}"
     elif evaluation.curve:
         tokens, loss = evaluation.curve[-1]
         if evaluation.loss is not None:  # The final result may be of more examples.

@@ -390,7 +390,7 @@ class Status:
     run_merges: Annotated[
         int | None,
         Metric("run_merges", "Merges in the whole run, summed over the fragments."),
-        Figure("Merges", "count", "headline", "across {fragments:fragments}"),
+        Figure("Merges", "count", "headline", "of the members' updates"),
     ] = None
     merges_total: Annotated[int, Metric("merges_total", "Merges applied by this process.")] = 0
     first_merge_s: Annotated[

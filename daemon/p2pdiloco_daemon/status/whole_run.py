@@ -195,10 +195,10 @@ class Evaluation:
     loss_change: Annotated[
         float | None,
         Figure(
-            "Held-out loss change",
-            "+.3f",
+            "Held-out loss",
+            "change",
             "headline",
-            "from the base",
+            "than before training",
             sample="num_examples",
             optional=True,
         ),
@@ -275,8 +275,8 @@ class Evaluation:
     curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, loss)."""
     change_curve: Sequence[tuple[int, float]] = ()
-    """(tokens merged, loss minus the base's on the same examples). People are shown this in place
-    of a `curve` of so few examples that its level says little."""
+    """(tokens merged, loss minus the base's on the same examples). It is set only for a `curve`
+    of so few examples that its level says little."""
     accuracy_curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, accuracy)."""
     num_examples: int | None = None
@@ -364,7 +364,7 @@ class Overview:
     processed_tokens_per_s: Annotated[
         float | None,
         Metric("run_processed_tokens_per_second", "Speed of all members, prompts included."),
-        Figure("Processed per second", note="tokens of all members, with prompts", optional=True),
+        Figure("Processed by all members", note="tokens per second, with prompts", optional=True),
     ] = None
     """None in an RL run, and if the members bring their own chats."""
     tokens_per_s: Annotated[

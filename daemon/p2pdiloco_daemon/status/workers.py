@@ -51,10 +51,9 @@ class Learner:
         float | None,
         Metric("held_out_loss_per_token", "Held-out loss, nats per token."),
         Figure(
-            "Held-out loss",
+            "Held-out loss here",
             ".3f",
-            "headline",
-            note="nats per token, on this node at step {held_out_per_token_curve:last_step}",
+            note="nats per token, at step {held_out_per_token_curve:last_step}",
             fallback="nats per token",
             sample="held_out_examples",
             unless=("learning", "overview"),
@@ -65,9 +64,8 @@ class Learner:
         float | None,
         Metric("held_out_accuracy_ratio", "Share of held-out examples that are right."),
         Figure(
-            "Held-out accuracy",
+            "Held-out accuracy here",
             "percent",
-            "headline",
             note="at step {held_out_accuracy_curve:last_step}",
             sample="held_out_examples",
             unless=("overview",),
@@ -77,7 +75,7 @@ class Learner:
     processed_tokens_per_s: Annotated[
         float | None,
         Metric("processed_tokens_per_second", "Tokens processed per second, prompts included."),
-        Figure("Processed per second", note="tokens, with prompts", optional=True),
+        Figure("Processed here", note="tokens per second, with prompts", optional=True),
     ] = None
     """It is estimated from `tokens_per_s`. An RL run has none."""
     tokens_per_s: Annotated[

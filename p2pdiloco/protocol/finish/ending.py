@@ -321,7 +321,7 @@ class Ending:
 
     def _name_of(self, member: Member) -> str:
         if member.peer == self.node.config.bootstrap_peer:
-            return "the bootstrap peer"
+            return "the owner"
         return name_and_id(member.peer, member.name)
 
     def _missing_names(self) -> str:

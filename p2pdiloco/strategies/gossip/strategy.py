@@ -218,8 +218,8 @@ class GossipStrategy(Strategy):
         for register in self.state.registers:
             self.state.ledger.lose_after(register.index, register.version, UNSAVED)
 
-    def describe(self, peers: str, activity: str) -> str:
-        return f"Training with {peers}, without a synchronizer; this node {activity} and mixes."
+    def describe(self, peers: str) -> str:
+        return f"Training with {peers}, by gossip."
 
     def describe_alone(self) -> str:
         return "mixing with nobody"

@@ -214,7 +214,7 @@ class QuorumState(CoreState):
         self._too_slow_since = min(self._too_slow_since, self.now) if is_too_slow else inf
         cannot_help = self.now >= self._too_slow_since + HELPLESS_S
         if cannot_help and not self.cannot_help:
-            self.note("this node's uplink is too slow for the rounds, so it only follows them")
+            self.note("this node's uplink is too slow for the rounds, so it does not train")
         elif self.cannot_help and not cannot_help:
             self.note("this node takes part in the rounds again")
         self.cannot_help = cannot_help

@@ -279,7 +279,7 @@ class QuorumStrategy(Strategy):
             self.synchronizer.give_up(register, "this node leaves")
         return [*(r.offer.synchronizer for r in self.state.registers if r.offer), *self._deputies()]
 
-    def describe(self, peers: str, activity: str) -> str:
+    def describe(self, peers: str) -> str:
         state = self.state
         if state.stands_aside:
             return "Standing aside, because the run's code fails here."
@@ -298,12 +298,7 @@ class QuorumStrategy(Strategy):
                 f"Training with {peers}; merges wait until one of them has checked "
                 "the updates that a member trained alone."
             )
-        leads = self.synchronizer_of(state.registers[0])[0] == state.me
-        role = "is the synchronizer" if leads else "contributes its progress"
-        owned = self.synchronizer.owned
-        if owned and state.config.adaptive and not state.config.rolls_out:
-            role = f"is the synchronizer of {len(owned)} of {len(state.registers)} fragments"
-        return f"Training with {peers}; this node {activity} and {role}."
+        return f"Training with {peers}."
 
     def describe_alone(self) -> str:
         if self.state.deferrals:

@@ -70,9 +70,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "no_p2pd": {"network_problem": "p2pd ended; it is started again"},
     "copied": {"has_twin": True},
     "refused": {"refusal": "ab12 refuses this node: its invite has expired"},
-    "offline": {
-        "isolation_reason": f"cannot reach bootstrap peer 12D3KooW{'a' * 36}b4pwy3Zz; trying again"
-    },
+    "offline": {"isolation_reason": f"cannot reach owner 12D3KooW{'a' * 36}b4pwy3Zz; trying again"},
     "old_driver": {"idle_gpus": ["the driver is too old"]},
     "no_udp": {"why_stays_relayed": "UDP is blocked"},
     "capped": {"uplink": 12_500.0, "needed_uplink": 50_000.0},
@@ -103,7 +101,7 @@ EVENTS: dict[str, dict[str, Any]] = {
 TABLE = """
 start                      | starting  | starting                      | Starting.
 start no_spec              | starting  | run_not_found                 | Ab12 does not answer.
-start no_spec offline      | starting  | run_not_found                 | Cannot reach bootstrap
+start no_spec offline      | starting  | run_not_found                 | Cannot reach owner
 start no_spec refused      | starting  | refused                       | its invite has expired
 start paused               | paused    | paused                        | Paused until 18:00.
 checking                   | starting  | awaiting_run                  | The owner checks.
@@ -115,10 +113,10 @@ base offline receiving     | fetching  | fetching_base                 | Fetchin
 base no_file               | fetching  | file_unavailable fetching_base | no reachable peer has it
 base no_room_for_file      | fetching  | disk_full fetching_base       | /node/3.state
 data                       | starting  | preparing_data                | Preparing data.
-state loading              | fetching  | fetching_model                | 1 of 3 fragments
-state offline receiving    | fetching  | fetching_model                | 1 of 3 fragments
-state silent               | fetching  | fetching_model                | 1 of 3 fragments
-state offline              | fetching  | no_donor                      | Cannot reach bootstrap
+state loading              | fetching  | fetching_model                | 1 of 3 parts
+state offline receiving    | fetching  | fetching_model                | 1 of 3 parts
+state silent               | fetching  | fetching_model                | 1 of 3 parts
+state offline              | fetching  | no_donor                      | Cannot reach owner
 state refused              | fetching  | refused fetching_model        | refuse this node
 state dead                 | error     | learner_dead                  | '/data/a.txt'
 swarm                      | training  | training                      | with 2 other nodes
@@ -129,7 +127,7 @@ swarm resting              | following | awaiting_member               | 60 min 
 first resting              | following | awaiting_member               | 60 min for Anna
 swarm deserted             | training  | training member_absent        | without Anna
 first early                | starting  | awaiting_start                | 2 of 3 members are ready
-alone early offline        | starting  | awaiting_start isolated       | can be reached. The peers
+alone early offline        | starting  | awaiting_start isolated       | may be over. The peers
 swarm early paused         | paused    | paused                        | Paused until 18:00.
 swarm dead                 | error     | learner_dead                  | No such file
 swarm killed               | error     | learner_dead                  | out of memory?
@@ -149,7 +147,7 @@ swarm no_udp               | training  | training relayed              | UDP is 
 swarm capped               | following | slow_uplink                   | would need 0.4 Mbit/s
 ended capped               | finished  | finished                      | all agree
 start old_driver           | starting  | starting                      | Starting
-swarm short                | training  | training little_gain          | per fragment and 60 bits
+swarm short                | training  | training little_gain          | whole model and 60 bits
 first short                | following | following little_gain         | unlikely to beat
 swarm overdue              | training  | training step_overdue         | much longer than those
 swarm overdue paused       | paused    | paused                        | Paused until 18:00.
@@ -167,7 +165,7 @@ swarm paused full          | paused    | paused disk_full              | The dis
 alone                      | isolated  | alone                         | No other node trains
 alone newcomer silent      | isolated  | alone                         | 1 other node is here
 alone silent               | isolated  | isolated                      | reached: training locally
-alone offline              | isolated  | isolated                      | peer …b4pwy3Zz; trying
+alone offline              | isolated  | isolated                      | owner …b4pwy3Zz; trying
 alone offline warned       | isolated  | isolated                      | do not answer
 alone offline waits        | isolated  | cut_off                       | has lost all others
 alone offline unplugged    | isolated  | isolated                      | has no network
@@ -179,7 +177,7 @@ alone no_p2pd silent       | isolated  | network_down alone            | Trainin
 alone loading silent       | starting  | learner_starting              | Waiting for the learner
 alone dead                 | error     | learner_dead                  | No such file
 alone dead silent          | error     | learner_dead                  | No such file
-alone dead offline         | error     | learner_dead isolated         | can be reached. The peers
+alone dead offline         | error     | learner_dead isolated         | may be over. The peers
 first                      | following | following                     | Following the run.
 first jumped               | following | loss_jumped following         | 2.000 at version 40
 ended diverged             | finished  | finished loss_jumped          | no longer finite
@@ -283,7 +281,7 @@ def test_only_a_heartbeat_shows_that_a_peer_answers(is_heard: bool) -> None:
     [alone] = diagnose(facts).findings
     assert ("Nothing is wrong" in alone.advice) is is_heard
     [isolated] = diagnose(replace(facts, num_silent=1, silent_names=["anna"])).findings
-    assert ("bootstrap peer answers" in isolated.advice) is is_heard
+    assert ("owner's machine answers" in isolated.advice) is is_heard
     assert isolated.detail == "Nothing arrives from anna."
 
 
@@ -297,15 +295,19 @@ def test_the_words_of_an_error_decide_nothing() -> None:
 
 
 def test_a_node_that_finds_nobody_says_that_the_run_may_be_over() -> None:
-    [finding] = diagnose(facts_of("alone", "offline")).findings
-    assert "the run may be over" in finding.advice
+    for cases in (("offline",), ("offline", "warned"), ("offline", "waits")):
+        [finding] = diagnose(facts_of("alone", *cases)).findings
+        assert finding.headline.endswith("The run may be over.")
+        assert "`train --stay`" in finding.advice
+    for cases in (("offline", "unplugged"), ("silent",)):
+        assert "may be over" not in diagnose(facts_of("alone", *cases)).sentence
 
 
 def test_an_owner_that_has_said_goodbye_is_no_fault_of_the_connection() -> None:
     [finding] = diagnose(
         replace(facts_of("alone", "offline"), has_bootstrap_peer_left=True)
     ).findings
-    assert finding.detail == "The bootstrap peer has said goodbye."
+    assert finding.detail == "The owner's machine has left."
     assert "internet" not in finding.advice
 
 

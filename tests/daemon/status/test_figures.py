@@ -64,8 +64,8 @@ def test_a_new_figure_shows_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_vision_run_counts_images() -> None:
     run = view.Run(id="beef", name="photos", task="vision", unit="image")
     shown = replace(status(), run=run, learning=None, rollouts=None)
-    assert rows(shown)["Held-out accuracy"]["text"] == "75.0 %"
-    assert rows(shown)["Held-out loss"]["note"] == "nats per image, on this node at step 0"
+    assert rows(shown)["Held-out accuracy here"]["text"] == "75.0 %"
+    assert rows(shown)["Held-out loss here"]["note"] == "nats per image, at step 0"
     assert "token" not in str([rows(shown), rows(replace(shown, overview=OVERVIEW))]).lower()
 
 
@@ -75,14 +75,15 @@ def test_figures_that_may_never_get_a_value_are_left_out() -> None:
     bootstrap_peer = replace(
         own, run=replace(own.run, is_script=True), overview=whole_run.Overview()
     )
-    assert "Held-out accuracy" not in rows(own)
-    assert rows(own).keys() - rows(attached).keys() == {"Held-out loss", "Training loss"}
+    assert "Held-out accuracy here" not in rows(own)
+    assert rows(own).keys() - rows(attached).keys() == {"Held-out loss here", "Training loss"}
     assert not rows(bootstrap_peer).keys() & {"Held-out loss", "Best model"}
 
 
 def test_every_note_names_fields_that_exist() -> None:
     shown = rows(replace(status(), overview=OVERVIEW)) | rows(status())
     shown |= rows(replace(status(), overview=OVERVIEW, learning=None))
+    shown |= rows(replace(status(), overview=replace(OVERVIEW, processed_tokens_per_s=9.0)))
     shown |= rows(replace(status(), learning=None))
     small_curve = replace(OVERVIEW.evaluation, loss_change=-0.4)
     shown = rows(replace(status(), overview=replace(OVERVIEW, evaluation=small_curve))) | shown
@@ -90,8 +91,18 @@ def test_every_note_names_fields_that_exist() -> None:
         assert not figure.note or shown[figure.label]["note"] != figure.fallback
 
 
+def test_no_two_figures_of_a_page_have_one_label() -> None:
+    member = replace(status(), learning=None)
+    owners = replace(OVERVIEW, has_learner=True, processed_tokens_per_s=9.0)
+    small_curve = replace(owners, evaluation=replace(owners.evaluation, loss_change=-0.4))
+    for overview in (None, owners, small_curve):
+        cards = render(view.Status, replace(member, overview=overview).to_json())
+        labels = [row["label"] for card in ("headline", "machine") for row in cards[card]]
+        assert len(labels) == len(set(labels))
+
+
 def test_the_reward_replaces_the_held_out_loss() -> None:
-    assert rows(status()).keys() & {"Reward", "Held-out loss"} == {"Reward"}
+    assert rows(status()).keys() & {"Reward", "Held-out loss here"} == {"Reward"}
 
 
 def test_unknown_values_have_no_text_and_no_sample() -> None:
@@ -118,7 +129,7 @@ def test_a_loss_on_training_examples_is_not_called_held_out() -> None:
     run = view.Run(id="beef", name="facts", scored_on="training-set")
     own = replace(status(), run=run, learning=None, rollouts=None)
     for shown in (rows(own), rows(replace(own, overview=OVERVIEW))):
-        assert "Training-set loss" in shown and "held-out" not in str(shown).lower()
+        assert "Training-set loss" in str(shown) and "held-out" not in str(shown).lower()
 
 
 def test_a_rate_below_one_is_not_shown_as_zero() -> None:

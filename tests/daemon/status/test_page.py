@@ -185,7 +185,7 @@ def test_it_draws_each_kind_of_node_and_text_stays_text(page: Page, node: Served
     assert "<dd>&lt;b&gt;{step}&lt;/b&gt;</dd>" in html and MARKUP not in html
     assert '<dd class="written">&lt;b&gt;{step}&lt;/b&gt;</dd>' in html and "reward -1.5" in html
     assert "Load of the experts: 2 layers, 4 experts each; 2 idle." in html
-    assert "Accuracy over inner steps of this node, 2 points." in html
+    assert "Accuracy over steps of this machine, 2 points." in html
     expect(page.locator("#members bdi")).to_have_text(MARKUP)
     expect(page.get_by_role("progressbar", name="Fetching")).to_have_attribute("value", "25")
 
@@ -496,7 +496,7 @@ def test_an_owner_who_trains_sees_her_training_and_one_held_out_loss(
     expect(page.locator("#headline")).not_to_contain_text("Training loss")
     assert page.locator("#chart path.training").get_attribute("d").count("L") == 2
     shows(page, node, bootstrap_peer().reporter.status())
-    expect(page.locator("#state")).to_have_text("Following")
+    expect(page.locator("#state")).to_have_text("Hosting")
 
 
 @pytest.mark.exhaustive
@@ -572,5 +572,5 @@ def test_the_owners_chat_box_says_why_it_is_off(page: Page, node: Served) -> Non
 @pytest.mark.exhaustive
 def test_an_accuracy_has_the_name_that_its_task_gives_it(page: Page, node: Served) -> None:
     run = replace(status().run, accuracy_name="exact match", scored_on="training-set")
-    assert "<dt>Training-set exact match</dt>" in shows(page, node, replace(status(), run=run))
+    assert "<dt>Training-set exact match here</dt>" in shows(page, node, replace(status(), run=run))
     expect(page.locator("#accuracy-title")).to_have_text("Training-set exact match")

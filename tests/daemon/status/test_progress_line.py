@@ -87,7 +87,7 @@ def test_the_speed_counts_the_same_tokens_as_the_bar() -> None:
 
 def test_the_bootstrap_peer_shows_the_held_out_loss_and_the_speed() -> None:
     line = line_of(bootstrap_peer().reporter.status())
-    assert line.startswith("Following: 25 %, ")
+    assert line.startswith("Hosting: 25 %, ")
     assert " left, 200 tokens/s, held-out loss 2.500, 2 members: " in line
 
 
@@ -102,9 +102,9 @@ def test_a_small_curve_shows_its_change_in_place_of_its_level() -> None:
     status = bootstrap_peer().reporter.status()
     small = replace(status.overview.evaluation, loss_change=-0.4, num_examples=2)
     status = replace(status, overview=replace(status.overview, evaluation=small))
-    assert "held-out loss 0.400 below the base's on 2 examples, " in line_of(status)
+    assert "held-out loss 0.400 lower than before training on 2 examples, " in line_of(status)
     texts = [each["text"] for each in render(type(status), status.to_json())["headline"]]
-    assert "-0.400" in texts and "2.500" not in texts
+    assert "0.400 lower" in texts and "2.500" not in texts
 
 
 def test_an_owner_who_trains_sees_her_loss_beside_the_evaluation() -> None:

@@ -63,12 +63,12 @@ def test_the_owner_pauses_and_limits_the_machine_from_the_runs_page(tmp_path: Pa
         owner.until("merges", lambda status: (status["completion"] or {}).get("tokens_merged"))
         page = stack.enter_context(opened(browser, owner.page_with_token))
         learners = page.locator("#members-sum")
-        expect(learners).to_have_text("1 learner")
+        expect(learners).to_have_text("1 member")
         expect(page.get_by_role("button", name="Leave the run")).to_be_hidden()
 
         page.get_by_role("button", name="Pause 2 hours").click()
         expect(page.locator("#own-pause")).to_contain_text("Paused until")
-        expect(learners).to_have_text("0 learners")
+        expect(learners).to_have_text("0 members")
         assert owner.get()["state"] == "following", "only the learner is paused"
 
         page.locator("summary", has_text="Limits").click()
@@ -78,4 +78,4 @@ def test_the_owner_pauses_and_limits_the_machine_from_the_runs_page(tmp_path: Pa
 
         page.get_by_role("button", name="Resume", exact=True).click()
         expect(page.locator("#own-pause")).to_be_hidden()
-        expect(learners).to_have_text("1 learner")
+        expect(learners).to_have_text("1 member")

@@ -53,7 +53,7 @@ class BootstrapStatus:
     connected: bool
     reasons: tuple[tuple[str, str], ...]
     """Each address of the last attempt, and why it failed. This is empty while connected."""
-    role: Literal["bootstrap peer", "member", "relay"] = "bootstrap peer"
+    role: Literal["owner", "member", "relay"] = "owner"
 
     @property
     def is_relay(self) -> bool:
@@ -93,7 +93,7 @@ class Neighbours:
         self._kept = dict(bootstraps)
         # An invite lists the bootstrap peer first. Members follow, as do those of `join --via`.
         self._statuses = {
-            peer: BootstrapStatus(peer, False, (), role="member" if index else "bootstrap peer")
+            peer: BootstrapStatus(peer, False, (), role="member" if index else "owner")
             for index, peer in enumerate(bootstraps)
         }
         self._alone = True

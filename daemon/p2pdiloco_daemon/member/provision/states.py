@@ -15,7 +15,7 @@ async def show_fetches(replica: Replica, exchange: Exchange, report: ProvisionRe
     while True:
         missing = _missing(replica)
         if missing:
-            await _show("Fetching the model's fragments", missing, replica, exchange, report)
+            await _show("Fetching the current weights", missing, replica, exchange, report)
         elif _arriving(exchange):
             await _show("Catching up with the run", set(), replica, exchange, report)
         await asyncio.sleep(PROGRESS_S)

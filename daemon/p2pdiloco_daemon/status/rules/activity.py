@@ -8,7 +8,7 @@ from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.network import connection
-from p2pdiloco_daemon.status.rules.wording import ONLY_SERVES, as_sentence
+from p2pdiloco_daemon.status.rules.wording import IF_OVER, ONLY_SERVES, as_sentence
 
 _SCRIPT_HANGS = "If it hangs, restart it yourself: the node never ends a script."
 _TRAIN_ALONE = "`p2pdiloco resume` lets it train on alone, but the others may discard that work."
@@ -28,7 +28,7 @@ def going_back(facts: Facts) -> Finding | None:
     return Finding.of(
         Cause.GOING_BACK,
         f"Going back to version {facts.going_back_to}, as the owner has ordered.",
-        "Nothing is merged here until that state has arrived, from the bootstrap peer or a member.",
+        "Nothing is merged here until that state has arrived, from the owner or another member.",
     )
 
 
@@ -61,7 +61,7 @@ def without_training(facts: Facts) -> Finding | None:
         return Finding.of(Cause.SETTLED, f"{stopped}everything that was merged has arrived.")
     match facts.condition:
         case Condition.FETCHING:
-            held = f"{facts.num_fragments_held} of {facts.num_fragments} fragments are here"
+            held = f"{facts.num_fragments_held} of {facts.num_fragments} parts are here"
             return Finding.of(Cause.FETCHING_MODEL, f"Fetching the model: {held}.")
         case Condition.FINISHING:
             detail = ONLY_SERVES if facts.only_serves else ""
@@ -80,6 +80,7 @@ def cut_off(facts: Facts) -> Finding | None:
         return None
     why, remedy = ("", "") if connection(facts) else _why_out_of_reach(facts)
     headline = "Paused until a peer answers: this node has lost all others."
+    headline += _may_be_over(facts)
     advice = f"{remedy} The node keeps looking, and resumes by itself. {_TRAIN_ALONE}"
     return Finding.of(Cause.CUT_OFF, headline, why, advice.lstrip())
 
@@ -130,7 +131,7 @@ def isolated(facts: Facts) -> Finding | None:
     if facts.stops_in_s:
         minutes = plural(math.ceil(facts.stops_in_s / 60), "minute")
         outlook = f"Unless a peer answers, training stops in {minutes}. {_TRAIN_ALONE}"
-    headline = f"No other node can be reached{locally if trains else ''}."
+    headline = f"No other node can be reached{locally if trains else ''}.{_may_be_over(facts)}"
     return Finding.of(Cause.ISOLATED, headline, why, f"{remedy} {outlook}")
 
 
@@ -154,6 +155,12 @@ def training(facts: Facts) -> Finding:
     return Finding.of(Cause.ALONE, locally, why, advice)
 
 
+def _may_be_over(facts: Facts) -> str:
+    """Returns a hint for a member without its owner, since it may have missed the run's end."""
+    lacks_owner = facts.isolation_reason and facts.has_network and not facts.is_bootstrap_peer
+    return " The run may be over." if lacks_owner else ""
+
+
 def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
     """Returns why no other node can be reached, as far as this node knows, and what to do."""
     reason = facts.isolation_reason
@@ -161,13 +168,13 @@ def _why_out_of_reach(facts: Facts) -> tuple[str, str]:
         names = facts.silent_names
         silence = f"Nothing arrives from {name_list(names)}." if names else ""
         if facts.hears_bootstrap_peer:
-            return silence, "The bootstrap peer answers, so ask whether the others are online."
+            return silence, "The owner's machine answers, so ask whether the others are online."
         return silence, "The others may be offline, or this machine's network may have failed."
     if not facts.has_network:
         return "This machine has no network.", "Check its cable, Wi-Fi or VPN."
     if facts.has_bootstrap_peer_left and not facts.num_silent:
-        return "The bootstrap peer has said goodbye.", "Ask the owner when it will be back."
+        return "The owner's machine has left.", f"Ask the owner when it will be back. {IF_OVER}"
     return (
         f"The peers through which it was connected do not answer. {as_sentence(reason)}",
-        "Ask the owner, since the run may be over, and check this machine's internet connection.",
+        f"Ask the owner. {IF_OVER} If it is not, check this machine's internet connection.",
     )

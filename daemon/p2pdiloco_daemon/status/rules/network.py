@@ -8,9 +8,9 @@ from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.wording import as_sentence
 
 HOW_TO_GET_IN = (
-    "Ask the owner to start `train` or `bootstrap` again. Or ask a member for the line "
-    '"for newcomers" on their status page or in `p2pdiloco status`, stop this node, and run that '
-    "`join --via` command with your invite."
+    "Ask the owner whether the run is over, or to start `train` or `bootstrap` again. Or ask a "
+    'member for the line "for newcomers" on their status page or in `p2pdiloco status`, stop this '
+    "node, and run that `join --via` command with your invite."
 )
 
 
@@ -67,7 +67,7 @@ def slow_uplink(facts: Facts) -> Finding | None:
         return None
     return Finding.of(
         Cause.SLOW_UPLINK,
-        "This node only follows the run, because its uploads would slow the others down.",
+        "This node does not train, because its uploads would slow the others down.",
         f"It can send {8e-6 * facts.uplink:.3g} Mbit/s, and would need "
         f"{8e-6 * facts.needed_uplink:.3g} Mbit/s. It still receives the model.",
         "Stop other uploads, use a faster connection, or raise the upload limit if you have set "

@@ -67,7 +67,8 @@ def step_overdue(facts: Facts) -> Finding | None:
         Cause.STEP_OVERDUE,
         "This step takes much longer than those before it.",
         "",
-        "The synchronizer's page shows which trajectories it waits for. Restarting it is safe.",
+        "The page of the member that hands out this step shows which trajectories it waits for. "
+        "Restarting that member is safe.",
     )
 
 

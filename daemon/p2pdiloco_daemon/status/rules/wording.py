@@ -3,6 +3,7 @@
 import re
 
 ONLY_SERVES = "This node no longer trains. It serves its model until the owner has the final one."
+IF_OVER = "If the run is over, this node gets the final model when the owner runs `train --stay`."
 
 
 def as_sentence(text: str) -> str:

@@ -8,12 +8,12 @@ const brief = new Intl.NumberFormat("en", { notation: "compact", maximumSignific
 const MARGIN = { left: 56, right: 20, top: 10, bottom: 40 };
 
 const LOSS_CHART = {
-  title: "Loss",
+  title: "Loss on this machine",
   why: "Lower is better: how surprised the model is by the next piece of text.",
   training: "training",
   heldOut: "held out",
   unit: "nats per token",
-  over: "inner steps of this node",
+  over: "steps of this machine",
   at: (x) => `at step ${whole.format(x)}`,
   empty: "The curve begins with the first steps.",
 };
@@ -76,12 +76,7 @@ export const chart = {
     this.words = wordsFor(status);
     setText("chart-title", this.words.title);
     this.training = status.learning ? [] : known(status.overview?.training_curve ?? status.loss_curve);
-    const changes = evaluation?.change_curve?.length ? evaluation.change_curve : null;
-    if (changes) {
-      this.words.heldOut += ", change from the base";
-      this.words.why += " A change below zero is a gain over the base.";
-    }
-    this.heldOut = known(changes ?? evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
+    this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
     const wait = this.words.heldOut && !this.heldOut.length && learnerScores(status) && AWAITS_SCORE;
     setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, sampleNote(evaluation ?? {}), precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
     const mayStayEmpty = status.run.is_script || status.learner?.is_script || onlyServes(status);
@@ -273,7 +268,7 @@ function wordsFor(status) {
   if (run.unit === "image") words.why = "Lower is better: how surprised the model is by the class of an image.";
   if (run.loss_per === "pair") Object.assign(words, { unit: "nats per pair", why: "Lower is better: below 0.693, the chosen answers have gained on the rejected ones." });
   if (run.scored_on === "training-set") {
-    words.heldOut = "training set";
+    words.heldOut = "evaluation";
     words.why += " The data is too small to hold any out, so this shows only what is memorized.";
   }
   if (learner?.is_script) Object.assign(words, SCRIPT_WORDS);

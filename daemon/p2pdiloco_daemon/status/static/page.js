@@ -62,25 +62,16 @@ function drawSetup(status) {
 }
 
 function drawHeadline(status) {
-  const { synchronizer } = status;
-  const lead = synchronizer && (synchronizer.is_self ? "this node" : namer(status)(synchronizer.peer));
-  const hasSeveral = status.plan || status.members.filter((m) => m.is_synchronizer).length > 1;
-  const role = hasSeveral ? "a synchronizer per fragment" : lead ? `synchronizer: ${lead}` : "no synchronizer";
-  const note = status.state === "finished" ? "" : role;
   byId("headline").hidden = onlyServes(status);
-  drawCard(status, "headline", [{ label: "Learners here", text: count(learnersHere(status)), note }]);
-}
-
-function learnersHere(status) {
-  return status.members.filter((m) => m.alive && !m.is_loading).length;
+  drawCard(status, "headline");
 }
 
 function drawMembers(status) {
   const silent = status.members.filter((m) => !m.alive && !m.has_left).length;
-  const here = plural(learnersHere(status), "learner");
+  const here = plural(status.members.filter((m) => m.alive && !m.is_loading).length, "member");
   setText("members-why", status.disagreement
-    ? "Every node mixes with partners; there is no synchronizer."
-    : "The synchronizer gathers and merges; the job moves on by itself.");
+    ? "Each member averages its model with those of its partners."
+    : "The members take turns merging everybody’s updates.");
   setText("members-sum", silent ? `${here}, ${count(silent)} silent` : here);
   const invited = inviteNames(status);
   const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${invited.get(m.peer) ?? clean(m.name)} ${m.peer}`;
@@ -116,7 +107,7 @@ function memberRow(member, invited, isFaulty, unit, path, account) {
     el("span", "name",
       el("bdi", "", invited || clean(member.name) || shortPeer(member.peer)),
       member.is_self && el("span", "tag", "this node"),
-      member.is_synchronizer && el("span", "tag accent", "synchronizer")),
+      member.is_synchronizer && el("span", "tag accent", "merges")),
     el("span", "right", el("span", `tag ${tone}`, label)),
     el("span", "soft", origin(member, invited, [heard, way].filter(Boolean).join(" · "))),
     el("span", "right soft", speed),

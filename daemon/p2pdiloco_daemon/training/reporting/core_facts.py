@@ -71,13 +71,13 @@ def with_obstacles(facts: Facts, node: Node) -> Facts:
 
 def with_learner(facts: Facts, node: Node, learner: LearnerReport, now: float) -> Facts:
     """Adds what a node with a learner is doing."""
-    others = plural(node.read.count_training(), "other node")
-    doing = "waits for rollouts" if learner.state is view.LearnerState.IDLE else "learns"
+    others = plural(node.read.count_training(), "other member")
+    waits = " This node waits for rollouts." if learner.state is view.LearnerState.IDLE else ""
     works = learner.state in (view.LearnerState.TRAINING, view.LearnerState.IDLE)
     is_detached = learner.state is view.LearnerState.DETACHED
     return replace(
         facts,
-        activity=node.read.activity(others, doing),
+        activity=node.read.activity(others) + waits,
         learner_death=learner.death,
         # This fact means "no step for longer than this time", so it gets the threshold.
         learner_still_s=STILL_S if is_stalled(node, learner, now) else None,
@@ -100,7 +100,7 @@ def _describe_following(node: Node) -> str:
     if not num_training:
         parts = ["Waiting for members: nobody is training"]
     else:
-        parts = [f"Following the run, with {plural(num_training, 'member')} contributing"]
+        parts = [f"Hosting the run, with {plural(num_training, 'member')} training"]
     if num_loading:
         verb = "is" if num_loading == 1 else "are"
         parts.append(f"{plural(num_loading, 'member')} {verb} loading the model")

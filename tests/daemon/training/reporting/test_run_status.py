@@ -209,7 +209,7 @@ def test_a_short_run_is_told_until_it_is_made_longer() -> None:
     assert "unlikely" not in watched(run, 40, B, **slow)
     assert "unlikely" not in watched(run, 20, B, C, **slow)
     told = watched(run, 20, B, C, **slow)
-    assert "has about 10 merges per fragment" in told
+    assert "has about 10 merges of the whole model" in told
     assert "could make the run longer, use faster" in told
     assert run.metrics()['cause{cause="little_gain"}'] == 1
     run.order(Amendment(end_tokens=10**6))
@@ -275,13 +275,13 @@ def test_an_observer_is_not_counted() -> None:
     run.beat(B)
     run.beat(C, is_owner=True, has_learner=False, ready=False)
     assert run.metrics()["members"] == run.metrics()["members_alive"] == 2
-    assert "with 1 other node;" in run.text() and C not in run.text().split("member ", 1)[1]
+    assert "with 1 other member." in run.text() and C not in run.text().split("member ", 1)[1]
 
 
 def test_the_bootstrap_peer_shows_the_whole_run_and_no_learner() -> None:
     run = bootstrap_peer()
     text, metrics = run.text(), run.metrics()
-    assert text.startswith("Following the run, with 2 members") and "learner" not in text
+    assert text.startswith("Hosting the run, with 2 members") and "learner" not in text
     assert "invite someone, 500 tokens merged" in text and "at 600 tokens" in text
     assert (metrics["members"], metrics["run_tokens_per_second"]) == (2, 200)
     assert not metrics.keys() & {"inner_steps_total", "tokens_pending", "tokens_add_up"}
@@ -354,8 +354,8 @@ def test_a_member_that_loads_is_in_no_count_of_those_who_train() -> None:
     for run in (owner, node):
         run.beat(B)
         run.beat(C, **LOADING)
-    assert owner.text().startswith("Following the run, with 1 member contributing; 1 member is lo")
-    assert node.text().startswith("Training with 1 other node;")
+    assert owner.text().startswith("Hosting the run, with 1 member training; 1 member is lo")
+    assert node.text().startswith("Training with 1 other member.")
     node.now += 1
     node.beat(B, **LOADING)
     assert node.text().startswith("Training locally") and "2 other nodes are loading" in node.text()

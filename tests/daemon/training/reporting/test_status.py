@@ -126,9 +126,7 @@ def test_a_node_that_trains_says_with_whom(tmp_path: Path) -> None:
         swarm.start(A, B)
         await swarm.train(60)
         sentences = [report_of(living).status().sentence for living in swarm.nodes.values()]
-        for sentence in sentences:
-            assert sentence.startswith("Training with 1 other node; this node learns and ")
-        assert any("is the synchronizer" in sentence for sentence in sentences)
+        assert sentences == ["Training with 1 other member."] * 2
         assert report_of(swarm.nodes[A]).status().state is view.NodeState.TRAINING
 
     play_swarm(tmp_path, scenario)
@@ -157,7 +155,7 @@ def test_too_few_for_a_merge_say_so(tmp_path: Path) -> None:
         swarm.start(A, B)
         await swarm.train(60)
         sentence = report_of(swarm.nodes[A]).status().sentence
-        assert sentence.startswith("Training with 1 other node; 3 nodes are needed for a merge")
+        assert sentence.startswith("Training with 1 other member; 3 nodes are needed for a merge")
 
     play_swarm(tmp_path, scenario, new_run(sync={"quorum": 3}))
 
@@ -170,10 +168,10 @@ def test_a_learner_without_rollouts_says_that_it_waits_for_them(tmp_path: Path) 
         reporter = report_of(swarm.nodes[A])
         reporter.learner.take(messages.Idle(), 0.0)
         status = reporter.status()
-        assert "; this node waits for rollouts and " in status.sentence
+        assert ". This node waits for rollouts." in status.sentence
         assert status.learner.state is view.LearnerState.IDLE
         reporter.learner.take(messages.StepsDone(1, 1, 8, 0.1, 0.0, 0.0), reporter.now())
-        assert "; this node learns and " in reporter.status().sentence
+        assert reporter.status().sentence == "Training with 1 other member."
 
     play_swarm(tmp_path, scenario)
 
@@ -183,7 +181,7 @@ def test_a_node_that_gossips_says_so_and_how_far_apart_it_is(tmp_path: Path) -> 
         swarm.start(A, B)
         await swarm.train(60)
         status = report_of(swarm.nodes[A]).status()
-        assert status.sentence.startswith("Training with 1 other node, without a synchronizer;")
+        assert status.sentence.startswith("Training with 1 other member, by gossip.")
         assert status.synchronizer is None
         assert not any(member.is_synchronizer for member in status.members)
         assert status.disagreement and 0 < (status.disagreement.parameters_share or 0) < 0.1
@@ -242,7 +240,7 @@ def test_a_node_that_holds_nothing_is_fetching(tmp_path: Path) -> None:
         await swarm.train(60)
         reporter = report_of(swarm.nodes[A])
         assert reporter.status().state is view.NodeState.FETCHING
-        assert await still(swarm, reporter) == "Fetching the model: 0 of 3 fragments are here."
+        assert await still(swarm, reporter) == "Fetching the model: 0 of 3 parts are here."
 
     play_swarm(tmp_path, scenario)
 

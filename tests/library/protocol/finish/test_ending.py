@@ -76,7 +76,7 @@ def test_the_nodes_that_are_waited_for_are_named() -> None:
         script.beat(B, **DONE)
         script.beat(C, name="kitchen", is_ending=True)
         script.beat(BOOT, is_owner=True, has_learner=False, is_ending=True)
-    awaited = "kitchen (cleo) and the bootstrap peer"
+    awaited = "kitchen (cleo) and the owner"
     assert script.node.ending.explanation == f"waiting for {awaited} to confirm this model"
 
 
