@@ -38,7 +38,7 @@ IMPORTABLE = {
     "_posixshmem": ["shm_open", "shm_unlink"],
     "peft.tuners.lora.model": ["is_bnb_available", "is_bnb_4bit_available"],
     "sys": ["_current_frames"],
-    "argparse": ["_ActionsContainer", "_ArgumentGroup"],
+    "argparse": ["_ActionsContainer", "_ArgumentGroup", "_SubParsersAction"],
     "torch": [
         *("_foreach_add_", "_foreach_copy_", "_foreach_lerp", "_foreach_lerp_"),
         *("_foreach_mul_", "_foreach_sub_", "_foreach_zero_"),
