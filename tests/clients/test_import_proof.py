@@ -20,7 +20,7 @@ from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.ollama.chats import Chat, Tool, Turn, prompt_of
 from p2pdiloco.export.ollama.run_tools import invented_tool
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
+from p2pdiloco_daemon.workflows.train.ollama import OllamaRequest
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
@@ -104,7 +104,7 @@ def test_a_difference_is_an_error_that_shows_both_prompts_and_keeps_the_model(
     assert "it is in Ollama" not in said.out
     assert "numbered:latest" in names_in(ask_ollama, "api/tags")
 
-    delivery = OllamaDelivery.wanted(tmp_path, "numbered", None, ())
+    delivery = OllamaRequest.wanted(tmp_path, "numbered", None, ())
     assert "in training: " in asyncio.run(delivery.deliver(tmp_path))
     assert not delivery.is_done
 

@@ -1,6 +1,7 @@
 """README's first commands, from `train` and a friend's `join` to the answer of a real Ollama."""
 
 import json
+import re
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -50,7 +51,9 @@ def test_ollama_gives_the_answers_that_an_owner_and_a_friend_have_trained(tmp_pa
     with ExitStack() as stack:
         owner = PagedDaemon(tmp_path / "owner", words)
         stack.callback(owner.end)
-        anna = NodeProcess(tmp_path / "anna", owner.line_starting(PREFIX))
+        anna = NodeProcess(
+            tmp_path / "anna", owner.line_starting(PREFIX), options=["--ollama=hers"]
+        )
         stack.callback(anna.end)
         for member in (owner, anna):
             assert member.process.wait(PATIENCE_S) == 0, member.words()
@@ -58,3 +61,11 @@ def test_ollama_gives_the_answers_that_an_owner_and_a_friend_have_trained(tmp_pa
     assert "it is in Ollama: ollama run my-model\n" in owner.words()
     answers = {question: answer_of_ollama("my-model", question) for question in ANSWERS}
     assert answers == ANSWERS, owner.words()
+    assert anna.words().endswith("it is in Ollama: ollama run hers\n")
+    assert {question: answer_of_ollama("hers", question) for question in ANSWERS} == ANSWERS
+    assert (
+        re.findall(r"in q5_0 \(.*", anna.words())
+        == re.findall(r"in q5_0 \(.*", owner.words())
+        != []
+    )
+    assert not list(anna.directory.rglob("*.gguf"))

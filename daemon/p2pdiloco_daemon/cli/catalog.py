@@ -203,6 +203,7 @@ COMMANDS = {
         usual={
             "INVITE": "the line that the owner sent (default: your last run)",
             "--name NAME": "what the other members see as this node's name",
+            "--ollama NAME": "give the finished model to Ollama under this name",
             **_DEVICE,
             "--precision TYPE": "auto, float32, bf16, fp16 or 4bit (default: auto)",
             **_LIMITS,
@@ -279,9 +280,9 @@ COMMANDS = {
     "export": Command(
         Role.ANYONE,
         "write the run's model as a Hugging Face checkpoint",
-        operands="DIR",
+        operands="[DIR]",
         usual={
-            "DIR": "where to write it; a new or empty folder",
+            "DIR": "where to write it; a new or empty folder, which --ollama does not need",
             "--best": "write the model with the best held-out loss or reward",
             "--adapter": "write the LoRA adapter alone (default: merged into the base)",
             **_PUBLISH,

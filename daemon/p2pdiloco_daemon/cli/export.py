@@ -1,4 +1,4 @@
-"""`p2pdiloco export DIR`: writes a run's merged model as a Hugging Face checkpoint or as GGUF.
+"""`p2pdiloco export [DIR]`: writes a run's model as a checkpoint or as GGUF, or into Ollama.
 
 This module chooses the peer and the model to export, and tells the user about the result.
 `p2pdiloco_daemon.workflows.export.checkpoint` writes the files.
@@ -6,7 +6,8 @@ This module chooses the peer and the model to export, and tells the user about t
 The source is this machine's node or bootstrap peer with the newest saved model. It has up to three
 models: the newest merged one, an average of recent ones, and, on a bootstrap peer, the best by
 held-out loss or reward. The default is the average if there is one, or else the newest. If the run
-has ended with a model that is clearly worse than the best, the best is the default.
+has ended with a model that is clearly worse than the best, the best is the default. A member
+has that choice in the run's result, which the owner has signed.
 """
 
 import argparse
@@ -15,25 +16,29 @@ import shlex
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
+from p2pdiloco.export.architectures import why_no_gguf
 from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
 from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.ollama import give_to_ollama
 from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
+from p2pdiloco_daemon.storage.export_hints import ollama_command
 from p2pdiloco_daemon.storage.files import (
+    disk_access,
     lock_directory,
     remove_killed_exports,
     require_free_directory,
+    unfinished_export,
 )
 from p2pdiloco_daemon.storage.local_runs import (
     LocalPeer,
@@ -49,16 +54,24 @@ from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.succession import earlier_folders, enter_staged_run, has_staged_run
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.training.result.files import saved_result
+from p2pdiloco_daemon.training.result.signed import NO_RESULT, Result
 from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.export.freshness import (
     is_beaten,
     newest_peer,
     saved_progress,
+    signed_spec_of,
     why_not_final,
 )
 from p2pdiloco_daemon.workflows.export.hints import hints_for, how_far
 from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
 from p2pdiloco_daemon.workflows.export.ollama import in_shell
+from p2pdiloco_daemon.workflows.export.ollama_delivery import (
+    choose_type,
+    deliver_to_ollama,
+    require_architecture,
+)
 from p2pdiloco_daemon.workflows.export.unchecked_work import solo_work_in
 
 if TYPE_CHECKING:
@@ -84,7 +97,13 @@ def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         "may be running. Of a run without an end, whose learning rate does not decay, it writes "
         "the average of recent merged models.",
     )
-    parser.add_argument("directory", type=Path, metavar="DIR", help="must not exist, or be empty")
+    parser.add_argument(
+        "directory",
+        nargs="?",
+        type=Path,
+        metavar="DIR",
+        help="must not exist, or be empty; --ollama needs none",
+    )
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--from",
@@ -129,8 +148,8 @@ def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     parser.add_argument(
         "--ollama",
         metavar="NAME",
-        help="also give it to Ollama under this name, and keep an earlier model of that name "
-        "under another; implies --gguf",
+        help="give it to Ollama under this name, and keep an earlier model of that name under "
+        "another; without --gguf, it gets the best type that fits this machine's card",
     )
     parser.add_argument(
         "--dtype",
@@ -167,22 +186,71 @@ def add_allow_public(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
+    if arguments.directory is None and (arguments.ollama is None or arguments.push):
+        raise UserError(
+            "name a folder for the model, as in `p2pdiloco export my-model`; only --ollama NAME "
+            "needs none"
+        )
     if arguments.node and not arguments.node.is_dir():
         raise UserError(f"there is no node in {arguments.node}; name its directory with --from")
     local = run_of(arguments.node) if arguments.node else _default_run(arguments)
     local = _with_saved_models(local)
     local.announce()
-    for folder in remove_killed_exports(arguments.directory):
-        print(f"removed {folder}, which an interrupted export had left")
-    require_free_directory(arguments.directory)
+    if arguments.directory:
+        for folder in remove_killed_exports(arguments.directory):
+            print(f"removed {folder}, which an interrupted export had left")
+        require_free_directory(arguments.directory)
     source = _saved_source(local, arguments)
-    node = source.directory
-    if not (_needs_bootstrap_peer(arguments) or arguments.newest) and is_beaten(source, local):
+    if not _names_a_model(arguments) and is_beaten(source, local):
         print("an earlier model was clearly better, so it is written; --newest writes the last")
         arguments.best = True
-    _require_model(node, arguments.best)
+    _require_model(source.directory, arguments.best)
     repository = repository_of(arguments.push, arguments.allow_public)
     _require_usable_flags(arguments, repository)
+    solo_warning = _check_solo_work(source, local, arguments)
+    if arguments.ollama is not None:
+        arguments.gguf = _type_for_ollama(source, arguments.ollama, arguments.gguf)
+    if arguments.directory:
+        _export_to_folder(source, local, arguments, repository)
+    else:
+        _export_to_ollama(source, local, arguments)
+    if solo_warning:
+        print(f"warning: {solo_warning}", file=sys.stderr)
+    return 0
+
+
+def _export_to_folder(
+    source: LocalPeer, local: LocalRun, arguments: argparse.Namespace, repository: Repository | None
+) -> None:
+    folder: Path = arguments.directory
+    exported = _write(folder, source, local, arguments)
+    hints = hints_for(folder, is_adapter=arguments.adapter, is_state_dict=exported.is_state_dict)
+    print("\n".join(hints))
+    if arguments.ollama is not None:
+        print(asyncio.run(deliver_to_ollama(arguments.ollama, folder / ollama.MODELFILE)))
+    elif arguments.gguf:
+        _tell_how_to_import(next(folder.absolute().glob("*.gguf")), arguments.gguf)
+    if repository:
+        _push(folder, repository, exported.num_merges)
+
+
+def _export_to_ollama(source: LocalPeer, local: LocalRun, arguments: argparse.Namespace) -> None:
+    """Gives Ollama the model through a temporary folder, since Ollama keeps a copy of its own."""
+    name = arguments.ollama
+    retry = ollama_command(source.directory, local.id, name, is_owner=not source.is_node)
+    retry += [f"--gguf={arguments.gguf}", *_choice_flags(arguments)]
+    with ExitStack() as stack:
+        with disk_access(source.directory):
+            remove_killed_exports(source.directory)
+            folder = stack.enter_context(unfinished_export(source.directory))
+        _write(folder, source, local, arguments)
+        print(asyncio.run(deliver_to_ollama(name, folder / ollama.MODELFILE, retry)))
+
+
+def _write(
+    folder: Path, source: LocalPeer, local: LocalRun, arguments: argparse.Namespace
+) -> Exported:
+    """Writes the chosen model to the folder, and says which model that is."""
     if sys.stderr.isatty():
         print("writing the model; a large one takes minutes ...", file=sys.stderr)
     # Imported late, because torch takes seconds and mistakes should be reported at once.
@@ -190,58 +258,85 @@ def run(arguments: argparse.Namespace) -> int:
 
     quiet_libraries()
     not_final = why_not_final(source, local)  # Ask first: the peer may finish during the export.
-    solo_warning = _check_solo_work(source, local, arguments)
+    wants_result = source.is_node and not _names_a_model(arguments)
+    signed = signed_spec_of(source) if wants_result else None
+    result = saved_result(source.directory, signed) if signed else None
     exported = export_checkpoint(
-        node,
-        arguments.directory,
+        source.directory,
+        folder,
         arguments.dtype,
         adapter_only=arguments.adapter,
         best=arguments.best,
         newest=arguments.newest,
         kept=arguments.kept,
+        result=result,
         gguf=arguments.gguf,
-        evaluates=not arguments.no_evaluate,
+        evaluates=not (arguments.no_evaluate or arguments.ollama or result),
         device=arguments.device,
         tell=lambda line: print(line, file=sys.stderr),
     )
-    num_merges = sum(exported.versions)
-    print(f"{arguments.directory}: written from {node}, {how_far(num_merges, exported.tokens)}")
-    print(f"fragment versions: {', '.join(map(str, exported.versions))}")
-    if arguments.kept is None:
-        _tell_evaluation(exported, source, local, is_final=not_final is None)
-        _print_warnings(exported.warnings, not_final)
-    else:
+    if arguments.directory:
+        progress = how_far(exported.num_merges, exported.tokens)
+        print(f"{folder}: written from {source.directory}, {progress}")
+        if exported.versions:
+            print(f"fragment versions: {', '.join(map(str, exported.versions))}")
+    if arguments.kept is not None:
         print(f"it is the kept version {arguments.kept}, and not the run's newest model")
-        _print_warnings(exported.warnings, None)
-    hints = hints_for(
-        arguments.directory, is_adapter=arguments.adapter, is_state_dict=exported.is_state_dict
-    )
-    print("\n".join(hints))
-    if arguments.gguf and arguments.ollama is None:
-        _tell_how_to_import(next(arguments.directory.absolute().glob("*.gguf")), arguments.gguf)
-    if arguments.ollama is not None:
-        give_to_ollama(arguments.ollama, arguments.directory / ollama.MODELFILE)
-    if repository:
-        _push(arguments.directory, repository, num_merges)
-    if solo_warning:
-        print(f"warning: {solo_warning}", file=sys.stderr)
-    return 0
+        not_final = None
+    elif result:
+        _tell_result(result, exported)
+        not_final = None
+    else:
+        _tell_evaluation(exported, source, local, is_final=not_final is None)
+        if wants_result and not_final is None:
+            print(NO_RESULT)
+    _print_warnings(exported.warnings, not_final)
+    return exported
 
 
 def _require_usable_flags(arguments: argparse.Namespace, repository: Repository | None) -> None:
-    """Raises UserError for flags that conflict or cannot work, and lets `--ollama` imply GGUF."""
+    """Raises UserError for flags that conflict or cannot work."""
     if arguments.ollama is not None:
         if arguments.adapter:
             raise UserError("--ollama takes the merged model; leave out --adapter")
         require_valid_name(arguments.ollama)
         asyncio.run(ollama.require_ollama())
-        arguments.gguf = arguments.gguf or DEFAULT_GGUF_TYPE
-    if arguments.gguf and arguments.dtype != "float32":
+    if (arguments.gguf or arguments.ollama) and arguments.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
     if repository:
         from p2pdiloco_daemon.workflows.export.push import require_account
 
         require_account(repository)
+
+
+def _type_for_ollama(source: LocalPeer, name: str, given: str | None) -> str:
+    """Returns the GGUF type for this machine. Raises UserError if Ollama cannot run the model."""
+    from p2pdiloco_daemon.workflows.export.checkpoint import run_in
+
+    with run_in(source.directory) as (spec, _):
+        if why_not := why_no_gguf(spec):
+            raise UserError(why_not)
+        asyncio.run(require_architecture(spec))
+        return asyncio.run(choose_type(spec, name, given)).kind
+
+
+def _names_a_model(arguments: argparse.Namespace) -> bool:
+    return bool(_choice_flags(arguments))
+
+
+def _choice_flags(arguments: argparse.Namespace) -> list[str]:
+    """Returns the flag with which the user has chosen among the peer's models, if any."""
+    if arguments.kept is not None:
+        return [f"--kept={arguments.kept}"]
+    return [f"--{flag}" for flag in ("best", "newest") if getattr(arguments, flag)]
+
+
+def _tell_result(result: Result, exported: Exported) -> None:
+    """Prints that the model is the owner's choice, with its score."""
+    print("it is the run's result, as its owner has it")
+    if result.summary.earlier_model:
+        print(f"{printable(result.summary.earlier_model)}; --newest writes the last")
+    print(f"{exported.scale.title}: {printable(exported.held_out)}")
 
 
 def gguf_type(word: str) -> str:
@@ -404,16 +499,18 @@ def _check_solo_work(
 
     Raises UserError if the work fails, unless the user has asked for this very model.
     """
-    from p2pdiloco_daemon.workflows.export.checkpoint import compare_with_base
-
     work = solo_work_in(source, local, is_best=arguments.best)
     if work is None or arguments.kept is not None:
         return None
     if not (work.losses or source.is_node or arguments.best or arguments.no_evaluate):
+        from p2pdiloco_daemon.workflows.export.checkpoint import compare_with_base
+
+        quiet_libraries()
         print("checking the work that a member did alone ...", file=sys.stderr)
         work = replace(work, losses=compare_with_base(source.directory, arguments.device))
     if work.failure and not arguments.newest:
-        words = ["p2pdiloco", "export", str(arguments.directory), f"--from={source.directory}"]
+        place = str(arguments.directory or f"--ollama={arguments.ollama}")
+        words = ["p2pdiloco", "export", place, f"--from={source.directory}"]
         raise UserError(
             f"nothing is exported, because {work.failure}. To get that model all the same: "
             f"{shlex.join([*words, '--newest'])}"

@@ -5,10 +5,12 @@ This module defines the flags, some of which `train` shares. Their defaults are 
 """
 
 import argparse
+import asyncio
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.forget import add_forget_option
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
@@ -63,7 +65,20 @@ def run(arguments: argparse.Namespace) -> int:
     options = JoinOptions.parsed(vars(arguments))
     if options.supervisor_fd is not None:
         options = replace(options, invite=take_invite() or options.invite)
+    if options.ollama is not None and options.handover_fd is None:
+        _require_ollama(options)
     return run_join(options)
+
+
+def _require_ollama(options: JoinOptions) -> None:
+    """Refuses `--ollama` now if it could not work in the end. A service may start before Ollama."""
+    # Imported late, because a paused node should hold little memory.
+    from p2pdiloco_daemon.workflows.export.ollama import require_ollama
+
+    assert options.ollama is not None
+    require_valid_name(options.ollama)
+    if options.supervisor_fd is None:
+        asyncio.run(require_ollama())
 
 
 def parse_options(words: Sequence[str]) -> JoinOptions:
@@ -105,6 +120,12 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         "--stay",
         action="store_true",
         help="when the run is finished, keep serving the final model and the page until Ctrl-C",
+    )
+    parser.add_argument(
+        "--ollama",
+        metavar="NAME",
+        help="when the run is finished, give its model to Ollama under this name, in the best type "
+        "that fits this machine's card; is remembered until then",
     )
     parser.add_argument(
         "--serve-hours",

@@ -7,6 +7,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco_daemon.workflows.export import ollama
+from p2pdiloco_daemon.workflows.export.ollama_delivery import deliver_to_ollama
 
 
 def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -29,17 +30,5 @@ def run(arguments: argparse.Namespace) -> int:
     if not modelfile.is_file():
         raise UserError(f"{modelfile} does not exist; `p2pdiloco export DIR --gguf` writes one")
     asyncio.run(ollama.require_ollama())
-    give_to_ollama(arguments.name, modelfile)
+    print(asyncio.run(deliver_to_ollama(arguments.name, modelfile)))
     return 0
-
-
-def give_to_ollama(name: str, modelfile: Path) -> None:
-    """Imports the model, and prints the command that runs it. Raises UserError."""
-    try:
-        print(asyncio.run(ollama.import_model(name, modelfile)))
-    except ollama.OllamaFailed as error:
-        raise UserError(
-            f"the model is in {modelfile.parent}, but Ollama could not import it ({error}); once "
-            "that is mended, try again with: "
-            f"{ollama.in_shell(ollama.import_command(name, modelfile))}"
-        ) from error

@@ -12,7 +12,6 @@ builds the rest.
 
 import asyncio
 import logging
-import shutil
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
@@ -29,6 +28,8 @@ from p2pdiloco_daemon.member.context import NodeContext, find_spec, node_context
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.into_ollama import put_into_ollama
+from p2pdiloco_daemon.member.last_words import last_words
 from p2pdiloco_daemon.member.learning import Learning
 from p2pdiloco_daemon.member.next_run import lead_to_report
 from p2pdiloco_daemon.member.option_checks import require_suitable
@@ -40,9 +41,7 @@ from p2pdiloco_daemon.member.provision.provisioner import Provisioner
 from p2pdiloco_daemon.member.provision.states import show_fetches
 from p2pdiloco_daemon.member.stage_reports import reporting_stages
 from p2pdiloco_daemon.member.workloads.interface import Workload
-from p2pdiloco_daemon.status.progress_line import log_problems, losses_of, show_progress
-from p2pdiloco_daemon.status.results import result_lines
-from p2pdiloco_daemon.status.samples import general_lines, sample_lines
+from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.awake import keeping_awake
@@ -55,6 +54,7 @@ from p2pdiloco_daemon.training.learner.supervision.attached import require_attac
 from p2pdiloco_daemon.training.learner.supervision.learner import LearnerEvent
 from p2pdiloco_daemon.training.preview import what_is_trained
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
+from p2pdiloco_daemon.training.result.fetch import ResultFetch
 from p2pdiloco_daemon.training.shell.finish import leave_when_finished, mark_undelivered
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
 
@@ -69,6 +69,7 @@ class RunContext:
     node: OpenNode
     learning: Learning
     provisioner: Provisioner
+    result: ResultFetch
     rows: OwnersRows | None
     """The rows that this node deletes when the run is over, if any."""
 
@@ -169,7 +170,8 @@ async def _train(context: NodeContext, signed: SignedSpec, learning: Learning) -
         node = await stack.enter_async_context(opening)
         if seal:
             node.shell.post(SealFound(seal))
-        await _take_part(context, RunContext(signed, node, learning, provisioner, rows))
+        result = ResultFetch(signed, node.shell)
+        await _take_part(context, RunContext(signed, node, learning, provisioner, result, rows))
         if rows and is_over(node.shell):
             await asyncio.to_thread(rows.delete)
 
@@ -183,7 +185,7 @@ async def _take_part(context: NodeContext, run: RunContext) -> None:
         node.running(),
         run.learning.running(node, partial(_follow_shards, run.provisioner)),
     ):
-        _show_learning(context.status, run.learning)
+        _show_learning(context.status, run.learning, run.result)
         async with all_in_background(_background_tasks(context, run)):
             await context.stop.wait()
         node.reporter.stopping = True
@@ -206,8 +208,10 @@ def _follow_shards(provisioner: Provisioner, event: LearnerEvent) -> None:
         provisioner.shards.on_opened(event.index)
 
 
-def _show_learning(status: StatusBuilder, learning: Learning) -> None:
-    """Adds the learner's work to the status, and the result on the member's own data."""
+def _show_learning(status: StatusBuilder, learning: Learning, fetch: ResultFetch) -> None:
+    """Adds the learner's work to the status, and the results of the run and on own data."""
+    status.result = fetch.summary
+    status.remaining = fetch.remaining
     result = learning.result
     if result is None:
         status.meters = learning.report.meters
@@ -215,7 +219,7 @@ def _show_learning(status: StatusBuilder, learning: Learning) -> None:
     status.meters = lambda: result.meters() or learning.report.meters()
     status.results = result.rows
     status.general = result.general
-    status.remaining = result.remaining
+    status.remaining = lambda: result.remaining() or fetch.remaining()
     status.final_report = result.report
 
 
@@ -228,6 +232,7 @@ def _background_tasks(
     background = {
         "uplink": report_uplink_capacity(shell, context.exchange, context.traffic, context.network),
         "the end": _until_finished(context, run),
+        "the result": run.result.run(),
         "too late": _leave_if_too_late(context, partial(is_core_stranded, shell.node)),
         "fetches": show_fetches(shell.storage.replica, context.exchange, context.status.provision),
         "progress": (log_problems if is_supervised else show_progress)(context.status.build),
@@ -255,15 +260,27 @@ async def _hold_rows(context: NodeContext, run: RunContext, rows: OwnersRows) ->
 
 async def _until_finished(context: NodeContext, run: RunContext) -> None:
     """Waits for the end of the run, and then stops the node unless it is meant to stay."""
+    flags = context.options.flags
     # An attached script still has to receive the final model.
-    stays = context.options.flags.stay or context.options.flags.attach
+    stays = flags.stay or flags.attach
     leave = None if stays else context.stop.set
-    tell = partial(_say_with_loss, context)
-    result = run.learning.result
-    until_evaluated = result.until_evaluated if result else None
+
+    def tell(words: str) -> None:
+        is_final = run.node.shell.node.read.progress().is_final
+        say(last_words(words, context.status.build(), run.signed, flags, is_final))
+
+    async def until_result() -> bool:
+        if run.learning.result:
+            await run.learning.result.until_evaluated()
+        if not flags.attach:  # The script ends this node.
+            await run.result.wait()
+        return run.result.result is not None
+
     unit = run.signed.spec.traits.unit
-    await leave_when_finished(run.node.shell, tell, leave, unit, until_evaluated)
+    await leave_when_finished(run.node.shell, tell, leave, unit, until_result)
     context.control.note_finished()
+    if stays and flags.ollama:  # Any other node first frees its memory; see `process.py`.
+        await put_into_ollama(flags)
 
 
 async def _leave_if_too_late(context: NodeContext, is_stranded: Callable[[], bool]) -> None:
@@ -275,12 +292,3 @@ async def _leave_if_too_late(context: NodeContext, is_stranded: Callable[[], boo
         say(TOO_LATE)
     context.control.note_finished()
     context.stop.set()
-
-
-def _say_with_loss(context: NodeContext, words: str) -> None:
-    """Prints `words` after the node's last losses, and before any result on its own data."""
-    losses = [f"this node ends with {each}" for each in losses_of(context.status.build())]
-    general = context.status.general()
-    samples = sample_lines((), general, "", shutil.get_terminal_size().columns)
-    results = [*samples, *general_lines(general), *result_lines(context.status.results())]
-    say("\n".join([*losses, words, *results]))

@@ -21,6 +21,7 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
+from p2pdiloco_daemon.training.result.fetch import ResultFetch
 from p2pdiloco_daemon.training.shell.finish import deliver
 
 SERVING = (
@@ -76,7 +77,10 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
             SERVING.format(f"until {deadline_words(until)}" if until else "you press Ctrl-C"),
             is_essential=True,
         )
-        await first_of(deliver(node.shell), lease_ended(directory, until))
+        fetch = ResultFetch(signed, node.shell)
+        context.status.result = fetch.summary
+        context.status.remaining = fetch.remaining
+        await first_of(deliver(node.shell, fetch.wait), fetch.run(), lease_ended(directory, until))
         if not node.shell.node.read.progress().is_ending:
             logger.info("the run resumes, so this node starts anew to train", extra=ESSENTIAL)
             run_resumed.set()

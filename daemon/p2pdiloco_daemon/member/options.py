@@ -68,6 +68,7 @@ class JoinOptions(PeerOptions):
     serve_hours: Annotated[float | None, Remembered(hours_to_serve)] = None
     no_upnp: Annotated[bool, Remembered()] = False
     tunnel: Annotated[TunnelUse, Remembered(one_of(get_args(TunnelUse)))] = "auto"
+    ollama: Annotated[str | None, Remembered()] = None
     hide_result: Annotated[bool, Remembered()] = False
     set: Annotated[tuple[str, ...], Remembered(checked_setting)] = ()
     """How the member's own data is read. Flags such as `--prompt-column` add to it."""

@@ -34,6 +34,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.background_delivery import start_background_delivery
 from p2pdiloco_daemon.member.claim import Claim, TakeoverWarning, claim_node, keep_log
 from p2pdiloco_daemon.member.handover import hand_over, receive_handover
+from p2pdiloco_daemon.member.into_ollama import deliver_until_stopped
 from p2pdiloco_daemon.member.next_run import (
     awaits_successor,
     enter_next_run,
@@ -76,8 +77,7 @@ def run_join(options: JoinOptions) -> int:
             enter_next_run(claim.options.directory)
             tell_of_wait(claim.options.directory)
             complete_deletion(claim.options.directory)
-            _run_stages(claim, machine)
-    return 0
+            return _run_stages(claim, machine)
 
 
 def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
@@ -96,8 +96,8 @@ def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
     return Claim(options, options_before=None, fds=fds, state=state)
 
 
-def _run_stages(claim: Claim, machine: Machine) -> None:
-    """Waits in standby for as long as the node is paused, and then trains or delivers."""
+def _run_stages(claim: Claim, machine: Machine) -> int:
+    """Waits in standby while the node is paused, trains or delivers, and returns the exit code."""
     options = claim.options
     # The controller changes `claim.state` in place, so a successor gets the newest state.
     control = Controller(
@@ -117,13 +117,12 @@ def _run_stages(claim: Claim, machine: Machine) -> None:
     match outcome:
         case StandbyOutcome.RUN:
             if _needs_delivery(options):
-                _deliver(claim, control)
-            else:
-                _train(claim, control)
+                return _deliver(claim, control)
+            return _train(claim, control)
         case StandbyOutcome.RESTART:
             _exec_standby(claim)
         case StandbyOutcome.EXIT:
-            return
+            return 0
         case _:
             assert_never(outcome)
 
@@ -138,7 +137,7 @@ def _needs_delivery(options: JoinOptions) -> bool:
     return is_undelivered(options.directory) and can_deliver
 
 
-def _train(claim: Claim, control: Controller) -> None:
+def _train(claim: Claim, control: Controller) -> int:
     """Trains until the node stops. If it has finished without the owner, a delivery follows.
 
     The two blocks are nested so that things happen in this order:
@@ -165,11 +164,15 @@ def _train(claim: Claim, control: Controller) -> None:
         has_finished = claim.state.record.ended == "finished"
         if should_restart:
             _exec_standby(claim)
-        elif has_finished and _needs_delivery(options):
+        code = 0
+        if has_finished and options.ollama and not control.is_signalled:
+            code = runner.run(deliver_until_stopped(options))
+        if has_finished and _needs_delivery(options):
             start_background_delivery(options, claim.fds, claim.state)
+        return code
 
 
-def _deliver(claim: Claim, control: Controller) -> None:
+def _deliver(claim: Claim, control: Controller) -> int:
     """Serves the final model until the owner has it, the time is up, or the node is stopped."""
     from p2pdiloco_daemon.member.delivery import run_delivery
 
@@ -191,6 +194,9 @@ def _deliver(claim: Claim, control: Controller) -> None:
                 shlex.quote(str(options.directory.absolute())),
                 extra=ESSENTIAL,
             )
+        elif options.ollama and not control.is_signalled:
+            return runner.run(deliver_until_stopped(options))
+        return 0
 
 
 def _exec_standby(claim: Claim) -> NoReturn:

@@ -85,7 +85,9 @@ def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool
     end = log.end_instead_of(spec.end_tokens)
     has_its_tokens = end is not None and tokens >= end
     is_at_end = log.has_finish or has_its_tokens or _knows_of_seal(directory, log)
-    has_finished = is_at_end and has_ended
+    # A member that is stopped while it waits for the result has not recorded its end.
+    is_confirmed = is_at_end and peer.is_node and _is_final(directory, old, heads)
+    has_finished = is_confirmed or (is_at_end and has_ended)
     return SavedProgress(
         peer=peer,
         has_model=len(heads) == spec.sync.num_fragments,
@@ -96,7 +98,7 @@ def read_progress(peer: LocalPeer, spec: RunSpec, log: OrderLog, has_ended: bool
         end_tokens=end,
         is_at_end=is_at_end,
         has_finished=has_finished,
-        is_final=has_finished and (not peer.is_node or _is_final(directory, old, heads)),
+        is_final=is_confirmed if peer.is_node else has_finished,
     )
 
 

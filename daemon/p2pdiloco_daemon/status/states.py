@@ -35,6 +35,8 @@ class Remaining(StrEnum):
     RESULTS = "results"
     """The wait for the members' results on their own data."""
     EXPORT = "export"
+    OWNERS_RESULT = "owners_result"
+    """A member's wait for the owner's evaluation, and for the weights that it chooses."""
 
 
 class LearnerState(StrEnum):

@@ -365,8 +365,9 @@ class Status:
     results: Sequence[ResultRow] = ()
     """At the end of a run on own data: this member's result, or on the bootstrap peer all."""
     general: whole_run.GeneralResult | None = None
-    """What the model has forgotten. The bootstrap peer has it at the end of a run, and so does a
-    member with its own data."""
+    """What the model has forgotten. Every node has it at the end of a run."""
+    result: whole_run.ResultSummary | None = None
+    """The run's result, once the owner has signed it and this node has it."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()

@@ -174,6 +174,27 @@ class GeneralResult:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ResultSummary:
+    """The scores of the model that the owner has chosen, which every member gets.
+
+    A run on the members' own data has no common scores, and neither has one that is not evaluated.
+    """
+
+    measure: str | None = None
+    """What `before` and `after` are, such as "held-out loss" or "held-out reward"."""
+    before: float | None = None
+    after: float | None = None
+    accuracy_before: float | None = None
+    accuracy: float | None = None
+    num_examples: int | None = None
+    comparison: str | None = None
+    """The scores of the base and of the final model, in words."""
+    earlier_model: str | None = None
+    """Says which model is chosen, if that is not the final one."""
+    general: GeneralResult | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
     """The bootstrap peer's evaluations of the merged model. Losses are in nats per token."""
 

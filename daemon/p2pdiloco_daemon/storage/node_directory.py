@@ -161,10 +161,6 @@ def how_to_confirm(directory: Path, is_running: bool) -> str:
     return f"To get the final model, {step} while the run's owner is online, and export again."
 
 
-def export_command(directory: Path) -> str:
-    return f"p2pdiloco export model --from {shlex.quote(str(directory.absolute()))}"
-
-
 def joined_run(directory: Path, membership_id: str | None = None) -> NodeDirectory | None:
     """Returns the run that the directory has joined, or None.
 

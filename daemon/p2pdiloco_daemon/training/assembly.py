@@ -32,6 +32,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.storage.content_source import NodeContent
+from p2pdiloco_daemon.storage.export_hints import export_command
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
@@ -43,7 +44,6 @@ from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.memory.estimates import WriteCache, save_period_s
 from p2pdiloco_daemon.training.reporting.reporter import Reporter
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
-from p2pdiloco_daemon.training.shell.finish import export_command
 from p2pdiloco_daemon.training.shell.interface import Shell
 from p2pdiloco_daemon.training.shell.link_reports import report_round_trips
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
@@ -95,7 +95,8 @@ class OpenNode:
         """Set when members should be looked for at once."""
         self.average = RunningAverage(shell.node, shell.storage) if is_averaged(spec) else None
         lag = LagMonitor(self._after_sleep)
-        command = export_command(peer.node_dir.directory)
+        config = shell.node.config
+        command = export_command(peer.node_dir.directory, config.run_id, is_owner=config.is_owner)
         self.reporter = Reporter(spec, shell, lag, peer.status.now, command)
         self._peer = peer
         self._spec = spec

@@ -18,8 +18,8 @@ from p2pdiloco_daemon.workflows.train import export as train_export
 @pytest.mark.parametrize(
     ("task", "adapter", "flags"),
     [
-        ("chat", AdapterSpec(), ["--adapter", "--gguf", "--ollama"]),
-        ("chat", None, ["--gguf", "--ollama"]),
+        ("chat", AdapterSpec(), ["--adapter", "--ollama"]),
+        ("chat", None, ["--ollama"]),
         ("pictures", AdapterSpec(), ["--adapter"]),
         ("vision", AdapterSpec(), ["--adapter"]),
         ("vision", None, []),
@@ -43,7 +43,7 @@ def test_the_suggested_exports_can_be_pasted_and_name_free_folders(tmp_path: Pat
     commands = [shlex.split(line.partition(": p2pdiloco ")[2]) for line in lines]
     for_peft, for_ollama = map(build_parser().parse_args, commands)
     assert for_peft.directory == Path(f"{model}-adapter-2")
-    assert for_ollama.directory == Path(f"{model}-gguf-q4_0")
+    assert for_ollama.directory is None
     assert for_ollama.ollama == "my-chats"
 
 

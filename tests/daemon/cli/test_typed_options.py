@@ -71,7 +71,8 @@ def test_each_flag_has_a_field_which_has_its_default(line: str, kind: type[PeerO
 
 
 def test_train_gives_its_node_each_option_that_is_for_it() -> None:
-    of_train_itself = {"invite", "data", "set", "stay", "verbose", *vars(BootstrapOptions())}
+    of_train_itself = {"invite", "data", "set", "stay", "verbose", "ollama"}
+    of_train_itself |= set(vars(BootstrapOptions()))
     assert (parsed_names("train") & parsed_names("join")) - of_train_itself <= set(NODE_FIELDS)
     line = "train --device auto --threads 2 --compile --port 9 --stay --invite anna"
     node = train_options(line.split()).node

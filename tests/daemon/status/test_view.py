@@ -98,7 +98,7 @@ tokens.adds_up tokens.lost.crash tokens.lost_total tokens.merged tokens.pending 
 tokens.rejected.late tokens.rejected_total tokens.unit
 traffic.by_kind.merge.received_bytes traffic.by_kind.merge.sent_bytes
 traffic.received_bytes traffic.relay_limit traffic.sent_bytes traffic.upload_limit_bytes_per_s
-run_merges running_s uptime_s
+result run_merges running_s uptime_s
 access.addresses[] access.members_only access.refusals.revoked access.words
 access.join_command access.join_audience
 completion.end_tokens completion.export_command completion.is_final completion.left_s

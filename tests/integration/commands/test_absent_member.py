@@ -137,3 +137,5 @@ def test_a_friend_is_waited_for_and_the_last_model_with_her_is_exported(tmp_path
     assert main(["export", str(kept), "--from", directory, "--kept", version]) == 0
     losses = [answer_loss(each, unseen_chats()) for each in (model, kept, tmp_path / "a-model")]
     assert losses[0] > losses[1] != losses[2]
+    both = (each / "model.safetensors" for each in (kept, tmp_path / "a-model-with-all-members"))
+    assert len({each.read_bytes() for each in both}) == 1

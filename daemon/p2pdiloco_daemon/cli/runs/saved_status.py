@@ -1,16 +1,20 @@
 """Prints `p2pdiloco status` from a run's directories, for when no status page answers."""
 
 import json
+from dataclasses import asdict
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
+from p2pdiloco_daemon.storage.export_hints import export_command
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
-from p2pdiloco_daemon.storage.node_directory import export_command, how_to_confirm
+from p2pdiloco_daemon.storage.node_directory import how_to_confirm
 from p2pdiloco_daemon.storage.succession import is_changing_run
+from p2pdiloco_daemon.training.result.files import saved_result
+from p2pdiloco_daemon.training.result.signed import Result
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, signed_spec_of
 
 
@@ -82,6 +86,8 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         sentence = "Stopped on this machine before the end of the run."
     if saved.is_final and is_undelivered(directory):
         sentence += " Its owner may lack the final model; `p2pdiloco join` serves it."
+    command = export_command(directory, run.id, is_owner=not saved.peer.is_node)
+    result = _result_of(saved)
     known = read_members(directory) or MembersFile()
     return {
         "run": {
@@ -94,22 +100,30 @@ def _document(run: LocalRun, saved: SavedProgress, serves: bool) -> JsonObject:
         "sentence": sentence,
         "directory": str(directory.absolute()),
         "num_members": sum(each.is_member and not each.is_relay for each in known.members) or None,
+        "result": asdict(result.summary) if result else None,
         "completion": {
             "tokens_merged": saved.tokens,
             "end_tokens": saved.end_tokens,
             "percent": saved.percent,
             "is_final": saved.is_final,
             "words": saved.words if saved.has_model else "no merged model is here",
-            "export_command": export_command(directory) if saved.has_model else None,
+            "export_command": command if saved.has_model else None,
         },
     }
 
 
+def _result_of(saved: SavedProgress) -> Result | None:
+    signed = signed_spec_of(saved.peer) if saved.has_finished else None
+    return saved_result(saved.peer.directory, signed) if signed else None
+
+
 def _lines(status: JsonObject) -> list[str]:
+    result = status["result"]
     rows = {
         "run": f"{status['run']['name']} ({status['run']['id']})".lstrip(),
         "state": status["state"],
         "progress": status["completion"]["words"],
+        "result": printable(result["comparison"] or "") if result else None,
         "members": plural(status["num_members"], "member") if status["num_members"] else None,
         "directory": status["directory"],
         "export with": status["completion"]["export_command"],

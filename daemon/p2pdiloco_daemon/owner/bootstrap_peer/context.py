@@ -20,9 +20,9 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberSt
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
 from p2pdiloco_daemon.owner.install_line import OwnSource, find_own_source
+from p2pdiloco_daemon.storage.export_hints import export_command
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
-from p2pdiloco_daemon.training.shell.finish import export_command
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +89,7 @@ class BootstrapPeerOptions:
 
     @property
     def export_command(self) -> str:
-        return export_command(self.directory)
+        return export_command(self.directory, self.run.run_id or "", is_owner=True)
 
     def issue(self, order: OrderBody) -> None:
         """Signs an order as the owner's commands do. This blocks, and raises StoreError."""

@@ -86,6 +86,7 @@ class Observer:
         shell = self.shell
         packed = self._peer.options.signed.pack()
         app = self.node.application(OwnerContent(packed, shell.node, shell.storage, genesis))
+        self.evaluating.publisher.add_routes(app)
         if self._peer.learning:
             self._peer.learning.workload.add_routes(app)
         return app

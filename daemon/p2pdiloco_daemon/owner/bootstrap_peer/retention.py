@@ -21,6 +21,7 @@ from functools import partial
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.node import Node
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.signed.orders import Amendment, Order, Rollback, Target
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
@@ -149,6 +150,11 @@ class CheckpointRetention:
         """Keeps the candidate as the last state in which all members had a part."""
         kept = candidate.kept.model_copy(update={"has_all_members": True})
         self._write_within_budget(replace(candidate, kept=kept))
+
+    async def anchors_of(self, kept: KeptState) -> list[Vector]:
+        """Returns the weights of a kept state. Raises P2PDilocoError."""
+        await self._storage.disk.write_now(KEPT)
+        return await self._storage.disk.run(self._disk.anchors, kept)
 
     async def run(self) -> None:
         """Offers a state in each period without an evaluation, since evaluation may be slow or

@@ -14,6 +14,7 @@ _REMAINING = {
     Remaining.RESUME: ("Waiting", "its evaluation waits for `p2pdiloco resume`"),
     Remaining.RESULTS: ("Evaluating", "members are evaluating the final model on their data"),
     Remaining.EXPORT: ("Exporting", "`train` is exporting the model"),
+    Remaining.OWNERS_RESULT: ("Waiting", "the owner is evaluating the model"),
 }
 """The label and the words for each kind of work that is left."""
 

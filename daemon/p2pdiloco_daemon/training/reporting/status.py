@@ -128,6 +128,7 @@ class StatusBuilder:
     deadline: Callable[[], whole_run.Deadline | None] = lambda: None
     results: Callable[[], Sequence[ResultRow]] = lambda: ()
     general: Callable[[], whole_run.GeneralResult | None] = lambda: None
+    result: Callable[[], whole_run.ResultSummary | None] = lambda: None
     final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
     """Returns what a member tells the owner once the run is finished."""
     remaining: Callable[[], view.Remaining | None] = lambda: None
@@ -191,6 +192,7 @@ class StatusBuilder:
         facts = self._facts()
         diagnosis = diagnose(facts)
         access = None
+        result = self.result()
         membership_id = self.node_dir.membership_id
         run = view.Run(id=self.run_id or membership_id, membership_id=membership_id, name="")
         if spec:
@@ -233,7 +235,8 @@ class StatusBuilder:
             files=self.provision.files,
             access=access,
             results=self.results(),
-            general=self.general(),
+            general=self.general() or (result.general if result else None),
+            result=result,
             overview=whole_run.Overview() if self.is_owner else None,
             tokens=self._tokens(),
             uptime_s=self.now() - self._started,

@@ -15,9 +15,9 @@ from http import HTTPStatus
 from pathlib import Path
 
 from p2pdiloco_daemon.network.client import Refused
+from p2pdiloco_daemon.storage.export_hints import export_command
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
-from p2pdiloco_daemon.storage.node_directory import export_command as export_command
 from p2pdiloco_daemon.training.shell.interface import Expected
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
@@ -38,19 +38,21 @@ async def leave_when_finished(
     say: Callable[[str], None],
     leave: Callable[[], None] | None,
     unit: str = "token",
-    until_evaluated: Callable[[], Awaitable[None]] | None = None,
+    until_result: Callable[[], Awaitable[bool]] | None = None,
 ) -> None:
     """Waits until the run is finished and saved, reports that through `say`, and calls `leave`.
 
     If `leave` is None, the node stays and serves the model. Until the report, an amendment by the
-    owner can still reopen the run.
+    owner can still reopen the run. `until_result` waits for the results, and returns whether the
+    owner has signed one for this model.
     """
     while True:
         await final_model_saved(shell)
-        if until_evaluated:
-            await until_evaluated()
+        shell.save()  # The user may stop the node during the wait, and export.
+        has_result = await until_result() if until_result else False
         await asyncio.sleep(LAST_POLL_S)
-        is_undelivered = not _has_missed_final_model(shell) and await _is_undelivered(shell)
+        is_settled = has_result or _has_missed_final_model(shell)
+        is_undelivered = not is_settled and await _is_undelivered(shell)
         if shell.finished.is_set():
             break
     shell.save()  # An export reads the confirmation from the disk.
@@ -81,16 +83,18 @@ def _last_words(shell: NodeShell, unit: str, is_undelivered: bool, stays: bool) 
     if is_undelivered and not stays:
         yield _owner_lacks_it(directory, progress.is_final)
     which = "the final model" if progress.is_final else "this unconfirmed model"
-    yield f"export {which}: {export_command(directory)}"
+    yield f"export {which}: {export_command(directory, shell.node.config.run_id)}"
     if stays:
         yield "this node serves it until you press Ctrl-C"
 
 
-async def deliver(shell: NodeShell) -> None:
+async def deliver(
+    shell: NodeShell, until_result: Callable[[], Awaitable[object]] | None = None
+) -> None:
     """Waits while the core serves the final model, and then tells the user the outcome.
 
     The wait ends when the bootstrap peer has the model, when it turns out to keep no model, or when
-    the run resumes.
+    the run resumes. The delivery then lasts `until_result`.
     """
     node = shell.node
     heads_before = node.read.heads()
@@ -104,7 +108,7 @@ async def deliver(shell: NodeShell) -> None:
         await final_model_saved(shell)
         shell.save()
         if node.read.heads() != heads_before:
-            command = export_command(shell.storage.store.directory)
+            command = export_command(shell.storage.store.directory, node.config.run_id)
             replaced = f"the run's model has replaced this node's own, so export again: {command}"
             shell.tell(replaced, is_essential=True)
         else:
@@ -112,6 +116,8 @@ async def deliver(shell: NodeShell) -> None:
                 "has the final model now" if _bootstrap_peer_has_model(shell) else "keeps no model"
             )
             shell.tell(f"the owner's bootstrap peer {has}", is_essential=True)
+        if until_result:
+            await until_result()
     await mark_undelivered(shell, False)
 
 

@@ -79,6 +79,8 @@ from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
+from p2pdiloco_daemon.training.result.files import read_weights
+from p2pdiloco_daemon.training.result.signed import Result
 from p2pdiloco_daemon.upgrade.old_files import in_todays_form
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
@@ -118,6 +120,12 @@ class Exported:
     """What the run is measured by, such as a loss or a reward, and how to word it."""
     digests: tuple[str, ...] = ()
     """Each fragment's state digest, unless an average was written."""
+    result: Result | None = None
+    """The run's result, if its weights were written."""
+
+    @property
+    def num_merges(self) -> int:
+        return self.result.num_merges if self.result else sum(self.versions)
 
 
 def export_checkpoint(
@@ -129,6 +137,7 @@ def export_checkpoint(
     best: bool = False,
     newest: bool = False,
     kept: int | None = None,
+    result: Result | None = None,
     gguf: str | None = None,
     evaluates: bool = True,
     device: str = "auto",
@@ -138,7 +147,8 @@ def export_checkpoint(
 
     By default this is the node's average of recent models, if it has one. `newest` selects the
     newest anchors instead, `best` the bootstrap peer's best model, and `kept` a version that it has
-    kept. With `gguf`, a type such as "f16", a GGUF file and a Modelfile replace the checkpoint.
+    kept. `result` selects the weights of the run's result, which a member has fetched. With `gguf`,
+    a type such as "f16", a GGUF file and a Modelfile replace the checkpoint.
 
     With `evaluates`, the model is then evaluated on `device`. That comes last, so that the export
     survives if the evaluation crashes.
@@ -156,6 +166,8 @@ def export_checkpoint(
             exported, anchors = _best_model(spec, node_directory)
         elif kept is not None:
             exported, anchors = _kept_model(spec, node_directory, kept)
+        elif result:
+            exported, anchors = _result_model(spec, node_directory, result)
         else:
             exported, anchors = current_model(spec, node_directory, newest=newest)
         task = open_task(spec, files)
@@ -302,6 +314,16 @@ def _best_model(spec: RunSpec, node_directory: Path) -> tuple[Exported, list[Vec
     return Exported(evaluation.versions, evaluation, tokens=evaluation.tokens), anchors
 
 
+def _result_model(spec: RunSpec, directory: Path, result: Result) -> tuple[Exported, list[Vector]]:
+    """Returns the description and the values of the model that the owner has chosen."""
+    if result.weights:
+        exported = Exported(versions=(), is_state_dict=bool(spec.model.module))
+        anchors = read_weights(directory, result.weights)
+    else:
+        exported, anchors = current_model(spec, directory, newest=True)
+    return replace(exported, tokens=result.tokens, result=result), anchors
+
+
 def _kept_model(spec: RunSpec, directory: Path, version: int) -> tuple[Exported, list[Vector]]:
     """Returns the description and the values of a state that the bootstrap peer has kept."""
     folder, kept = _find_kept(directory, version)
@@ -338,7 +360,7 @@ def _outcome(
     if tokens is None and book:
         tokens = book.tokens_merged
     return Outcome(
-        num_merges=sum(exported.versions),
+        num_merges=exported.num_merges,
         tokens=tokens,
         held_out=held_out or NOT_EVALUATED,
         members=credited_members(node_directory),
@@ -351,7 +373,9 @@ def _general_chats(
 ) -> GeneralChats | None:
     """Returns the peer's result on the general chats, if it has one of exactly these weights."""
     own = read_general(directory)
-    if own:
+    if exported.result and exported.result.summary.general:
+        general: GeneralResult | None = exported.result.summary.general
+    elif own:
         general = own.result if own.weights == digest_of(anchors) else None
     else:
         known = _evaluated_model(directory, exported, anchors)
@@ -555,15 +579,12 @@ def _stored_evaluation(
     directory: Path, exported: Exported, anchors: Sequence[Vector]
 ) -> str | None:
     """Describes the bootstrap peer's evaluation of exactly these weights, if there is one."""
+    if exported.result:
+        return exported.result.held_out
     known = _evaluated_model(directory, exported, anchors)
     if known is None:
         return None
-    return describe_scored(exported.scale, read_scores(directory).fullest_score(known))
-
-
-def describe_scored(scale: Scale, scored: ScoredModel) -> str:
-    words = _describe_evaluation(scale, scored.loss, scored.accuracy, scored.sample_words)
-    return words if scored.precision == "float32" else f"{words}, in {scored.precision}"
+    return exported.scale.describe(read_scores(directory).fullest_score(known))
 
 
 def _evaluated_model(
@@ -645,9 +666,7 @@ def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto
         return "none, since the run's task has no evaluation"
     accuracy = None if math.isnan(evaluation.accuracy) else evaluation.accuracy
     sample = on_sample(evaluation.num_examples)
-    return _describe_evaluation(
-        Scale.of_run(task.spec), evaluation.nats_per_token, accuracy, sample
-    )
+    return Scale.of_run(task.spec).on_card(evaluation.nats_per_token, accuracy, sample)
 
 
 def _model_to_evaluate(task: Task, device: str) -> PreTrainedModel:
@@ -662,7 +681,3 @@ def _evaluate(
     with progress_bar("evaluating the model", EXAMPLE) as progress:
         task.evaluation_cache.on_progress = lambda done, total, _: progress(done, total)
         return task.score_once(model, sample_share, digest_of(anchors))
-
-
-def _describe_evaluation(scale: Scale, loss: float, accuracy: float | None, sample: str) -> str:
-    return f"{scale.with_unit(loss)}{scale.and_accuracy(accuracy)}{sample or ', on a fixed sample'}"

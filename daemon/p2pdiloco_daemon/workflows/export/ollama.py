@@ -49,16 +49,17 @@ async def require_ollama() -> None:
         raise UserError(f"Ollama must be installed and running: {error}") from error
 
 
-async def import_model(name: str, modelfile: Path) -> str:
+async def import_model(name: str, modelfile: Path, retry: list[str]) -> str:
     """Gives Ollama the model, proves that it works there, and returns the line that tells so.
 
-    Raises OllamaFailed if Ollama has not taken the model, and ProofFailed if it has.
+    Raises OllamaFailed if Ollama has not taken the model, and ProofFailed if it has. `retry` is
+    the command for another attempt.
     """
     models = await _models()
     timeout_s = await asyncio.to_thread(time_limit_s, modelfile.parent)
     await _create(name, modelfile, models, timeout_s)
     try:
-        await _load(name, modelfile, timeout_s)
+        await _load(name, retry, timeout_s)
         why_not = await _compare_prompts(name, modelfile, timeout_s)
     finally:
         # The training may still hold a part of the card, and a model stays where it was loaded.
@@ -126,7 +127,7 @@ async def _create(name: str, modelfile: Path, models: dict[str, str], timeout_s:
         await _output_of(["rm", kept])
 
 
-async def _load(name: str, modelfile: Path, timeout_s: float) -> None:
+async def _load(name: str, retry: list[str], timeout_s: float) -> None:
     """Makes Ollama load the model, which an empty prompt does. Raises ProofFailed."""
     try:
         await _output_of(["run", name, ""], timeout_s)
@@ -134,7 +135,7 @@ async def _load(name: str, modelfile: Path, timeout_s: float) -> None:
         raise ProofFailed(
             f"Ollama has the model as {name}, but cannot load it ({error}); if it is short of "
             "memory, close other programs, and otherwise update Ollama. Then try again with: "
-            f"{in_shell(import_command(name, modelfile))}"
+            f"{in_shell(retry)}"
         ) from error
 
 

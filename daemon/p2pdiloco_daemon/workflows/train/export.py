@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.export.architectures import why_no_gguf
-from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
@@ -30,13 +29,13 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import SavedModel
+from p2pdiloco_daemon.storage.export_hints import export_command
 from p2pdiloco_daemon.storage.files import (
     read_json,
     remove_killed_exports,
     require_free_directory,
 )
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, run_of
-from p2pdiloco_daemon.storage.node_directory import export_command
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import call_in_child
@@ -59,7 +58,7 @@ from p2pdiloco_daemon.workflows.train.model_folder import (
     nearest_existing,
     place_after,
 )
-from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
+from p2pdiloco_daemon.workflows.train.ollama import OllamaRequest
 
 if TYPE_CHECKING:  # It imports torch, and mistakes should be reported before that.
     from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_evaluation import RunEvaluation
@@ -79,7 +78,7 @@ class FinalExport:
     directory: Path
     out: Path | None
     gguf: str | None = None
-    ollama: OllamaDelivery | None = None
+    ollama: OllamaRequest | None = None
     repository: Repository | None = None
     get_forkserver: GetForkserver = no_forkserver
     exit_code: int | None = None
@@ -155,7 +154,8 @@ class FinalExport:
             result = await evaluating.result()
             solo = _solo_work_in(result, spec)
             if solo and solo.failure:
-                command = f"{export_command(self.directory)} --newest"
+                run = await asyncio.to_thread(run_of, self.directory)
+                command = f"{export_command(self.directory, run.id, is_owner=True)} --newest"
                 say(f"the model is not exported, but kept: {solo.failure}")
                 say(f"to get that model all the same: {command}")
                 return 1
@@ -172,6 +172,7 @@ class FinalExport:
         assert folder
         if not is_repeated:
             await asyncio.to_thread(self._tell, result, folder, written)
+            await self._write_with_all_members(evaluating, folder)
         failed = await self._pass_on(result, folder, self._writer(evaluating))
         is_done = not failed and (self.ollama is None or self.ollama.is_done)
         if is_done:
@@ -197,6 +198,21 @@ class FinalExport:
         folder = str(self._folder.path.absolute())
         evaluating.conclusion.saved_model = SavedModel(folder=folder, hints=written.page_hints)
         return written
+
+    async def _write_with_all_members(self, evaluating: RunEvaluation, model: Path) -> None:
+        """Exports a second model beside `model`, if a member has left with its own data."""
+        try:
+            earlier = await evaluating.result_with_all_members()
+            if earlier:
+                wanted = Path(f"{await asyncio.to_thread(os.path.abspath, model)}-with-all-members")
+                folder = await asyncio.to_thread(first_free, wanted)
+                await self._writer(evaluating).write(earlier, folder)
+                say(
+                    f"the last model in which all members had a part is in {folder}; it has had "
+                    "less training, but may know the data of those who left far better"
+                )
+        except P2PDilocoError as error:
+            warn(f"the last model in which all members had a part is not exported: {error}")
 
     def _writer(self, evaluating: RunEvaluation) -> Writer:
         return Writer(self.directory.absolute(), self.get_forkserver(), evaluating.export)
@@ -269,9 +285,9 @@ class FinalExport:
         if spec and spec.adapter:
             lines.append(f"for peft: {command('adapter', '--adapter')}")
         if spec and why_no_gguf(spec) is None and not self.gguf:
-            *_, smallest = GGUF_TYPES
-            flags = ["--gguf", smallest, "--ollama", name_from(self.file)]
-            lines.append(f"for Ollama: {command(f'gguf-{smallest}', *flags)}")
+            name = name_from(self.file)
+            words = ["p2pdiloco", "export", "--run", run_id[:ID_DIGITS], "--ollama", name]
+            lines.append(f"for Ollama: {shlex.join(words)}")
         return "\n".join(lines) or f"to export it again: {command('again')}"
 
     def _absent(self) -> list[str]:

@@ -71,7 +71,7 @@ from p2pdiloco_daemon.upgrade.successor import continue_run
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.export.launch import Repository
 from p2pdiloco_daemon.workflows.train.export import FinalExport
-from p2pdiloco_daemon.workflows.train.ollama import OllamaDelivery
+from p2pdiloco_daemon.workflows.train.ollama import OllamaRequest
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 from p2pdiloco_daemon.workflows.train.spec import leaves_length_open, spec_file_for
 from p2pdiloco_daemon.workflows.train.until import Until
@@ -129,7 +129,7 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
         directory=directory,
         out=options.out,
         gguf=options.gguf,
-        ollama=OllamaDelivery.wanted(directory, options.ollama, options.gguf, options.peer.forget),
+        ollama=OllamaRequest.wanted(directory, options.ollama, options.gguf, options.peer.forget),
         repository=options.push,
         get_forkserver=get_forkserver,
     )

@@ -21,23 +21,21 @@ from pydantic import BaseModel
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.export import ollama_rules
-from p2pdiloco.export.ollama_fit import OllamaNeeds, best_fit, needs_of, num_parameters
-from p2pdiloco.models.memory.config_sizes import config_sizes
+from p2pdiloco.export.ollama_fit import num_parameters
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.owner.preflight.launch import require_gguf
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors, read_json, write_json
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.workflows.export import ollama
-from p2pdiloco_daemon.workflows.train.ollama_card import FIND_CARD
-
-CARD_S = 300.0
-"""The time limit for finding the card, which includes importing torch from a cold disk."""
+from p2pdiloco_daemon.workflows.export.ollama_delivery import (
+    choose_type,
+    deliver_to_ollama,
+    require_architecture,
+)
 
 _CHECKPOINT_VALUE_BYTES = 4
 """A checkpoint has float32, except in the tensors that the training has left as they were."""
@@ -53,7 +51,7 @@ class _Request(BaseModel, frozen=True):
 
 
 @dataclass(slots=True)
-class OllamaDelivery:
+class OllamaRequest:
     """The request to put the model of the run in the bootstrap peer's `directory` into Ollama."""
 
     directory: Path
@@ -96,8 +94,8 @@ class OllamaDelivery:
         with self._checking():
             uses_converter = (await require_gguf(self.directory, forkserver)).uses_converter
         with self._checking():
-            await _require_architecture(spec)
-        needs = self._choose_type(spec, await _card_bytes(forkserver))
+            await require_architecture(spec)
+        needs = await choose_type(spec, self.request.name, self.request.gguf, forkserver)
         if not has_finished:
             with self._checking():
                 await asyncio.to_thread(
@@ -110,19 +108,10 @@ class OllamaDelivery:
 
     async def deliver(self, folder: Path) -> str:
         """Imports the GGUF export, and returns the command to type next, or what went wrong."""
-        name = self.request.name
-        say(f"giving the model to Ollama as {name} ...", file=sys.stderr)
         try:
-            last_words = await ollama.import_model(name, folder / ollama.MODELFILE)
-        except ollama.ProofFailed as error:
+            last_words = await deliver_to_ollama(self.request.name, folder / ollama.MODELFILE)
+        except UserError as error:
             return f"p2pdiloco: {error}"
-        except ollama.OllamaFailed as error:
-            run = await asyncio.to_thread(ollama.run_command, name)
-            commands = [ollama.import_command(name, folder), run]
-            return (
-                f"Ollama has not taken the model ({error}), but its files are in {folder}\n"
-                f"once that is mended, this finishes the job: {ollama.in_shell(*commands)}"
-            )
         await asyncio.to_thread(_remove_note, self.directory)
         self.is_done = True
         return last_words
@@ -133,16 +122,6 @@ class OllamaDelivery:
             if await ollama.model_id(name):
                 say(f"Ollama's present model {name} will be kept under another name")
 
-    def _choose_type(self, spec: RunSpec, card_bytes: int | None) -> OllamaNeeds:
-        """Returns the needs of the type that is given or fits best, and says which and why."""
-        given = self.request.gguf
-        needs = needs_of(spec, given) if given else best_fit(spec, card_bytes)
-        choice = describe_choice(needs, card_bytes, is_given=bool(given))
-        say(f"Ollama will get the model as {self.request.name}, {choice}", file=sys.stderr)
-        if card_bytes and not needs.fits(card_bytes):
-            warn("the model will not fit the card, so Ollama will run a part of it more slowly")
-        return needs
-
     @contextmanager
     def _checking(self) -> Iterator[None]:
         """Turns the refusal of a check into a warning, if the request was accepted before."""
@@ -152,28 +131,6 @@ class OllamaDelivery:
             if not self.is_noted:
                 raise
             warn(f"{error}. The run resumes all the same")
-
-
-def describe_choice(needs: OllamaNeeds, card_bytes: int | None, *, is_given: bool) -> str:
-    """Says which type the file has and why, with the figures behind that."""
-    if is_given:
-        reason = "as --gguf says"
-    elif needs.fits(card_bytes):
-        reason = "the best type that fits the card"
-    elif card_bytes:
-        reason = "a small type that is still accurate, since none fits the card"
-    else:
-        reason = "a small type that suits a CPU, since no graphics card was found"
-    figures = f"a file of about {decimal(needs.file_bytes)}"
-    context = f"a context of {needs.context_tokens:,} tokens"
-    if card_bytes is None:
-        return f"in {needs.kind} ({reason}): {figures}, with {context}"
-    in_host = f" less {decimal(needs.host_bytes)} that stay in RAM" if needs.host_bytes else ""
-    return (
-        f"in {needs.kind} ({reason}): {figures}{in_host}, {decimal(needs.cache_bytes)} for "
-        f"{context} and {decimal(needs.overhead_bytes)} of overhead take "
-        f"{decimal(needs.total_bytes)}, and the card has {decimal(card_bytes)}"
-    )
 
 
 def require_space(spec: RunSpec, place: Path, file_bytes: int, *, uses_converter: bool) -> None:
@@ -196,31 +153,6 @@ def require_space(spec: RunSpec, place: Path, file_bytes: int, *, uses_converter
             _require_free(store, file_bytes, ", or remove a model from Ollama")
     except OSError as error:
         raise UserError(f"--ollama cannot tell how much disk space is free: {error}") from error
-
-
-async def _require_architecture(spec: RunSpec) -> None:
-    """Raises UserError if this Ollama is too old for the model, and warns if nobody can tell."""
-    model_type = config_sizes(spec).model_type
-    release = None
-    with suppress(ollama.OllamaFailed):  # `require_ollama` has reported that.
-        release = await ollama.server_release()
-    if release:
-        ollama_rules.require_release(model_type, release)
-    if model_type and not ollama_rules.is_tried(model_type):
-        warn(
-            f"the architecture {model_type} has not been tried in Ollama. If Ollama cannot load "
-            "the model, update it, or give the GGUF file to llama.cpp"
-        )
-
-
-async def _card_bytes(forkserver: Forkserver | None) -> int | None:
-    """Returns the memory of the card, or None if there is none or it does not answer."""
-    finding = call_in_child(FIND_CARD, None, Timeouts(total_s=CARD_S), forkserver=forkserver)
-    try:
-        return (await finding).total_bytes
-    except ChildFailed as error:
-        warn(f"the graphics card could not be asked for its size: {error}")
-        return None
 
 
 def _remove_note(directory: Path) -> None:

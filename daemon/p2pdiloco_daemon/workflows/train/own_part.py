@@ -16,7 +16,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.waiting import Changes, first_of, in_background
-from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.workflows.train.export import FinalExport
 
 FAREWELL_S = 20.0
@@ -51,25 +50,37 @@ class OwnPart:
             model = "" if observer.model_work.is_unloaded.is_set() else " with the final model"
             peer.options.say(f"the page stays up{model}, and late members are served, until Ctrl-C")
             await asyncio.Event().wait()
-        await _until_all_have_the_model(peer, observer.shell)
+        await _until_all_have_the_model(peer, observer)
         peer.options.say("to see the result on the page again, add --stay")
 
 
-async def _until_all_have_the_model(peer: BootstrapPeer, shell: NodeShell) -> None:
-    """Waits a while for members that are online without the final model, as while they join."""
+async def _until_all_have_the_model(peer: BootstrapPeer, observer: Observer) -> None:
+    """Waits a while for members that are online without the final model or the result.
+
+    The wait goes on for as long as one of them downloads the chosen weights.
+    """
+    shell = observer.shell
+    publisher = observer.evaluating.publisher
     read = shell.node.read
 
     def lacks_model(member: MemberView) -> bool:
         beat = member.heartbeat
-        return member.is_alive and not (beat and beat.is_drained and beat.heads == read.heads())
+        has_model = beat and beat.is_drained and beat.heads == read.heads()
+        return member.is_alive and (not has_model or publisher.is_owed_to(member.peer))
 
     def have_all_the_model() -> bool:
         is_anybody_joining = any(each.is_joining for each in peer.registry.entries.values())
         return not (is_anybody_joining or any(map(lacks_model, read.members())))
 
-    with suppress(TimeoutError):
-        async with asyncio.timeout(FAREWELL_S):
-            await shell.changes.until(have_all_the_model)
+    now = asyncio.get_running_loop().time
+    began_at = now()
+    has_told = False
+    while (left_s := max(began_at, publisher.last_sent_at) + FAREWELL_S - now()) > 0:
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(shell.changes.until(have_all_the_model), left_s)
+        if not has_told and publisher.last_sent_at > began_at:
+            peer.options.say("sending the chosen model to the members; Ctrl-C leaves without that")
+            has_told = True
 
 
 async def _go_on_at_enter(peer: BootstrapPeer, observer: Observer) -> None:

@@ -41,6 +41,7 @@ class Owner:
     out: Path
     shown: SavedModel | None = None
     """What the page says of the model."""
+    with_all_members: RunResult | None = None
     writes: list[str] = field(default_factory=list)
     failures: list[Exception] = field(default_factory=list)
 
@@ -66,6 +67,7 @@ class Owner:
         export.require_place()
         evaluating = Mock(result=AsyncMock(side_effect=[early, final]))
         evaluating.conclusion.until_evaluating = AsyncMock(side_effect=[True, False])
+        evaluating.result_with_all_members = AsyncMock(return_value=self.with_all_members)
         evaluating.workload.why_no_result = AsyncMock(return_value=None)
         asyncio.run(export.write_early(evaluating))
         meanwhile()
@@ -109,6 +111,13 @@ def test_another_choice_replaces_the_unevaluated_model(
 ) -> None:
     assert owner.train(UNSCORED, chosen) == 0
     assert owner.models() == {"out": (weight, "1.5")}
+
+
+def test_the_owner_gets_both_models_if_a_member_has_left_with_her_data(owner: Owner) -> None:
+    owner.with_all_members = replace(UNSCORED, anchors=EARLIER.anchors)
+    assert owner.train(UNSCORED, FINAL) == 0
+    assert owner.train(FINAL, FINAL) == 0
+    assert owner.models() == {"out": ("1", "1.5"), "out-with-all-members": ("0", "None")}
 
 
 def test_a_folder_whose_card_the_user_has_changed_is_left_alone(owner: Owner) -> None:

@@ -16,10 +16,10 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.workflows.export.ollama_api import server_url
+from p2pdiloco_daemon.workflows.export.ollama_delivery import describe_choice
 from p2pdiloco_daemon.workflows.train.ollama import (
-    OllamaDelivery,
+    OllamaRequest,
     _Request,
-    describe_choice,
     require_space,
 )
 
@@ -64,31 +64,31 @@ def test_the_name_and_ollama_are_checked_before_the_run_is_built(
 def test_an_open_request_holds_unless_the_flags_replace_it(
     noted: Path, name: str | None, gguf: str | None, expected: _Request
 ) -> None:
-    assert OllamaDelivery.wanted(noted, name, gguf, ()).request == expected
+    assert OllamaRequest.wanted(noted, name, gguf, ()).request == expected
 
 
 @pytest.mark.parametrize("forget", ["ollama", "all"])
 def test_a_request_that_is_taken_back_stays_forgotten(noted: Path, forget: str) -> None:
-    assert OllamaDelivery.wanted(noted, None, None, [forget]) is None
-    assert OllamaDelivery.wanted(noted, None, None, ()) is None
+    assert OllamaRequest.wanted(noted, None, None, [forget]) is None
+    assert OllamaRequest.wanted(noted, None, None, ()) is None
 
 
 @pytest.mark.parametrize("name", [None, "tuned"])
 def test_a_run_resumes_with_a_warning_while_ollama_is_gone(
     noted: Path, name: str | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    OllamaDelivery.wanted(noted, name, None, ()).require_ollama()
+    OllamaRequest.wanted(noted, name, None, ()).require_ollama()
     assert "not on the PATH. The run resumes" in capsys.readouterr().err
 
 
 def test_without_ollama_the_request_stays_open_and_one_command_finishes_it(noted: Path) -> None:
     folder = noted / 'Ada\'s "$(model)"'
-    said = asyncio.run(OllamaDelivery.wanted(noted, None, None, ()).deliver(folder))
+    said = asyncio.run(OllamaRequest.wanted(noted, None, None, ()).deliver(folder))
     assert shlex.split(said.partition("finishes the job: ")[2]) == [
         *("p2pdiloco", "ollama", "tuned", str(folder)),
         *("&&", "ollama", "run", "tuned"),
     ]
-    assert OllamaDelivery.wanted(noted, None, None, ()) is not None
+    assert OllamaRequest.wanted(noted, None, None, ()) is not None
 
 
 @pytest.mark.parametrize(

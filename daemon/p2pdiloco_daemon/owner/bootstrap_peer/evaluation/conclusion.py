@@ -7,7 +7,7 @@ extends the run meanwhile, the conclusion is abandoned, and begins again at the 
 
 import asyncio
 import shutil
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 
 from p2pdiloco.learn.member_result import model_tag
@@ -35,6 +35,7 @@ class Conclusion:
         shell: NodeShell,
         evaluator: Evaluator,
         evaluations: EvaluationLoop,
+        publish: Callable[[], Awaitable[None]],
         is_evaluated_here: bool,
     ) -> None:
         self.concluded = asyncio.Event()
@@ -57,6 +58,7 @@ class Conclusion:
         self._shell = shell
         self._evaluator = evaluator
         self._evaluations = evaluations
+        self._publish = publish
         self._is_evaluated_here = is_evaluated_here
         self._own_general: StoredGeneral | None = None
         self._announced_model: int | None = None
@@ -192,7 +194,8 @@ class Conclusion:
     async def _conclude(self, tokens: int) -> None:
         """Awaits the final evaluation and the members' results, and tells the owner the result.
 
-        It then sets `concluded`, and returns only if the held model needs another evaluation.
+        It then publishes the result and sets `concluded`. It returns only if the held model needs
+        another evaluation.
         """
         if not self._is_evaluated:
             if not self.is_skipping:
@@ -205,6 +208,7 @@ class Conclusion:
             if not self._peer.options.exports:  # `export` will read the model from the disk.
                 await self.until_stored()
             self._tell_result(tokens)
+        await self._publish()
         self.concluded.set()
         await self._shell.changes.until(lambda: not self._is_evaluated)
 

@@ -189,12 +189,13 @@ class Evaluator:
             raise UserError("this node does not hold the whole model")
         scored = self._scores.newest if self._is_evaluated(states) else None
         is_earlier = self._is_beaten_on_curve if is_evaluating else self._is_beaten
+        is_average = False
         if is_earlier:
             scored, anchors = await self._keeper.read()
             if scored is None:
                 raise UserError("the best model's file is damaged; `export --newest` has the last")
         else:
-            anchors, _ = await self._anchors_of(states)
+            anchors, is_average = await self._anchors_of(states)
         scored = self._scores.fullest_score(scored) if scored else None
         base = self._scores.base_for(scored) if scored else None
         return RunResult(
@@ -202,8 +203,10 @@ class Evaluator:
             end=self._position_of(states),
             end_tokens=self._node.read.progress().tokens_merged,
             is_earlier=is_earlier,
+            is_average=is_average,
             scored=scored,
             base_loss=base.loss if base else None,
+            base_accuracy=base.accuracy if base else None,
             general=self._scores.general_of(scored) if scored else None,
         )
 

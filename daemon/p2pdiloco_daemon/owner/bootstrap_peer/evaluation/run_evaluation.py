@@ -10,6 +10,7 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
 
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import own_result_budget_s
 from p2pdiloco.protocol.signed.orders import Finish
@@ -27,6 +28,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     NoLearner,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles, obstacles_of
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.result_publisher import ResultPublisher
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
@@ -82,6 +84,7 @@ class RunEvaluation:
         """The progress of the export, which `train` supplies."""
         self._options = options
         self._shell = shell
+        self._retention = retention
         self._learning = peer.learning
         self._is_on = obstacles.why_not_evaluated is None
         self._remaining_timer = CountFollower()
@@ -103,7 +106,10 @@ class RunEvaluation:
         self._evaluations = EvaluationLoop(
             shell.node, self._evaluator, self._model, forecast, self._time_left_s, work
         )
-        self.conclusion = Conclusion(peer, shell, self._evaluator, self._evaluations, self._is_on)
+        self.conclusion = Conclusion(
+            peer, shell, self._evaluator, self._evaluations, self._publish, self._is_on
+        )
+        self.publisher = ResultPublisher(peer, shell, self._is_result_coming)
         self._deadline = None
         if options.time_limit:
             signer = DeadlineSigner(options, shell)
@@ -112,6 +118,7 @@ class RunEvaluation:
         shell.held_out_loss = self._held_out_loss
         if self.conclusion.results:
             peer.status.results = self.conclusion.results.rows
+        peer.status.result = self.publisher.summary
         peer.status.general = self._general
         peer.status.remaining = self.conclusion.remaining
         peer.status.meters = self._meters
@@ -168,6 +175,22 @@ class RunEvaluation:
             is_confirmed=read.progress().is_final,
         )
 
+    async def result_with_all_members(self) -> RunResult | None:
+        """Returns the last model in which all members had a part, if the run went on without one.
+
+        Raises P2PDilocoError.
+        """
+        kept = self._retention.with_all_members if self._retention else None
+        progress = self._shell.node.read.progress()
+        has_lost_data = any(each.size for each in self._shell.node.read.attendance().left_behind)
+        if not (self._retention and kept and has_lost_data):
+            return None
+        if not 0 < kept.tokens < progress.tokens_merged:
+            return None
+        end = progress.epoch, sum(target.version for target in kept.targets)
+        anchors = await self._retention.anchors_of(kept)
+        return RunResult(anchors=anchors, end=end, end_tokens=kept.tokens)
+
     def expected_result_s(self) -> float:
         """Estimates the time from the final model until its export, in a run with a deadline."""
         limit = self._options.time_limit
@@ -179,6 +202,18 @@ class RunEvaluation:
 
     def skip_evaluation(self) -> None:
         self.conclusion.skip_evaluation()
+
+    async def _publish(self) -> None:
+        try:
+            await self.publisher.publish(await self.result(), self._evaluator.status())
+        except P2PDilocoError as error:
+            logger.warning("the members get no result: %s", error)
+
+    def _is_result_coming(self) -> bool:
+        """Whether a member that has finished should wait. A pause here may last for hours."""
+        awaits_partners = self._shell.node.read.progress().awaits_partners
+        is_paused = self.conclusion.remaining() is Remaining.RESUME
+        return not (self.conclusion.concluded.is_set() or is_paused or awaits_partners)
 
     def _time_left_s(self) -> float:
         return self._deadline.time_left_s() if self._deadline else math.inf

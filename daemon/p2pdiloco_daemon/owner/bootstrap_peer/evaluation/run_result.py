@@ -19,10 +19,13 @@ class RunResult:
     """The tokens of the final model."""
     is_earlier: bool = False
     """Whether this is not the final model, but an earlier one that was clearly better."""
+    is_average: bool = False
+    """Whether these are the average of recent models."""
     scored: ScoredModel | None = None
     """The model's evaluation on the largest sample, if it has one. An earlier model always has."""
     base_loss: float | None = None
     """The base's loss on the same sample."""
+    base_accuracy: float | None = None
     general: GeneralResult | None = None
     unchecked: tuple[str, ...] = ()
     """The names of the members whose work is in the model, although no trial has checked it."""

@@ -104,6 +104,15 @@ class Scale(NamedTuple):
     def with_unit(self, loss: float) -> str:
         return f"{self.of(loss):.4f}" if self.is_reward else f"{loss:.4f} nats per {self.loss_per}"
 
+    def describe(self, scored: ScoredModel) -> str:
+        """Formats a model's evaluation for its card."""
+        words = self.on_card(scored.loss, scored.accuracy, scored.sample_words)
+        return words if scored.precision == "float32" else f"{words}, in {scored.precision}"
+
+    def on_card(self, loss: float, accuracy: float | None, sample: str) -> str:
+        sample = sample or ", on a fixed sample"
+        return f"{self.with_unit(loss)}{self.and_accuracy(accuracy)}{sample}"
+
     def and_accuracy(self, accuracy: float | None) -> str:
         """Formats an accuracy as a suffix for a formatted loss."""
         return "" if accuracy is None else f", {self.accuracy_name} {accuracy:.1%}"

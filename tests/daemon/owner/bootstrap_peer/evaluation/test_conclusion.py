@@ -34,6 +34,7 @@ def test_it_concludes_after_the_farewell_and_until_the_run_goes_on(
     conclusion.concluded, woken = asyncio.Event(), asyncio.Event()
     conclusion._evaluations = Stub(wake_up=woken.set, changes=changes, skipping=asyncio.Event())
     conclusion.results = None
+    conclusion._publish = lambda: asyncio.sleep(0)
     conclusion.after_result = lambda: None
     options = replace(options_of(FOLLOWED, tmp_path), say=said.append)
     conclusion._peer = Stub(options=options, status=Stub(results=list, general=lambda: None))

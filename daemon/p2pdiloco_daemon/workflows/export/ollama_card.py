@@ -15,7 +15,7 @@ class Card(BaseModel, frozen=True):
     """The memory of the largest card, or None if torch sees none."""
 
 
-FIND_CARD = ChildFunction("p2pdiloco_daemon.workflows.train.ollama_card", NoneType, NoneType, Card)
+FIND_CARD = ChildFunction("p2pdiloco_daemon.workflows.export.ollama_card", NoneType, NoneType, Card)
 
 
 def _largest_card() -> Card:

@@ -1,0 +1,76 @@
+"""Puts the model of a finished run into Ollama, for `join --ollama`.
+
+`p2pdiloco export --ollama` does that in a child process, so both commands have the same rules. As
+with `train`, the request is remembered until the run's result is in Ollama.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import replace
+
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.saved_progress import node_progress
+from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.signals import run_until, stop_signals
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.training.result.files import saved_result
+
+STOP_S = 5.0
+"""How long an export that is stopped gets to remove its files. The next one would remove them."""
+STOPPED_CODE = 130
+
+logger = logging.getLogger(__name__)
+
+
+async def deliver_until_stopped(options: JoinOptions) -> int:
+    """Runs `put_into_ollama` after the node has ended, and returns the exit code of `join`."""
+    code = STOPPED_CODE
+
+    async def deliver() -> None:
+        nonlocal code
+        code = await put_into_ollama(options)
+
+    with stop_signals(options.supervisor_fd) as stop:
+        await run_until(stop, deliver())
+    if stop.is_set():
+        logger.warning("stopped before the model is in Ollama; type the same command again")
+        return STOPPED_CODE
+    return code
+
+
+async def put_into_ollama(options: JoinOptions) -> int:
+    """Delivers the run's model if this node has it, and returns the exit code of the export."""
+    directory = options.directory.absolute()
+    if not (await asyncio.to_thread(node_progress, directory)).is_final:
+        logger.info("Ollama gets the model once this node has the final one", extra=ESSENTIAL)
+        return 0
+    command = cli_command("export", f"--from={directory}", f"--ollama={options.ollama}")
+    child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
+    try:
+        code = await child.wait()
+    finally:
+        await _end(child)
+    if code == 0:
+        await asyncio.to_thread(_forget_if_done, options)
+    return code
+
+
+async def _end(child: asyncio.subprocess.Process) -> None:
+    with suppress(ProcessLookupError):
+        child.terminate()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(child.wait(), STOP_S)
+        child.kill()
+    await child.wait()
+
+
+def _forget_if_done(options: JoinOptions) -> None:
+    """Forgets the request, unless the owner's result may still bring a better model."""
+    run = open_directory(options.directory, None).spec()
+    if run and saved_result(options.directory, run):
+        with logging_store_errors():
+            remember_options(options.directory, replace(options, ollama=None).to_saved())

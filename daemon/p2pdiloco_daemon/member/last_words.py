@@ -1,0 +1,35 @@
+"""Formats what a member is told at the end of a run: the scores, and how to get the model."""
+
+import shlex
+import shutil
+
+from p2pdiloco.display import printable
+from p2pdiloco.export.architectures import why_no_gguf
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.status.progress_line import losses_of
+from p2pdiloco_daemon.status.results import result_lines
+from p2pdiloco_daemon.status.samples import general_lines, sample_lines
+from p2pdiloco_daemon.status.view import Status
+from p2pdiloco_daemon.storage.export_hints import ollama_command
+from p2pdiloco_daemon.training.result.signed import NO_RESULT
+
+
+def last_words(
+    ending: str, status: Status, run: SignedSpec, options: JoinOptions, is_final: bool
+) -> str:
+    """Returns `ending`, which says how the run has ended, with the scores and the next step."""
+    result = status.result
+    scores = [result.comparison, result.earlier_model] if result else []
+    # This node's own losses are of other examples, and would only confuse beside the run's.
+    losses = [] if any(scores) else [f"this node ends with {each}" for each in losses_of(status)]
+    lines = [*losses, ending]
+    lines += sample_lines((), status.general, "", shutil.get_terminal_size().columns)
+    lines += map(printable, [*filter(None, scores), *general_lines(status.general)])
+    lines += result_lines(status.results)
+    if is_final and not (result or options.attach):
+        lines.append(NO_RESULT)
+    if is_final and not options.ollama and why_no_gguf(run.spec) is None:
+        command = ollama_command(options.directory, run.run_id, run.spec.name)
+        lines.append(f"to get it into Ollama: {shlex.join(command)}")
+    return "\n".join(lines)
