@@ -187,14 +187,35 @@ def require_free_directory(directory: Path) -> None:
         raise UserError(f"{directory} exists and is not empty; choose another place for the export")
 
 
+def files_below(folder: Path) -> list[Path]:
+    """Returns the sorted files and links at any depth, apart from those in forbidden folders.
+
+    Raises OSError if a folder cannot be read for another reason. `rglob` would call it empty.
+    """
+
+    def fail(error: OSError) -> None:
+        if not isinstance(error, PermissionError):
+            raise error
+
+    return sorted(
+        parent / name for parent, _, names in folder.walk(on_error=fail) for name in names
+    )
+
+
 def versioned(folder: Path, version: int, kind: str) -> Path:
     """Returns the path of a version's file. `kind` is its suffix, such as "merge"."""
     return folder / f"{version:010d}.{kind}"
 
 
 def versions_in(folder: Path, kind: str) -> list[int]:
-    """Lists the versions of all files of a kind, readable or not, in ascending order."""
-    names = [path.stem for path in folder.glob(f"*.{kind}")]
+    """Lists the versions of all files of a kind, readable or not, in ascending order.
+
+    Raises OSError if the disk fails, so that a stored log is not taken for an empty one.
+    """
+    try:
+        names = [path.stem for path in folder.iterdir() if path.suffix == f".{kind}"]
+    except FileNotFoundError, NotADirectoryError, PermissionError:
+        return []
     # Only names that `versioned` would give count, so that each version leads back to its file.
     return sorted(int(name) for name in names if name.isdecimal() and name == f"{int(name):010d}")
 

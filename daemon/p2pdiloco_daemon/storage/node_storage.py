@@ -51,6 +51,7 @@ from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
 from p2pdiloco_daemon.storage.fallback import Fallback
+from p2pdiloco_daemon.storage.files import files_below
 from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.leases import FAR_BEHIND, Leases
 from p2pdiloco_daemon.storage.lineage_log import LineageLog, snapshot_period
@@ -590,7 +591,7 @@ def _snapshots_name(fragment: int) -> str:
 
 def _bytes_below(directory: Path) -> int:
     sizes = []
-    for path in directory.rglob("*"):
+    for path in files_below(directory):
         with suppress(FileNotFoundError):  # The file is being replaced just now.
             sizes.append(path.stat().st_size if path.is_file() else 0)
     return sum(sizes)

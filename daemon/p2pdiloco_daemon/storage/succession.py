@@ -16,7 +16,7 @@ from pathlib import Path
 
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.storage.files import disk_access, sync_folder, write_whole
+from p2pdiloco_daemon.storage.files import disk_access, files_below, sync_folder, write_whole
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, NODE_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, load_revocations, write_orders
 
@@ -136,8 +136,8 @@ def _set_aside(directory: Path, before: Path) -> None:
 def _move_in(staged: Path, directory: Path) -> None:
     """Moves the next run's files into place. The directory keeps its old spec until the last."""
     last = (staged / SPEC_FILE, staged / _DESTINATION)
-    for path in sorted(staged.rglob("*")):
-        if path not in last and (path.is_symlink() or not path.is_dir()):
+    for path in files_below(staged):
+        if path not in last:
             _move(path, directory / path.relative_to(staged))
     _move(staged / SPEC_FILE, directory / SPEC_FILE)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco_daemon.storage.files import lock_directory, write_whole
+from p2pdiloco_daemon.storage.files import files_below, lock_directory, versions_in, write_whole
 
 
 def test_writes_of_one_file_may_overlap_and_leave_it_whole(tmp_path: Path) -> None:
@@ -87,3 +87,18 @@ def test_a_file_system_without_locks_is_named(
     monkeypatch.setattr(fcntl, "flock", flock)
     with pytest.raises(UserError, match=r"has no locks.*--dir on a local disk"):
         lock_directory(tmp_path)
+
+
+def test_a_failing_disk_is_not_taken_for_an_empty_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(path: object) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    assert versions_in(tmp_path / "missing", "merge") == []
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", fail)
+        with pytest.raises(OSError, match="Input/output"):
+            versions_in(tmp_path, "merge")
+        with pytest.raises(OSError, match="Input/output"):
+            files_below(tmp_path)
