@@ -61,8 +61,7 @@ def load_picture(content: Path | bytes, side_max: int, name: str = "") -> Pictur
     if _num_bytes(content) > PICTURE_BYTES_MAX:
         raise RowError(f"a file of more than {PICTURE_BYTES_MAX:,} bytes; scale it down")
     decoded = decode_image(content, name, side_needed=OVERSAMPLING * side_max)
-    image = decoded.image
-    image.thumbnail((side_max, side_max), Image.Resampling.LANCZOS, reducing_gap=3.0)
+    image = _scaled_down(decoded.image, side_max)
     # A new image has only the pixels. Pillow would copy some metadata from the decoded one.
     pixels = Image.frombytes("RGB", image.size, image.tobytes())
     file = io.BytesIO()
@@ -71,6 +70,13 @@ def load_picture(content: Path | bytes, side_max: int, name: str = "") -> Pictur
     keeps_coordinates = pixels.size == decoded.stored_size and not decoded.is_turned
     harm = _harm(decoded, pixels)
     return Picture(file.getvalue(), pixels.width, pixels.height, remarks, keeps_coordinates, harm)
+
+
+def _scaled_down(image: Image.Image, side_max: int) -> Image.Image:
+    """Scales as `Image.thumbnail` does, but leaves a thin picture at least one pixel."""
+    scale = min(1.0, side_max / max(image.size))
+    width, height = (max(1, round(side * scale)) for side in image.size)
+    return image.resize((width, height), Image.Resampling.LANCZOS, reducing_gap=3.0)
 
 
 def _remarks(decoded: Decoded, result: Image.Image) -> Iterator[str]:
