@@ -6,6 +6,7 @@ float32, and rounds once.
 """
 
 import math
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -39,7 +40,7 @@ _HALVES = (torch.float16, torch.bfloat16)
 
 
 def install(numel_max: float = math.inf) -> None:
-    """Computes values from now on, in this thread and in all that start later.
+    """Computes values from now on, in this thread, in all that start later, and in forks.
 
     With `numel_max`, an operation on floats is skipped if it has a larger tensor. A model of real
     size then runs quickly, with true indices and shapes, but as if its results were all zero.
@@ -55,10 +56,15 @@ def install(numel_max: float = math.inf) -> None:
         with _disable_current_modes():  # torch cannot construct this subclass under a mode.
             return Tensor.__new__(kind, *arguments)
 
+    def keep_values() -> None:
+        if not torch._C._len_torch_dispatch_stack():
+            torch._C._push_on_torch_dispatch_stack(_Values())
+
     patch(threading.Thread, "_bootstrap_inner", start_with_values)
     patch(CausalBias, "__new__", new_bias)
     torch.backends.cudnn.enabled = False
-    torch._C._push_on_torch_dispatch_stack(_Values())
+    keep_values()
+    os.register_at_fork(after_in_child=keep_values)  # A node imports torch on another thread.
 
 
 class _Values(TorchDispatchMode):  # type: ignore[no-untyped-call]

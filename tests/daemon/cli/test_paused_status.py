@@ -32,7 +32,7 @@ def paused_status(directory: Path) -> JsonObject:
         url = f"{noted.url}api/status?token={noted.token}"
         await control.act("pause", {})
         standby = build_standby(arguments, Mock(listener=page, page=noted), control)
-        serving = asyncio.create_task(standby._serve(Mock(is_under_way=False)))
+        serving = asyncio.create_task(standby._serve())
         async with aiohttp.ClientSession() as session, session.get(url) as answer:
             status: JsonObject = await answer.json()
         await control.act("leave", {})
