@@ -15,13 +15,14 @@ export P2PDILOCO_RELAYS := none
 # The tests start thousands of processes, each of which would compile our modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help install example demo test test-slow test-all test-gpu test-cuda test-clients clients durations coverage check style types imports site format docs clean
+.PHONY: help install example demo test test-slow test-ci test-all test-gpu test-cuda test-clients clients durations coverage check style types imports site format docs clean
 
 help:
 	@echo "make example  an owner and a friend on this machine teach a real model five chats"
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
 	@echo "make test     the quick and the essential tests (TESTS=tests/daemon for one folder, with its slow tests)"
 	@echo "make test-slow the other tests that CI runs on every commit"
+	@echo "make test-ci  both in one run, and on Linux the tests of test-cuda that CI runs"
 	@echo "make test-all the tests with every seed and case, the real clients and test-cuda (PART=2/8 for one part)"
 	@echo "make test-gpu the tests of devices on this machine's GPU (DEVICE=cuda:1 for another)"
 	@echo "make test-cuda whole commands with torch's CUDA build on a null GPU; needs Linux and a C++ compiler"
@@ -59,15 +60,7 @@ example: $(VENV)/installed
 demo: $(VENV)/installed
 	$(BIN)/p2pdiloco demo $(if $(TASK),--task $(TASK)) $(if $(NODES),--nodes $(NODES)) $(if $(MINUTES),--minutes $(MINUTES))
 
-# The null GPU needs the CUDA build of torch, whichever build .venv has. uv links its files from a
-# cache, so only the first installation on a machine takes more than seconds.
-CUDA_VENV := _build/cuda
 IS_LINUX := $(filter Linux,$(shell uname -s))
-
-$(CUDA_VENV)/installed: pyproject.toml constraints.txt | $(BIN)/uv
-	$(BIN)/uv venv --quiet --allow-existing --python $(PYTHON) $(CUDA_VENV)
-	env -u UV_TORCH_BACKEND $(INSTALL) --python $(CUDA_VENV) --editable . --group cuda
-	@touch $@
 
 # The tests of exports ask real clients. Each gets an environment of its own: in a shared one, Ollama
 # loads llama.cpp's build of the library ggml, and crashes. Either variable may name an existing
@@ -85,7 +78,7 @@ installed = $(addsuffix /conda-meta/installed,$(filter _build/clients/%,$(1)))
 
 clients: $(call installed,$(OLLAMA_PREFIX) $(LLAMA_CPP_PREFIX))
 
-test-slow test-all test-clients: export PATH := $(abspath $(OLLAMA_PREFIX))/bin:$(abspath $(LLAMA_CPP_PREFIX))/bin:$(PATH)
+test-slow test-ci test-all test-clients: export PATH := $(abspath $(OLLAMA_PREFIX))/bin:$(abspath $(LLAMA_CPP_PREFIX))/bin:$(PATH)
 
 # Each target records how long its tests took.
 PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.xml
@@ -94,7 +87,7 @@ PYTEST = $(BIN)/python -m pytest --durations=10 --junitxml=_build/durations/$@.x
 # two more workers keep the cores busy.
 CORES := $(shell env -u OMP_NUM_THREADS nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 test test-cuda: WORKERS ?= $(CORES)
-test-slow test-all: WORKERS ?= $(shell expr $(CORES) + 2)
+test-slow test-ci test-all: WORKERS ?= $(shell expr $(CORES) + 2)
 AT_ONCE = --numprocesses $(WORKERS) --no-loadscope-reorder
 
 # Runs the tests that the given options choose. The stand-in for a GPU cannot be removed from a
@@ -115,14 +108,18 @@ test: $(VENV)/installed-dev
 test-slow: $(VENV)/installed-dev $(call installed,$(OLLAMA_PREFIX))
 	$(call run_set,-m "not exhaustive and slow and not essential")
 
+# One run collects the tests once, and has quick ones to do while the slow ones wait.
+test-ci: $(VENV)/installed-dev $(call installed,$(OLLAMA_PREFIX))
+	$(call run_set,-m "not exhaustive",$(if $(IS_LINUX),$(MAKE) test-cuda TESTS="tests/cuda -m 'not exhaustive'"))
+
 test-all: $(VENV)/installed-dev $(if $(TESTS),,clients)
 	$(if $(TESTS),$(PYTEST) $(PART:%=--part=%) $(TESTS),$(call run_set,$(PART:%=--part=%),$(if $(IS_LINUX),$(MAKE) test-cuda)))
 
 test-gpu: $(VENV)/installed-dev
 	$(PYTEST) tests/devices --device=$(or $(DEVICE),auto)
 
-test-cuda: $(CUDA_VENV)/installed
-	$(CUDA_VENV)/bin/python -m benchmarks.harness.null_gpu 4060 $(PYTEST:$(BIN)/%=%) $(AT_ONCE) $(PART:%=--part=%) $(or $(TESTS),tests/cuda)
+test-cuda: $(VENV)/installed-dev
+	$(BIN)/python -m benchmarks.harness.null_gpu 4060 $(PYTEST) $(AT_ONCE) $(PART:%=--part=%) $(or $(TESTS),tests/cuda)
 
 test-clients: $(VENV)/installed-dev clients
 	$(PYTEST) $(or $(TESTS),tests/clients)

@@ -24,7 +24,7 @@ os.environ["DBUS_SYSTEM_BUS_ADDRESS"] = f"unix:path={os.devnull}"
 os.environ["P2PDILOCO_RELAYS"] = "none"
 
 collect_ignore = ["tests/cuda", "tests/devices"]
-"""Each of these gets its own pytest. The null GPU needs another build of torch, and the stand-in
+"""Each of these gets its own pytest. The null GPU must be preloaded, and the stand-in
 for a GPU cannot be removed from a process."""
 
 

@@ -254,7 +254,10 @@ def test_each_promise_is_still_in_the_readme() -> None:
 
 
 @pytest.mark.slow
-def test_ci_runs_a_case_of_each_named_test() -> None:
-    named = {*PROMISES.values(), *WHOLE_RUNS.values()}
+def test_ci_runs_a_case_of_each_named_test(request: pytest.FixtureRequest) -> None:
+    """Collects only the files of tests that this session does not have."""
+    items = (item for item in request.session.items if not item.get_closest_marker("exhaustive"))
+    in_session = {item.nodeid.partition("[")[0] for item in items}
+    named = {*PROMISES.values(), *WHOLE_RUNS.values()} - in_session
     missing = named - collected_for_ci({test.partition("::")[0] for test in named})
     assert not missing, f"these tests are gone, or all their cases are exhaustive: {missing}"

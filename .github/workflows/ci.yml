@@ -23,8 +23,6 @@ jobs:
     container:
       image: python:3.15-bookworm
       options: --init --privileged --shm-size 2g  # the network tests make namespaces
-    env:
-      UV_TORCH_BACKEND: cpu
     steps:
       - uses: actions/checkout@v6
         with:

@@ -24,7 +24,6 @@ jobs:
       image: python:3.15-bookworm
       options: --init --privileged --shm-size 2g  # the network tests make namespaces
     env:
-      UV_TORCH_BACKEND: cpu
       PART: ${{ matrix.part }}/${{ strategy.job-total }}
     steps:
       - uses: actions/checkout@v6

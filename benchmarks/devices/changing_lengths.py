@@ -2,7 +2,7 @@
 
     python -m benchmarks.devices.changing_lengths [CASE ...] [--steps N]
 
-Start it in the environment of `make test-cuda`. A learner plans its fit, loads all layers, and
+It needs torch's CUDA build and the group `dev`. A learner plans its fit, loads all layers, and
 takes a step with one chat of 1,000 tokens. Each further step has one chat of 500 to 8,000 tokens,
 drawn evenly in the logarithm and cut at the case's length. The last has the greatest length.
 

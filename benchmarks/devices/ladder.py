@@ -2,7 +2,7 @@
 
     python -m benchmarks.devices.ladder [context | MODEL ...]
 
-Start it in the environment of `make test-cuda`. `context` finds the longest chat for which a node
+It needs torch's CUDA build and the group `dev`. `context` finds the longest chat for which a node
 with default flags is admitted, and plans a fit without streamed layers. Each model is admitted and
 planned for chats of 2,048 tokens on its card.
 A card has 1 GB less free than its size, and a machine has three quarters of its RAM free.

@@ -2,7 +2,7 @@
 
     python -m benchmarks.devices.rl_cards
 
-Start it in the environment of `make test-cuda`. The runs are those of `train --task rl`, with 96
+It needs torch's CUDA build and the group `dev`. The runs are those of `train --task rl`, with 96
 trajectories a step. The plan is that of `check`. For each model, a node then works through a step
 on the smallest card that is to give it 12 rows; see `harness/devices/null_rl.py`.
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.devices.vram [MODEL ...] [--steps N]
 
-Start it in the environment of `make test-cuda`. The text models have the sizes of their public
+It needs torch's CUDA build and the group `dev`. The text models have the sizes of their public
 configs, all their layers, and the default adapter. Their checkpoints are sparse files of zeros in
 bf16, without towers. A card has the free memory that `check` assumes.
 

@@ -1,4 +1,4 @@
-"""Runs a command on the null GPU. Start it in the environment of `make test-cuda`."""
+"""Runs a command on the null GPU. It needs torch's CUDA build."""
 
 import argparse
 import os
