@@ -15,8 +15,9 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.system.processes.command import cli_command
-from p2pdiloco_daemon.system.signals import run_until, stop_signals
+from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.result.files import saved_result
 
 STOP_S = 5.0
@@ -35,7 +36,7 @@ async def deliver_until_stopped(options: JoinOptions) -> int:
         code = await put_into_ollama(options)
 
     with stop_signals(options.supervisor_fd) as stop:
-        await run_until(stop, deliver())
+        await first_of(deliver(), stop.wait())
     if stop.is_set():
         logger.warning("stopped before the model is in Ollama; type the same command again")
         return STOPPED_CODE

@@ -39,7 +39,7 @@ def weights(folder: Path) -> bytes:
 
 
 def held_out_line(folder: Path) -> str:
-    return re.findall(r"Held-out loss.*", (folder / "README.md").read_text())[0]
+    return re.findall(r"loss:\*\* .*", (folder / "README.md").read_text())[0]
 
 
 @pytest.mark.timeout(900)
@@ -78,8 +78,8 @@ def test_friends_get_the_owners_model_also_if_they_slept_through_the_end(
         assert HELD_OUT_WORD in owner.words()
         assert HELD_OUT_WORD not in friend.words() + (friend.directory / RESULT_FILE).read_text()
 
-    next(anna.directory.glob("fragments/result-0.weights")).write_bytes(b"1234")
-    assert main(["export", str(tmp_path / "damaged"), "--from", str(anna.directory)]) == 2
+    (anna.directory / "fragments/result-0.weights").write_bytes(b"1234")
+    assert main(["export", str(tmp_path / "damaged"), "--from", str(anna.directory)]) == 1
     assert "`p2pdiloco join` fetches them again" in capsys.readouterr().err
 
 
