@@ -164,7 +164,7 @@ def _row_lines(rows: Iterable[tuple[str, str | None]]) -> list[str]:
 def _cards(status: JsonObject) -> dict[str, list[JsonObject]]:
     """Returns the figures that the peer's page shows, by card."""
     cards = {} if status["state"] == NodeState.PAUSED else figures.render(Status, status)
-    if _only_serves(status):
+    if _only_serves(status) and not status["result"]:
         cards.pop("headline", None)  # Its figures are about training, so the page hides it too.
     return cards
 
@@ -237,6 +237,8 @@ def _verdicts(status: JsonObject) -> Iterator[tuple[str, str | None]]:
             yield "model", saved["folder"]
         elif not status["remaining"]:
             yield "export with", completion["export_command"]
+            if completion["is_final"] and status["ollama"]:
+                yield "for Ollama", status["ollama"]["command"]
         yield "progress", completion["words"]
     yield "deadline", (status["deadline"] or {}).get("words")
     for row in status["results"]:

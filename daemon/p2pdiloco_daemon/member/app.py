@@ -29,7 +29,7 @@ from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.into_ollama import put_into_ollama
-from p2pdiloco_daemon.member.last_words import last_words
+from p2pdiloco_daemon.member.last_words import last_words, ollama_step
 from p2pdiloco_daemon.member.learning import Learning
 from p2pdiloco_daemon.member.next_run import lead_to_report
 from p2pdiloco_daemon.member.option_checks import require_suitable
@@ -186,6 +186,7 @@ async def _take_part(context: NodeContext, run: RunContext) -> None:
         run.learning.running(node, partial(_follow_shards, run.provisioner)),
     ):
         _show_learning(context.status, run.learning, run.result)
+        context.status.ollama = ollama_step(run.signed, context.options.flags)
         async with all_in_background(_background_tasks(context, run)):
             await context.stop.wait()
         node.reporter.stopping = True
@@ -267,7 +268,7 @@ async def _until_finished(context: NodeContext, run: RunContext) -> None:
 
     def tell(words: str) -> None:
         is_final = run.node.shell.node.read.progress().is_final
-        say(last_words(words, context.status.build(), run.signed, flags, is_final))
+        say(last_words(words, context.status.build(), flags, is_final))
 
     async def until_result() -> bool:
         if run.learning.result:

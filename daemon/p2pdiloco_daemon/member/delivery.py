@@ -11,6 +11,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.context import NodeContext, find_spec, node_context
 from p2pdiloco_daemon.member.delivery_lease import deadline_words, lease_ended
 from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.last_words import ollama_step
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import stored_result
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
@@ -26,7 +27,7 @@ from p2pdiloco_daemon.training.shell.finish import deliver
 
 SERVING = (
     "this node has finished, but the run's owner was not seen with its model; it stays, without "
-    "training, until it and the owner's bootstrap peer agree on the final model or {}"
+    "training, until it and the owner's machine agree on the final model or {}"
 )
 
 logger = logging.getLogger(__name__)
@@ -79,6 +80,7 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
         )
         fetch = ResultFetch(signed, node.shell)
         context.status.result = fetch.summary
+        context.status.ollama = ollama_step(signed, context.options.flags)
         context.status.remaining = fetch.remaining
         await first_of(deliver(node.shell, fetch.wait), fetch.run(), lease_ended(directory, until))
         if not node.shell.node.read.progress().is_ending:

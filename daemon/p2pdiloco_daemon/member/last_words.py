@@ -11,13 +11,12 @@ from p2pdiloco_daemon.status.progress_line import losses_of
 from p2pdiloco_daemon.status.results import result_lines
 from p2pdiloco_daemon.status.samples import general_lines, sample_lines
 from p2pdiloco_daemon.status.view import Status
+from p2pdiloco_daemon.status.whole_run import OllamaStep
 from p2pdiloco_daemon.storage.export_hints import ollama_command
 from p2pdiloco_daemon.training.result.signed import NO_RESULT
 
 
-def last_words(
-    ending: str, status: Status, run: SignedSpec, options: JoinOptions, is_final: bool
-) -> str:
+def last_words(ending: str, status: Status, options: JoinOptions, is_final: bool) -> str:
     """Returns `ending`, which says how the run has ended, with the scores and the next step."""
     result = status.result
     scores = [result.comparison, result.earlier_model] if result else []
@@ -29,7 +28,16 @@ def last_words(
     lines += result_lines(status.results)
     if is_final and not (result or options.attach):
         lines.append(NO_RESULT)
-    if is_final and not options.ollama and why_no_gguf(run.spec) is None:
-        command = ollama_command(options.directory, run.run_id, run.spec.name)
-        lines.append(f"to get it into Ollama: {shlex.join(command)}")
+    if is_final and status.ollama and not status.ollama.is_automatic:
+        lines.append(f"to get it into Ollama: {status.ollama.command}")
     return "\n".join(lines)
+
+
+def ollama_step(run: SignedSpec, options: JoinOptions) -> OllamaStep | None:
+    """Returns what the terminal and the page say about Ollama once the run is finished."""
+    if options.ollama:
+        return OllamaStep(command=shlex.join(["ollama", "run", options.ollama]), is_automatic=True)
+    if why_no_gguf(run.spec):
+        return None
+    command = ollama_command(options.directory, run.run_id, run.spec.name)
+    return OllamaStep(command=shlex.join(command), is_automatic=False)

@@ -156,14 +156,16 @@ def _annotations(schema: type) -> list[tuple[tuple[str, ...], object]]:
 def render(schema: type, document: JsonObject) -> dict[str, list[JsonObject]]:
     """Formats the figures of a status document, and returns them by card.
 
-    The figures of a section that is null are skipped.
+    The figures of a section that is null are skipped. Once the run has its result, that replaces
+    the owner's own evaluation, so that all pages show the same scores.
     """
     cards: dict[str, list[JsonObject]] = {}
     for (*parents, name), figure in declared(schema, Figure):
         section = reduce(lambda outer, key: outer.get(key) or {}, parents, document)
         if name not in section or any(map(document.get, figure.unless)):
             continue
-        if section.get(figure.replaced_by) is not None:
+        is_superseded = parents[-1:] == ["evaluation"] and document.get("result")
+        if is_superseded or section.get(figure.replaced_by) is not None:
             continue
         if section[name] is not None or _is_shown_without_value(figure, document):
             row = _row(figure, name, document | section, unit_of(document))

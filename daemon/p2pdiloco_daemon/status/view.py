@@ -368,6 +368,8 @@ class Status:
     """What the model has forgotten. Every node has it at the end of a run."""
     result: whole_run.ResultSummary | None = None
     """The run's result, once the owner has signed it and this node has it."""
+    ollama: whole_run.OllamaStep | None = None
+    """A member's last step. It is None on the owner's node, and if Ollama cannot run the model."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()

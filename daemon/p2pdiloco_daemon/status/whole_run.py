@@ -182,10 +182,27 @@ class ResultSummary:
 
     measure: str | None = None
     """What `before` and `after` are, such as "held-out loss" or "held-out reward"."""
-    before: float | None = None
-    after: float | None = None
+    before: Annotated[
+        float | None,
+        Figure("Before training", ".3f", "headline", "{measure}", optional=True),
+    ] = None
+    after: Annotated[
+        float | None,
+        Figure(
+            "After training", ".3f", "headline", "{measure}", sample="num_examples", optional=True
+        ),
+    ] = None
     accuracy_before: float | None = None
-    accuracy: float | None = None
+    accuracy: Annotated[
+        float | None,
+        Figure(
+            "Held-out accuracy",
+            "percent",
+            "headline",
+            "{accuracy_before:percent} before training",
+            optional=True,
+        ),
+    ] = None
     num_examples: int | None = None
     comparison: str | None = None
     """The scores of the base and of the final model, in words."""
@@ -362,6 +379,16 @@ class SavedModel:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OllamaStep:
+    """How a member gets the run's model into Ollama."""
+
+    command: str
+    """The command that does it, or after `join --ollama` the one that chats with the model."""
+    is_automatic: bool
+    """Whether `join` does it, as it was asked to."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
     """What only the owner's node knows of the run."""
 
@@ -391,7 +418,7 @@ class Overview:
     tokens_per_s: Annotated[
         float | None,
         Metric("run_tokens_per_second", "Sum of the speeds that the live members report."),
-        Figure("Tokens per second", "count", "headline", "of all members"),
+        Figure("Tokens per second", "count", "headline", "of all members", unless=("result",)),
     ] = None
     """It covers only the tokens that the run counts, which in chats are the answers."""
     speed_up: Annotated[

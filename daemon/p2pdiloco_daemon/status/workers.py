@@ -86,7 +86,7 @@ class Learner:
             "count",
             "headline",
             "on this node, at {step_s:duration} per step",
-            unless=("learning", "overview"),
+            unless=("learning", "overview", "result"),
         ),
     ] = None
     """It covers only the tokens that the run counts, which in chats are the answers."""

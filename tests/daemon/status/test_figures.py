@@ -87,6 +87,10 @@ def test_every_note_names_fields_that_exist() -> None:
     shown |= rows(replace(status(), learning=None))
     small_curve = replace(OVERVIEW.evaluation, loss_change=-0.4)
     shown = rows(replace(status(), overview=replace(OVERVIEW, evaluation=small_curve))) | shown
+    result = whole_run.ResultSummary(
+        measure="loss", before=3, after=2, accuracy_before=0.1, accuracy=0.9
+    )
+    shown |= rows(replace(status(), result=result))
     for _, figure in declared(view.Status, Figure):
         assert not figure.note or shown[figure.label]["note"] != figure.fallback
 

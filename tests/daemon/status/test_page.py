@@ -447,6 +447,32 @@ def test_the_export_command_names_the_model_that_it_writes(
 
 
 @pytest.mark.exhaustive
+def test_a_members_finished_page_has_the_owners_result_or_says_how_to_get_it(
+    page: Page, node: Served
+) -> None:
+    running = Reported(end_tokens=4000).reporter.status()
+    done = replace(running.completion, export_command="p2pdiloco export", is_final=True)
+    step = whole_run.OllamaStep(command="ollama run sums", is_automatic=True)
+    finished = replace(running, completion=done, ollama=step)
+    for unfinished in (
+        replace(running, ollama=step),
+        replace(finished, remaining=view.Remaining.OWNERS_RESULT),
+    ):
+        shows(page, node, unfinished)
+        expect(page.locator("#ollama:visible, #no-result:visible")).to_have_count(0)
+    shows(page, node, finished)
+    expect(page.locator("#no-result")).to_be_visible()
+    expect(page.locator("#ollama")).to_contain_text("is in Ollama, chat with it: ollama run sums")
+
+    result = whole_run.ResultSummary(measure=MARKUP, before=3, after=2, earlier_model=MARKUP)
+    assert MARKUP not in shows(page, node, replace(finished, result=result))
+    expect(page.locator("#no-result")).to_be_hidden()
+    expect(page.locator("#headline")).to_contain_text(f"After training2.000{MARKUP}")
+    expect(page.locator("#result-loss")).to_contain_text(MARKUP)
+    expect(page.locator("#export-words")).to_have_text("Export the best model with")
+
+
+@pytest.mark.exhaustive
 def test_the_owner_sees_the_answers_side_by_side_as_text(page: Page, node: Served) -> None:
     running = replace(bootstrap_peer().reporter.status(), control=None)
     shows(page, node, running)

@@ -71,6 +71,7 @@ def test_both_tabs_end_with_one_result_and_the_next_step(run: Run, tmp_path: Pat
     for daemon in (run.owner, run.anna):
         assert daemon.process.wait(PATIENCE_S) == 0, daemon.words()
         assert not OUR_WORDS.search(daemon.words()), daemon.words()
+        assert " WARN " not in daemon.words()
     for tab in tabs:
         expect(tab.locator("#live")).to_have_text("stopped")
         expect(tab.locator("#state")).to_have_text("Finished")
@@ -78,9 +79,38 @@ def test_both_tabs_end_with_one_result_and_the_next_step(run: Run, tmp_path: Pat
         expect(tab.locator("#controls")).to_be_hidden()
         assert not OUR_WORDS.search("\n".join(tab.evaluate("[...tops]")))
 
-    expect(run.owners_tab.locator("#result-loss")).to_contain_text("before training")
+    result = run.owners_tab.locator("#result-loss").inner_text()
+    assert "before training" in result and "forgetting" in result
+    expect(run.annas_tab.locator("#result-loss")).to_have_text(result)
+    owners, annas = (tab.locator("#headline > div").all_inner_texts()[:3] for tab in tabs)
+    assert owners == annas and annas[1].startswith("After training")
+    general_sample = run.owners_tab.locator("#samples dl").last.text_content()
+    assert run.annas_tab.locator("#samples dl").all_text_contents() == [general_sample]
+
+    expect(run.annas_tab.locator("#no-result")).to_be_hidden()
+    expect(run.annas_tab.locator("#ollama")).to_be_visible()
+    to_ollama = run.annas_tab.locator("#ollama-command").inner_text()
+    assert to_ollama.endswith("--ollama sums") and to_ollama in run.anna.words()
     expect(run.owners_tab.locator("#export")).to_have_text(f"The model is in {tmp_path}/sums-model")
     expect(run.owners_tab.locator("#model-hints")).to_contain_text("p2pdiloco sample")
+
+
+@pytest.mark.exhaustive
+def test_the_command_on_a_friends_finished_page_opens_a_chat_box(run: Run) -> None:
+    run.finish()
+    for daemon in (run.owner, run.anna):
+        assert daemon.process.wait(PATIENCE_S) == 0, daemon.words()
+    tab = run.annas_tab
+    _, _, *options = tab.locator("#chat-command").inner_text().split()
+    again = NodeProcess(run.anna.directory, port=run.anna.port, options=options)
+    try:
+        expect(tab.locator("#chat-send")).to_be_enabled()
+        tab.get_by_label("Your text").fill("Hello")
+        tab.keyboard.press("Enter")
+        expect(tab.locator("#chat-note")).to_contain_text("token")
+        expect(tab.locator("#result-loss")).to_contain_text("before training")
+    finally:
+        again.end()
 
 
 @pytest.mark.exhaustive

@@ -183,14 +183,18 @@ class Neighbours:
                 group.create_task(reach(peer))
 
     def _set_status(self, peer: str, connected: bool, reasons: Mapping[str, str]) -> None:
-        """Records a peer's status, and logs the first result and each change."""
+        """Records a peer's status, and logs the first result and each change.
+
+        Only a first failure is a warning. Peers may leave, as the owner does at the end of a run.
+        """
         before = self._statuses.get(peer)
         if before is None:  # This relay was dropped in the meantime.
             return
         status = replace(before, connected=connected, reasons=tuple(reasons.items()))
         self._statuses[peer] = status
         if connected != before.connected or before.is_untried:
-            log.log(logging.INFO if connected else logging.WARNING, status.sentence())
+            has_failed = before.is_untried and not connected
+            log.log(logging.WARNING if has_failed else logging.INFO, status.sentence())
 
     async def _ping_unknown(self, connected: Iterable[str]) -> None:
         """Pings the connected peers that are missing from the DHT's routing table."""

@@ -271,6 +271,7 @@ function wordsFor(status) {
     words.heldOut = "evaluation";
     words.why += " The data is too small to hold any out, so this shows only what is memorized.";
   }
+  if (status.state === "finished" && !overview && !status.learning && !status.held_out_per_token_curve.length) words.heldOut = null;
   if (learner?.is_script) Object.assign(words, SCRIPT_WORDS);
   if (overview && !status.learning && (overview.evaluation.problem || status.state === "finished")) words.empty = "No curve.";
   return { ...words, unit: inUnit(words.unit, run), over: inUnit(words.over, run), at: (x) => inUnit(words.at(x), run) };

@@ -22,6 +22,7 @@ export function drawHero(status) {
   const [first = plain, ...others] = status.findings;
   announce(first);
   document.title = `${first.label} · ${clean(status.run.name) || "p2pdiloco"}`;
+  drawOllama(status);
   drawModel(status);
   fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
     el("b", "", member.words), el("div", "", remedy(status, member)))));
@@ -30,15 +31,24 @@ export function drawHero(status) {
   drawProgress(status);
 }
 
+/** Shows how a member gets the final model into Ollama. */
+function drawOllama({ ollama, completion, remaining }) {
+  byId("ollama").hidden = !(ollama && completion?.is_final) || Boolean(remaining);
+  setText("ollama-words", ollama?.is_automatic ? "Once your terminal says that the model is in Ollama, chat with it:" : "Put the model into Ollama with");
+  setText("ollama-command", ollama?.command ?? "");
+}
+
 /** Shows where the model is and how to try it, or else the command that exports it. */
-function drawModel({ overview, completion, remaining }) {
+function drawModel({ overview, result, completion, remaining, learner }) {
   const saved = overview?.saved_model;
   const command = saved?.folder ?? (remaining ? null : completion?.export_command);
-  const exported = overview?.evaluation?.earlier_model ? "best" : "final";
+  const exported = (overview?.evaluation ?? result)?.earlier_model ? "best" : "final";
   const toExport = completion?.is_final ? `Export the ${exported} model with` : "Until then, export the present model with";
   byId("export").hidden = !command;
   setText("export-words", saved ? "The model is in" : toExport);
   setText("export-command", command || "");
+  // The node of a script does not wait for the result.
+  byId("no-result").hidden = !completion?.is_final || Boolean(overview || result || remaining || learner.is_script);
   byId("model-hints").hidden = !saved?.hints.length;
   fill(byId("model-hints"), (saved?.hints ?? []).map((hint) => el("div", "", capitalized(hint))));
 }

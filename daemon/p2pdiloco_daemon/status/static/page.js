@@ -62,7 +62,7 @@ function drawSetup(status) {
 }
 
 function drawHeadline(status) {
-  byId("headline").hidden = onlyServes(status);
+  byId("headline").hidden = onlyServes(status) && !status.result;
   drawCard(status, "headline");
 }
 
@@ -72,6 +72,7 @@ function drawMembers(status) {
   setText("members-why", status.disagreement
     ? "Each member averages its model with those of its partners."
     : "The members take turns merging everybody’s updates.");
+  byId("members-why").hidden = status.state === "finished";
   setText("members-sum", silent ? `${here}, ${count(silent)} silent` : here);
   const invited = inviteNames(status);
   const order = (m) => `${[!m.is_self, !m.alive, !m.ready].map(Number).join("")}${invited.get(m.peer) ?? clean(m.name)} ${m.peer}`;
@@ -85,11 +86,12 @@ function drawMembers(status) {
       ...account, alive: false, is_self: false, is_synchronizer: false, has_left: !account.is_joining, last_heard_s: account.last_seen_s,
     }));
   const listed = [...newcomers, ...sorted];
+  const isOver = status.state === "finished";
   const rows = listed.map((member) => memberRow(
-    member, invited.get(member.peer), isNamed(status, member.peer), status.run.unit, paths.get(member.peer), accounts.get(member.peer)));
+    { ...member, isOver }, invited.get(member.peer), isNamed(status, member.peer), status.run.unit, paths.get(member.peer), accounts.get(member.peer)));
   const unlisted = status.num_members - sorted.length;
   if (unlisted > 0) rows.push(el("li", "empty", `and ${count(unlisted)} more`));
-  if (!listed.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
+  if (!isOver && !listed.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
   fill(byId("members"), rows);
 }
 
@@ -107,7 +109,7 @@ function memberRow(member, invited, isFaulty, unit, path, account) {
     el("span", "name",
       el("bdi", "", invited || clean(member.name) || shortPeer(member.peer)),
       member.is_self && el("span", "tag", "this node"),
-      member.is_synchronizer && el("span", "tag accent", "merges")),
+      member.is_synchronizer && !member.isOver && el("span", "tag accent", "merges")),
     el("span", "right", el("span", `tag ${tone}`, label)),
     el("span", "soft", origin(member, invited, [heard, way].filter(Boolean).join(" · "))),
     el("span", "right soft", speed),
@@ -128,6 +130,7 @@ function memberState(member, account) {
   if (account?.is_joining) return account.obstacle ? ["warn", "stuck"] : ["", "joining"];
   if (!member.alive) return ["", member.has_left ? "away" : "silent"];
   if (member.is_loading) return ["", "loading"];
+  if (member.isOver && !member.versions_behind) return ["good", "finished"];
   if (!member.ready) return ["warn", "not ready"];
   if (member.versions_behind === null) return ["", "unknown"];
   if (member.versions_behind > 0) return ["warn", `${count(member.versions_behind)} behind`];

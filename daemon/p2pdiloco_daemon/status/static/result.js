@@ -2,8 +2,9 @@
 
 import { NONE, byId, capitalized, clean, count, el, fill, setText } from "./text.js";
 
-export function drawResult({ overview, run, general }) {
-  const { comparison, comparison_problem: problem, earlier_model: earlier, samples = [] } = overview?.evaluation ?? {};
+export function drawResult({ overview, result, run, general }) {
+  // Only the owner has answers to prompts from the data.
+  const { comparison, comparison_problem: problem, earlier_model: earlier, samples = [] } = overview?.evaluation ?? result ?? {};
   const sentences = [comparison, earlier, general?.words].filter(Boolean).map(sentence);
   byId("result-card").hidden = !sentences.length;
   if (!sentences.length) return;

@@ -129,6 +129,7 @@ class StatusBuilder:
     results: Callable[[], Sequence[ResultRow]] = lambda: ()
     general: Callable[[], whole_run.GeneralResult | None] = lambda: None
     result: Callable[[], whole_run.ResultSummary | None] = lambda: None
+    ollama: whole_run.OllamaStep | None = None
     final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
     """Returns what a member tells the owner once the run is finished."""
     remaining: Callable[[], view.Remaining | None] = lambda: None
@@ -237,6 +238,7 @@ class StatusBuilder:
             results=self.results(),
             general=self.general() or (result.general if result else None),
             result=result,
+            ollama=self.ollama,
             overview=whole_run.Overview() if self.is_owner else None,
             tokens=self._tokens(),
             uptime_s=self.now() - self._started,

@@ -115,7 +115,7 @@ async def deliver(
             has = (
                 "has the final model now" if _bootstrap_peer_has_model(shell) else "keeps no model"
             )
-            shell.tell(f"the owner's bootstrap peer {has}", is_essential=True)
+            shell.tell(f"the owner's machine {has}", is_essential=True)
         if until_result:
             await until_result()
     await mark_undelivered(shell, False)
@@ -191,11 +191,11 @@ def _owner_lacks_it(directory: Path, is_final: bool) -> str:
     command = f"p2pdiloco join --dir {shlex.quote(str(directory.absolute()))}"
     if not is_final:
         return (
-            "the owner's bootstrap peer was not seen with this model, so the owner may lack it or "
+            "the owner's machine was not seen with this model, so the owner may lack it or "
             f"have a better one; to compare the two while the owner is online: {command}"
         )
     return (
-        "the owner's bootstrap peer was not seen to get the final model, so the owner may lack it; "
+        "the owner's machine was not seen to get the final model, so the owner may lack it; "
         f"to serve it at any time: {command}"
     )
 
