@@ -28,6 +28,7 @@ from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
 from p2pdiloco_daemon.system.output import queue_output
 from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
 from p2pdiloco_daemon.system.processes.command import enable_events, send_event
+from p2pdiloco_daemon.system.processes.start_method import prefer_fork
 from p2pdiloco_daemon.system.processes.title import hide_secrets
 from p2pdiloco_daemon.system.terminal import as_printed, choose_output
 
@@ -46,6 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     keep_no_kernels()
     erase_finished_bars()
+    prefer_fork()
     os.environ.setdefault("GOMP_SPINCOUNT", "0")  # Spinning threads would starve a local learner.
     limit_kernel_caches()
     _reset_inherited_state()

@@ -32,6 +32,7 @@ from setproctitle import setproctitle
 from p2pdiloco_daemon.system.import_failures import run_child_module
 from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
+from p2pdiloco_daemon.system.processes.start_method import prefer_fork
 
 FORK_S = 120.0
 """The time limit of a fork. It allows for the imports before it, on a busy machine."""
@@ -275,6 +276,7 @@ def serve(requests: socket.socket, parent: int, preloaded: Sequence[str]) -> Non
         os.dup2(nothing, fd)
     os.close(nothing)
     setproctitle("p2pdiloco forkserver")
+    prefer_fork()
     error = _import(preloaded)
     while True:
         request = ForkRequest.receive(requests)

@@ -14,6 +14,7 @@ import sys
 
 from p2pdiloco_daemon.system.import_failures import run_child_module
 from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
+from p2pdiloco_daemon.system.processes.start_method import prefer_fork
 
 _PR_SET_PDEATHSIG = 1
 
@@ -47,6 +48,7 @@ def main() -> None:
     parent, module, *arguments = sys.argv[1:]
     if bind_to(int(parent)):
         enable_stack_dumps()  # An import may hang too.
+        prefer_fork()
         sys.argv = [module, *arguments]
         run_child_module(module)
 
