@@ -18,7 +18,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help install example demo test test-slow test-ci test-all test-gpu test-cuda test-clients clients durations coverage check style types imports site format docs clean
 
 help:
-	@echo "make example  an owner and a friend on this machine teach a real model five chats"
+	@echo "make example  an owner and a friend on this machine teach a real model five facts"
 	@echo "make demo     three nodes on this machine train one model together (TASK=chat|vision|rl NODES=3 MINUTES=5)"
 	@echo "make test     the quick and the essential tests (TESTS=tests/daemon for one folder, with its slow tests)"
 	@echo "make test-slow the other tests that CI runs on every commit"

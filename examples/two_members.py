@@ -22,17 +22,20 @@ COMMAND = str(Path(sys.executable).with_name("p2pdiloco"))
 FOLDER = Path("_build/example")
 """Everything that both members write. Each start replaces it."""
 CHATS = Path(__file__).with_name("chats.jsonl")
-NUM_CHATS = 5
-"""Two slow cores learn this many by heart in under a minute."""
+NUM_FACTS = 5
+"""The file begins with facts about p2pdiloco. Two slow cores learn this many in about a minute."""
+NUM_EVERYDAY = 7
+"""It ends with everyday chats, without which the model would answer everything with those facts."""
 THREADS = max(1, (os.cpu_count() or 1) // 2)
 
 TRAIN = [
     *("train", str(FOLDER / "chats.toml")),
     *("--model", "HuggingFaceTB/SmolLM2-135M-Instruct", "--data", str(FOLDER / CHATS.name)),
-    *("--invite", "anna", "--wait-for", "2", "--listen", "127.0.0.1", "--threads", str(THREADS)),
+    *("--invite", "anna", "--wait-for", "2", "--epochs", "10"),
+    *("--listen", "127.0.0.1", "--no-upnp", "--threads", str(THREADS)),
 ]
 JOIN_OPTIONS = [
-    *("--listen", "127.0.0.1:0", "--port", "0"),
+    *("--listen", "127.0.0.1:0", "--no-upnp", "--port", "0"),
     *("--threads", str(THREADS), "--serve-hours", "0"),
 ]
 INVITE = re.compile(rb"(p2pdiloco:[\w-]{40,})\s")
@@ -43,7 +46,7 @@ def main() -> int:
     shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True)
     chats = CHATS.read_bytes().splitlines(keepends=True)
-    (FOLDER / CHATS.name).write_bytes(b"".join(chats[:NUM_CHATS]))
+    (FOLDER / CHATS.name).write_bytes(b"".join(chats[:NUM_FACTS] + chats[-NUM_EVERYDAY:]))
     os.environ.update(environment())
     # Ctrl-C reaches the owner too, whose last words should still be shown.
     signal.signal(signal.SIGINT, lambda _number, _frame: None)

@@ -95,7 +95,8 @@ def test_the_readme_s_command_can_be_pasted_in_a_clone() -> None:
 def test_the_example_s_commands_are_valid() -> None:
     example = runpy.run_path(str(ROOT / "examples/two_members.py"))
     assert build_parser(["train"]).parse_args(example["TRAIN"]).wait_for == 2
-    assert len(example["CHATS"].read_bytes().splitlines()) >= example["NUM_CHATS"]
+    num_chats = example["NUM_FACTS"] + example["NUM_EVERYDAY"]
+    assert len(example["CHATS"].read_bytes().splitlines()) >= num_chats
     assert build_parser(["join"]).parse_args(["join", *example["JOIN_OPTIONS"]]).serve_hours == 0
 
 
