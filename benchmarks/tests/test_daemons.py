@@ -15,6 +15,7 @@ from benchmarks.harness.swarm import Swarm
 pytestmark = [pytest.mark.loopback, pytest.mark.slow]
 
 
+@pytest.mark.exhaustive
 def test_an_option_holds_only_for_the_run_that_it_was_given_to(tmp_path: Path) -> None:
     awaited = []
     for number, options in enumerate([["--wait-for=3"], [], ["--wait-for=2"]]):

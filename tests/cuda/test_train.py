@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 from chat_loss import answer_loss
-from costly_cases import exhaustive
 from own_tasks import write_sources
 from tiny_checkpoint import unseen_chats, write_chats, write_checkpoint
 from tiny_vlm import write_labelled_pictures, write_picture, write_vlm
@@ -94,6 +93,7 @@ def test_the_colours_of_pictures_are_learnt_in_bf16(
     assert counts.num_launches and capsys.readouterr().out.split()[-1] == colour
 
 
+@pytest.mark.exhaustive
 def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) -> None:
     base, chats = write_checkpoint(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
     options = ["--rollouts", "--epochs", "1000", "--precision", "bf16"]
@@ -106,7 +106,8 @@ def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) 
     assert card.users() == [owner.learner().pid], "one process has the base"
 
 
-@pytest.mark.parametrize("family", ["qwen3", exhaustive("qwen3_5_text")])
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("family", ["qwen3", "qwen3_5_text"])
 def test_two_cards_learn_from_rewards_and_each_holds_the_base_once(
     family: str, homes: Homes, tmp_path: Path
 ) -> None:

@@ -19,6 +19,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_a_node_on_the_device_merges_with_one_on_the_cpu(device: str, tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         nodes = [swarm.join("card", "--device", device), swarm.join("cpu", "--device", "cpu")]

@@ -43,6 +43,7 @@ def test_each_shortcut_is_taken_and_agrees_with_the_plain_path(device: str, tmp_
     assert plain == fused > packed > max(trees)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_batch")
 def test_each_fit_agrees_with_the_one_above(

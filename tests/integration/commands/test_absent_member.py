@@ -64,6 +64,7 @@ def have_both_merged(status: JsonObject) -> bool:
     return sum(each["tokens_merged"] > 500 for each in status["overview"]["accounts"]) == 2
 
 
+@pytest.mark.exhaustive
 def test_an_end_in_tokens_is_reached_without_the_friend(tmp_path: Path) -> None:
     with owner_who_invites_anna(tmp_path, "--end-tokens", "600") as owner:
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()

@@ -145,6 +145,7 @@ def test_a_node_that_starts_paused_remembers_its_data(start: Start, tmp_path: Pa
     assert remembered_paths(RunFiles.in_directory(node.directory)) == [str(mine)]
 
 
+@pytest.mark.exhaustive
 def test_a_paused_node_is_killed_starts_paused_resumes_and_leaves(
     swarm: Swarm, start: Start
 ) -> None:

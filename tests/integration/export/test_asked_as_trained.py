@@ -248,6 +248,7 @@ def reasoning_run() -> Member:
     return Member(with_defaults(draft), root)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_a_prefix_tree_is_learnt_and_evaluated_as_its_sequences_are() -> None:
     task = reasoning_run().task

@@ -6,7 +6,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from costly_cases import exhaustive_but
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import BootstrapProcess, NodeProcess, wait_until
@@ -42,7 +41,8 @@ def has_accepted_turns(dispatcher: NodeProcess, worker: NodeProcess) -> bool:
     return any(each["peer"] == peer and each["turns"] for each in workers)
 
 
-@pytest.mark.parametrize("kind", exhaustive_but(KINDS, "qwen3_5_text"))
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", KINDS)
 def test_two_nodes_verify_each_other_and_answer_a_chat(kind: str, tmp_path: Path) -> None:
     base = write_checkpoint(tmp_path / "base", FAMILIES[kind].model(initializer_range=0.1))
     with ExitStack() as daemons:

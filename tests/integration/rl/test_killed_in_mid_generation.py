@@ -62,13 +62,14 @@ def in_mid_generation(swarm: Swarm, step: int, *, dispatches: bool) -> NodeProce
     return None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("process", "dispatches"),
     [
         pytest.param("daemon", True, id="daemon-dispatcher"),
-        pytest.param("daemon", False, id="daemon-member", marks=pytest.mark.exhaustive),
-        pytest.param("worker", True, id="worker-dispatcher", marks=pytest.mark.exhaustive),
-        pytest.param("worker", False, id="worker-member", marks=pytest.mark.exhaustive),
+        pytest.param("daemon", False, id="daemon-member"),
+        pytest.param("worker", True, id="worker-dispatcher"),
+        pytest.param("worker", False, id="worker-member"),
     ],
 )
 def test_a_step_survives_sigkill(swarm: Swarm, process: str, dispatches: bool) -> None:

@@ -92,6 +92,7 @@ def test_a_training_node_answers(node: NodeProcess) -> None:
     wait_until("the page to say so", is_told)
 
 
+@pytest.mark.exhaustive
 def test_what_a_node_answers_presses_on_its_pacing(node: NodeProcess) -> None:
     def presses() -> bool:
         choice_of(node, max_tokens=20)

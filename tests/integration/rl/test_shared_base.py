@@ -75,6 +75,7 @@ async def running(directory: Path) -> AsyncIterator[Node]:
                 yield node
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_is_ended_comes_back_in_the_same_learner(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as node:
@@ -105,6 +106,7 @@ def test_a_killed_learner_fails_the_workers_requests_and_both_come_back(tmp_path
     asyncio.run(scenario())
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_hangs_takes_its_process_with_it_and_says_so(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as node:

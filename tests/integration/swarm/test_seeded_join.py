@@ -37,6 +37,7 @@ def require_no_snapshot_fetched(node: NodeProcess) -> None:
     assert set(re.findall(r"a snapshot of (v\d+)", node.words())) == {"v0"}
 
 
+@pytest.mark.exhaustive
 def test_neither_the_first_member_nor_a_late_one_fetches_a_snapshot(tmp_path: Path) -> None:
     write_checkpoint(tmp_path / "model", tiny_model())
     write_chats(tmp_path / "chats.jsonl")

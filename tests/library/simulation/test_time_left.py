@@ -64,8 +64,9 @@ def errors(seed: int, cards: Sequence[float], patch: pytest.MonkeyPatch) -> tupl
     return error, max(max(each) / min(each) - 1 for each in judged.values())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, *map(exhaustive, range(1, 3))])
+@pytest.mark.parametrize("seed", range(3))
 def test_the_time_left_is_true_from_the_fifth_minute_on(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -128,6 +128,7 @@ def test_8_b_fits_every_card(
     join(spec, device)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.slow
 def test_all_name_the_same_length_where_even_streaming_is_not_enough(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
