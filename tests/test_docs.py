@@ -87,9 +87,11 @@ def test_the_index_links_to_every_page_of_the_manual() -> None:
 
 def test_the_readme_s_command_can_be_pasted_in_a_clone() -> None:
     text = (ROOT / "README.md").read_text("utf-8").replace("\\\n", "")
-    [words] = re.findall(r"p2pdiloco (train .*)", text)
+    words, next_try = re.findall(r"p2pdiloco (train .*)", text)
     [data] = build_parser(["train"]).parse_args(shlex.split(words, comments=True)).data
     assert (ROOT / data).is_file()
+    again = build_parser(["train"]).parse_args(shlex.split(next_try, comments=True))
+    assert again.file.stem == Path(data).stem
 
 
 def test_the_example_s_commands_are_valid() -> None:

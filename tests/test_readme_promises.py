@@ -39,6 +39,10 @@ PROMISES = {
     "`p2pdiloco sample chats-model` lets you talk to it": (
         "tests/integration/preflight/test_check.py::test_sample_answers_as_the_model_was_taught"
     ),
+    "her machine takes each of your later runs that names her": (
+        "tests/integration/commands/test_follow.py"
+        "::test_a_friend_takes_the_next_run_with_her_limits_and_one_base"
+    ),
     # `.ci/example` runs the example itself.
     "let `make` play both people": "tests/test_docs.py::test_the_example_s_commands_are_valid",
     # How it works

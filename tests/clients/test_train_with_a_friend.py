@@ -7,10 +7,12 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from three_runs import inputs_of
 from tiny_checkpoint import write_checkpoint
 from transformers import AutoTokenizer
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, PagedDaemon, free_port
+from benchmarks.harness.friends import Home, invites_of, until_exported, until_waiting
 from benchmarks.harness.launchers import shared_forkserver
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 
@@ -69,3 +71,19 @@ def test_ollama_gives_the_answers_that_an_owner_and_a_friend_have_trained(tmp_pa
         != []
     )
     assert not list(anna.directory.rglob("*.gguf"))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.usefixtures("ask_ollama")
+def test_a_follower_gets_each_result_under_a_name_of_its_own(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        owner = Home(tmp_path / "me", stack)
+        first = owner.train(*inputs_of(owner, "sums"), "--invite=anna", "--wait-for=2")
+        invite = invites_of(first)["anna"]
+        anna = Home(tmp_path / "anna", stack).join(invite, "--follow", "--ollama=hers")
+        until_exported(first)
+        until_exported(owner.train(str(owner.folder / "sums.toml"), "--lr=1e-4", "--wait-for=2"))
+        until_waiting(anna, ["sums-2"])
+
+    listed = subprocess.run(["ollama", "list"], capture_output=True, text=True, timeout=PATIENCE_S)
+    assert sorted(re.findall(r"hers:(\S+)-\w{8}\s", listed.stdout)) == ["sums", "sums-2"]

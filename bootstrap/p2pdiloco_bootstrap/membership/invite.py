@@ -8,8 +8,8 @@ this owner".
 The body also holds a private key and the owner's signed grant for that key. From these a joiner
 makes the certificate that it shows to peers (see `certificate`), so peers never see the invite.
 
-The body may name the relays at which the run's tunnels meet, the person that the invite is for, and
-a few members as `contacts`. Unknown keys are ignored.
+The body may name the relays at which the run's tunnels meet, the person that the invite is for, a
+few members as `contacts`, and the owner's `rendezvous`. Unknown keys are ignored.
 """
 
 import re
@@ -32,6 +32,7 @@ from p2pdiloco_bootstrap.membership.certificate import (
 from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
+from p2pdiloco_bootstrap.membership.rendezvous import Rendezvous, valid_rendezvous
 
 PREFIX = "p2pdiloco:"
 
@@ -70,6 +71,8 @@ class Invite:
     invitee: str | None = None
     """The name that a joining node takes, unless its user chooses another."""
     contacts: tuple[Contact, ...] = ()
+    rendezvous: Rendezvous | None = None
+    """Where the invitee asks for later runs. Only an invite for one person has it."""
 
     def certificate_for(self, peer: str) -> Certificate:
         """Returns a newcomer's certificate for `peer`."""
@@ -94,6 +97,7 @@ def make_invite(
     relays: Sequence[str] = (),
     invitee: str | None = None,
     contacts: Sequence[Contact] = (),
+    rendezvous: Rendezvous | None = None,
 ) -> str:
     """Returns an invite to a membership, signed by its owner.
 
@@ -117,6 +121,8 @@ def make_invite(
         fields["invitee"] = invitee
     if contacts:
         fields["contacts"] = list(contacts)
+    if rendezvous:
+        fields["rendezvous"] = rendezvous
     body = msgpack.packb(fields)
     packed = msgpack.packb([body, owner.sign(_SIGNED_PREFIX + body)])
     return PREFIX + tokens.encode(packed)
@@ -217,6 +223,7 @@ def _invite_of(body: bytes) -> Invite:
                 relays=known_relay_names(rest.get("relays")),
                 invitee=valid_name(rest.get("invitee")),
                 contacts=valid_contacts(rest.get("contacts")),
+                rendezvous=valid_rendezvous(rest.get("rendezvous")),
             )
     raise _from_another_version("lacks fields that this program needs")
 

@@ -202,6 +202,7 @@ COMMANDS = {
         operands="[INVITE]",
         usual={
             "INVITE": "the line that the owner sent (default: your last run)",
+            "--follow": "also take the owner's next runs that name you",
             "--name NAME": "what the other members see as this node's name",
             "--ollama NAME": "give the finished model to Ollama under this name",
             **_DEVICE,

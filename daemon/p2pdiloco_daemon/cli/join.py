@@ -117,6 +117,12 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         "final model; for a start at login",
     )
     parser.add_argument(
+        "--follow",
+        action="store_true",
+        help="when the run is finished, wait for the owner's next run that names you, and join it; "
+        "your limits hold for each run, and --data and --allow-code only for this one",
+    )
+    parser.add_argument(
         "--stay",
         action="store_true",
         help="when the run is finished, keep serving the final model and the page until Ctrl-C",

@@ -27,7 +27,8 @@ def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         "revoke",
         description="A revoked member is out for good, and its invite is closed to newcomers, "
         "since it could come back with a new key. A revoked invite shuts out all who came by it; "
-        "they can return with another. `p2pdiloco members` lists both.",
+        "they can return with another. `p2pdiloco members` lists both. The person whose invite it "
+        "is gets none of your later runs, until you send a new invite.",
     )
     parser.add_argument(
         "target", metavar="MEMBER|INVITE", help="a member's id, or an invite's name, id or text"
@@ -53,9 +54,12 @@ def run(arguments: argparse.Namespace) -> int:
         if _changes_nothing(body, log, inside):
             print(f"{arguments.target[:80]} is revoked already")
             return 0
+        out_for_good = _revoke_for_later_runs(owned, body, inside)
         order = owned.files.issue(log, owned.owner, body)
     for line in _describe(body, inside, log, invites):
         print(line)
+    for name in out_for_good:
+        print(f"{name} gets none of your later runs either, until you send a new invite")
     staying = {
         member.peer for member in inside if not log.revocation_of(member.peer, member.invite)
     }
@@ -118,6 +122,15 @@ def _revocation(
     staying = [m.peer for m in inside if m.invite in target and m.peer not in members]
     fingerprints = tuple(map(fingerprint, staying)) if keeps_members else ()
     return Revocation(members, tuple(sorted(target)), fingerprints)
+
+
+def _revoke_for_later_runs(
+    owned: OwnedRun, body: Revocation, inside: Sequence[MemberEntry]
+) -> list[str]:
+    """Returns the names of the people whose machines the owner's later runs will not invite."""
+    people = owned.files.people()
+    staying = [member.peer for member in inside if fingerprint(member.peer) in body.kept]
+    return people.revoke(owned.files.signed.membership_id, body, staying) if people else []
 
 
 def _changes_nothing(body: Revocation, log: OrderLog, inside: Sequence[MemberEntry]) -> bool:

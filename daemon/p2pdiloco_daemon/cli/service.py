@@ -34,6 +34,7 @@ from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
 from p2pdiloco_daemon.service.service_file import install, installed_job, remove
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.directories import data_directory, relay_directory
+from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.local_runs import Need, take_directory
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
@@ -60,7 +61,8 @@ def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         "install",
         help="start the node now, at each login and after a crash",
         description="Starts the node now, at each login and after a crash, until it leaves or its "
-        "run is finished. A bootstrap peer or a relay must have run once, and keeps the options of "
+        "run is finished; with the option --follow, it takes the owner's next runs too. A "
+        "bootstrap peer or a relay must have run once, and keeps the options of "
         "that start. Each user has one service of each kind, which this replaces.",
     )
     which = installing.add_mutually_exclusive_group()
@@ -97,6 +99,9 @@ def run_install(arguments: argparse.Namespace) -> int:
     chosen = arguments.dir or _default_directory(arguments.role, arguments.wanted_run)
     role, directory = _chosen_peer(arguments.role, chosen)
     options = _options(role, directory, arguments.options)
+    ended = _why_ended(directory, options or ()) if role == NODE else None
+    if ended:
+        raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
     log_folder = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
     job = Job(Path(sys.executable), log_folder, directory, options or (), role)
     manager = _manager(role)
@@ -174,17 +179,19 @@ def _chosen_peer(role: Role | None, chosen: Path) -> tuple[Role, Path]:
     """Returns the role and the resolved directory of the peer that the service is to run.
 
     If `role` is None, the files in the directory decide it. Raises UserError unless such a peer has
-    run there before, or if the node has left or finished.
+    run there before.
     """
     directory = Path(os.path.realpath(os.path.expanduser(chosen)))
     found = [each for each, mark in _MARKS.items() if os.path.exists(directory / mark)]
     role = role or next(iter(found), NODE)
     if role not in found or (role == NODE and RELAY in found):
         raise UserError(_start_once(role, directory))
-    ended = why_ended(directory) if role == NODE else None
-    if ended:
-        raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
     return role, directory
+
+
+def _why_ended(directory: Path, options: Sequence[str]) -> str | None:
+    follows = FOLLOW_FLAG in options
+    return why_ended(newest_node(directory) if follows else directory, follows)
 
 
 def _default_directory(role: Role | None, wanted: str | None) -> Path:
@@ -255,7 +262,7 @@ def _why_stopped(job: Job) -> str:
     """Returns the end of a sentence that says why the service is not running, and what to do."""
     if not os.path.exists(job.python):
         return f"cannot start, because {job.python} is gone; install it again"
-    ended = why_ended(job.directory) if job.role == NODE else None
+    ended = _why_ended(job.directory, job.options) if job.role == NODE else None
     if ended:
         return f"has stopped, because {_ENDS[ended]}; {_rejoin(job.directory)}"
     return f"is not running; `p2pdiloco service install{job.role.flag}` starts it again"

@@ -23,6 +23,7 @@ from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco_daemon.cli.runs.node_client import (
     Target,
     add_target_options,
+    followed_from,
     in_directory,
     on_port,
     read_status,
@@ -95,6 +96,7 @@ def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | No
         local.announce(member)
         return in_directory(member.directory) if member else None, local
     refuse_relay(directory)
+    directory = followed_from(directory)
     local = run_of(directory)
     # A directory with a spec, but without the file that `join` writes, is a bootstrap peer's.
     if (directory / SPEC_FILE).exists() and not (directory / JOIN_FILE).exists():

@@ -165,6 +165,10 @@ class Controller:
         """Marks the start, before torch is imported. From now on, `must_stop` may become true."""
         self._begun_with = _start_settings(self.limits)
 
+    def idle(self) -> None:
+        """Marks that this process will start no node, and so need not probe the disk for one."""
+        self._waits_for_obstacles = False
+
     async def end(self) -> None:
         """Marks that what `begin` has started is gone, while this process lives on."""
         async with self._changed:

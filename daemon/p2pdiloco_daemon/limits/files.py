@@ -82,6 +82,15 @@ _RECORD = TypeAdapter(Record)
 _USAGE = TypeAdapter(dict[date, NonNegativeInt])
 
 
+@dataclass(frozen=True, slots=True)
+class SetAside:
+    """Why `join --follow` does not take part in a run, and from when on it would again."""
+
+    reason: str
+    retry_at: float | None
+    """The time in Unix seconds, or None if the user must act first."""
+
+
 @dataclass(slots=True)
 class ControlState:
     """A controller's whole state.
@@ -101,6 +110,8 @@ class ControlState:
     failed_start: FailedStart | None = None
     is_told_of_sleep: bool = False
     """Whether the node has said that it cannot keep this machine awake."""
+    set_aside: dict[str, SetAside] = field(default_factory=dict)
+    """The runs that `join --follow` has set aside, by the ids of their memberships."""
 
 
 def load_kept(directory: Path) -> ControlState:
@@ -127,13 +138,14 @@ def load_record(directory: Path) -> Record:
     return _load(directory / CONTROL_FILE, _RECORD, advice) or NEW_RECORD
 
 
-def why_ended(directory: Path) -> Literal["left", "finished"] | None:
+def why_ended(directory: Path, follows: bool = False) -> Literal["left", "finished"] | None:
     """Returns why the service must not start the node, or None if it may.
 
-    A finished node is still started if it has not delivered the final model yet.
+    A finished node is still started if it has not delivered the final model yet, or if it `follows`
+    the owner to the next run.
     """
     ended = load_record(directory).ended
-    return None if ended == "finished" and is_undelivered(directory) else ended
+    return None if ended == "finished" and (follows or is_undelivered(directory)) else ended
 
 
 def save_record(directory: Path, record: Record) -> None:

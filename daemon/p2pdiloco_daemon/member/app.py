@@ -27,6 +27,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.context import NodeContext, find_spec, node_context
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
+from p2pdiloco_daemon.member.following.run_watch import take_stock
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.into_ollama import put_into_ollama
 from p2pdiloco_daemon.member.last_words import last_words, ollama_step
@@ -93,6 +94,8 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                 require_attachable(signed.spec, options.compute, has_data=bool(options.flags.data))
                 trained = what_is_trained(signed.spec)
                 logger.info("the run %s trains %s", signed.spec.name, trained, extra=ESSENTIAL)
+                if options.flags.follow:
+                    await take_stock(signed.spec, context.store, control)
                 learning = Learning(context, options, signed, context.scripts)
                 if await learning.admit():
                     await _train(context, signed, learning)

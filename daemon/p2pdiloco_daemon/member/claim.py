@@ -26,7 +26,7 @@ from p2pdiloco_bootstrap.membership.certificate import unpack_certificate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.limits.files import ControlState, Record, load_kept, why_ended
+from p2pdiloco_daemon.limits.files import NEW_RECORD, ControlState, Record, load_kept, why_ended
 from p2pdiloco_daemon.limits.requests import record_at_start
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.member.handover import InheritedFds
@@ -43,11 +43,13 @@ from p2pdiloco_daemon.network.ports import announced_addresses, collides_with_lo
 from p2pdiloco_daemon.status.app import listen_for_page
 from p2pdiloco_daemon.storage.admission import open_gate
 from p2pdiloco_daemon.storage.directories import (
+    last_node,
     node_directories,
     remember_last_node,
     used_node_directories,
 )
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.followed_runs import FollowedRuns, newest_node
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use, is_undelivered
@@ -118,12 +120,15 @@ def claim_node(
     require_valid_variable()  # This checks the environment variable P2PDILOCO_RELAYS.
     is_default_dir = command_line.dir is None
     options = replace(command_line, dir=_directory(command_line))
+    if options.follow and (newest := newest_node(options.directory)) != options.directory:
+        print(f"this node has moved on to the owner's run in {newest}", flush=True)
+        return claim_node(_moved_on(options, newest), machine, on_takeover)
     # A supervisor that names the directory (the service, a script or the demo) gives all options
     # each time, so none are recalled.
     if options.supervisor_fd is None or is_default_dir:
         options = options.recalled()
     options = _checked(options)
-    ended = why_ended(options.directory) if options.unless_ended else None
+    ended = why_ended(options.directory, options.follow) if options.unless_ended else None
     if ended:
         print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
         return None
@@ -139,6 +144,24 @@ def claim_node(
         if command_line.invite is None or _directory(command_line) == options.directory:
             raise
     return claim_node(command_line, machine, on_takeover)
+
+
+def _moved_on(options: JoinOptions, directory: Path) -> JoinOptions:
+    """Returns the command line for the newest run, without what it gives for an older one."""
+    moved = options.for_next_run(directory)
+    return replace(moved, name=options.name, limits=options.limits, forget=options.forget)
+
+
+def _require_followable(options: JoinOptions) -> None:
+    if options.stay or options.attach:
+        flag = "--stay" if options.stay else "--attach"
+        raise UserError(f"--follow moves on to the next run, which {flag} does not; leave one out")
+    source = read_invite(options.invite) if options.invite else joined_run(options.directory)
+    if source and source.rendezvous is None:
+        raise UserError(
+            "--follow needs an invite that was made for you by name, with this release of "
+            "p2pdiloco; ask the run's owner for one: p2pdiloco invite --name NAME"
+        )
 
 
 def _checked(options: JoinOptions) -> JoinOptions:
@@ -161,6 +184,8 @@ def _checked(options: JoinOptions) -> JoinOptions:
             "copied directory with --dir, or leave out --new-key"
         )
     refuse_relay(options.directory)  # A node cannot use the directory of `p2pdiloco relay`.
+    if options.follow:
+        _require_followable(options)
     if options.pacing_target is not None and is_undelivered(options.directory):
         require_valid_pacing_target(options)
     return replace(options, name=name, data=data)
@@ -223,7 +248,9 @@ def _claim_directory(
         # This only tests the lock, so that a running node is not reported as a taken port.
         lock_directory(directory).close()
     _require_ports(options)
+    machine_state = None
     if is_default_dir:
+        machine_state = _state_of_last_node(directory)
         remember_last_node(directory)
     configure_logging()
     with ExitStack() as stack:
@@ -235,9 +262,12 @@ def _claim_directory(
         identity = Identity.load_or_create(node_dir.identity_path)
         # This saves the certificate that the invite grants, and refuses a node that is no member.
         open_gate(node_dir, identity, options.invite, orders)
-        state = load_kept(directory)  # It has the node's saved settings and its traffic count.
+        # This has the node's saved settings and its traffic count.
+        state = machine_state or load_kept(directory)
         record = _record_at_join(state.record, options, machine)
-        state.is_record_saved = record == state.record
+        if options.follow and state.record.ended == "finished" and _is_done(options):
+            record = replace(record, ended="finished")  # The node waits for the next run at once.
+        state.is_record_saved &= record == state.record
         state.record = record
         remember_options(directory, options.to_saved())
         listener = _page_socket(options)
@@ -250,6 +280,25 @@ def _claim_directory(
     if log_file_path():
         logger.info("the full log is in %s", log_file_path(), extra=ESSENTIAL)
     return InheritedFds(lock, listener, page), state
+
+
+def _state_of_last_node(directory: Path) -> ControlState | None:
+    """Returns the limits and the traffic count with which a new node begins: the machine's."""
+    with suppress(UserError):  # There is no earlier node, or it is damaged.
+        if not (directory / JOIN_FILE).exists():
+            last = load_kept(last_node())
+            limits = last.record.limits
+            if named := [f"{name} {text}" for name, text in limits.texts().items() if text]:
+                print(f"limits, as in your last run: {', '.join(named)}", flush=True)
+            record = replace(NEW_RECORD, limits=limits)
+            return ControlState(record, last.usage, is_record_saved=False, is_usage_saved=False)
+    return None
+
+
+def _is_done(options: JoinOptions) -> bool:
+    """Returns whether a finished node owes its model neither to the owner nor to Ollama."""
+    awaits_ollama = options.ollama and not FollowedRuns.read(options.directory).is_in_ollama
+    return not (is_undelivered(options.directory) or awaits_ollama)
 
 
 def _check_before_takeover(options: JoinOptions, machine: Machine) -> None:

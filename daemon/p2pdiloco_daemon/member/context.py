@@ -18,6 +18,7 @@ from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.current_spec import SpecSource
+from p2pdiloco_daemon.member.following.run_watch import leave_if_given_up
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
 from p2pdiloco_daemon.member.next_run import take_spec
@@ -33,7 +34,7 @@ from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.storage.order_file import add_saved_orders, load_revocations
-from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.system.waiting import first_of, in_background
 from p2pdiloco_daemon.training.learner.supervision.listener import (
     ScriptListener,
     listening_for_scripts,
@@ -80,11 +81,16 @@ async def node_context(
         status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
         traffic = status.traffic
         requests = LocalRequests(expects_worker=options.compute.rollouts)
+
+        def goes_on() -> bool:
+            follows = options.flags.follow and not control.has_left
+            return (control.comes_back or follows) and not signalled.is_set()
+
         page = requests.page(
             lambda: control.shown(status.build()),
             inherited.page.token,
             partial(act_and_warn, control, status.build),
-            goes_on=lambda: control.comes_back and not signalled.is_set(),
+            goes_on,
         )
         status.page_url = await stack.enter_async_context(serving_page(page, inherited.listener))
         url = inherited.page.url_with_token
@@ -98,7 +104,7 @@ async def node_context(
         exchange = Exchange(network.session, traffic)
         specs = SpecSource(node_dir, gate, network, exchange)
         await stack.enter_async_context(specs.watching(stop.set))
-        yield NodeContext(
+        context = NodeContext(
             options=options,
             control=control,
             node_dir=node_dir,
@@ -115,6 +121,10 @@ async def node_context(
             scripts=scripts,
             stop=stop,
         )
+        if options.flags.follow:
+            watching = leave_if_given_up(context, options.flags, stop)
+            await stack.enter_async_context(in_background(watching, "the owner's other runs"))
+        yield context
 
 
 async def find_spec(context: NodeContext) -> SignedSpec:

@@ -51,6 +51,8 @@ class JoinOptions(PeerOptions):
     listen: Annotated[tuple[str, int], Remembered(host_and_port, _address_text)] = ("0.0.0.0", 0)
     via: Annotated[tuple[str, ...], Remembered()] = ()
     stay: Annotated[bool, Remembered()] = False
+    follow: Annotated[bool, Remembered(displaces=("stay", "attach"))] = False
+    """It is saved only for `service install`. A `join` without it takes no new run."""
     attach: Annotated[bool, Remembered(displaces=("devices", "compile"))] = False
     rollouts: Annotated[bool, Remembered()] = False
     rollout_backend: Annotated[str, Remembered(one_of(BACKENDS))] = TORCH
@@ -97,11 +99,19 @@ class JoinOptions(PeerOptions):
 
     def merged(self, earlier: Self) -> Self:
         """Also drops the settings for the earlier data, if `--data` is given again."""
+        earlier = replace(earlier, follow=False)
         return super().merged(replace(earlier, set=()) if self.data else earlier)
 
     def for_successor(self) -> Self:
         """Returns the options for the next process in a handover, less those that are applied."""
         return replace(self, name=None, limits={}, forget=(), new_key=False, handover_fd=None)
+
+    def for_next_run(self, directory: Path) -> Self:
+        """Returns the options for the owner's next run, less those that were given for this one."""
+        of_this_run = ("invite", "wanted_run", "data", "set", "allow_code", "base", "via")
+        defaults = {name: getattr(type(self), name) for name in of_this_run}
+        given = self.given.difference(of_this_run)
+        return replace(self.for_successor(), dir=directory, given=given, **defaults)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,6 +12,8 @@
 - The delivery takes the place of training if the node has finished while the run's owner was away.
   It serves the final model, without a learner, until the owner has it (`delivery.py`). Training
   that ends in this way starts a new `join` for the delivery (`background_delivery.py`).
+- With `--follow`, a node whose run is over returns to the standby. It waits there for the owner's
+  next run, and hands over to a node in that run's directory (`following/`).
 
 A running node returns to the standby in order to pause, or to apply a new limit on threads, memory
 or writes. It does so by exec, because only that frees all the memory that torch has taken.
@@ -33,8 +35,12 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.background_delivery import start_background_delivery
 from p2pdiloco_daemon.member.claim import Claim, TakeoverWarning, claim_node, keep_log
-from p2pdiloco_daemon.member.handover import hand_over, receive_handover
-from p2pdiloco_daemon.member.into_ollama import deliver_until_stopped
+from p2pdiloco_daemon.member.following.leftovers import drop_leftovers
+from p2pdiloco_daemon.member.following.next_node import NextNode
+from p2pdiloco_daemon.member.following.set_aside import pass_over, pass_over_if_too_large
+from p2pdiloco_daemon.member.following.waiting import tell_of_next_run
+from p2pdiloco_daemon.member.handover import InheritedFds, hand_over, receive_handover
+from p2pdiloco_daemon.member.into_ollama import STOPPED_CODE, deliver_until_stopped
 from p2pdiloco_daemon.member.next_run import (
     awaits_successor,
     enter_next_run,
@@ -52,7 +58,9 @@ from p2pdiloco_daemon.member.standby import StandbyOutcome, build_standby
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.own_paths import remember_paths
+from p2pdiloco_daemon.storage.page_file import note_page
 from p2pdiloco_daemon.system.lasting_import import freeze_objects
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
@@ -77,7 +85,11 @@ def run_join(options: JoinOptions) -> int:
             enter_next_run(claim.options.directory)
             tell_of_wait(claim.options.directory)
             complete_deletion(claim.options.directory)
-            return _run_stages(claim, machine)
+            code = _run_stages(claim, machine)
+    is_bare = not (options.invite or options.follow or options.is_service or options.serve_until)
+    if is_bare and code == 0 and options.handover_fd is None:
+        tell_of_next_run(claim.options)
+    return code
 
 
 def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
@@ -99,6 +111,8 @@ def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:
 def _run_stages(claim: Claim, machine: Machine) -> int:
     """Waits in standby while the node is paused, trains or delivers, and returns the exit code."""
     options = claim.options
+    if options.follow:
+        pass_over_if_too_large(claim.state, _membership_id(claim), options.directory)
     # The controller changes `claim.state` in place, so a successor gets the newest state.
     control = Controller(
         options.directory,
@@ -121,6 +135,9 @@ def _run_stages(claim: Claim, machine: Machine) -> int:
             return _train(claim, control)
         case StandbyOutcome.RESTART:
             _exec_standby(claim)
+        case StandbyOutcome.NEXT_RUN:
+            assert standby.waiting and standby.waiting.next
+            _exec_next_run(claim, standby.waiting.next)
         case StandbyOutcome.EXIT:
             return 0
         case _:
@@ -167,6 +184,8 @@ def _train(claim: Claim, control: Controller) -> int:
         code = 0
         if has_finished and options.ollama and not control.is_signalled:
             code = runner.run(deliver_until_stopped(options))
+        if has_finished:
+            _wait_if_following(claim, control, code)
         if has_finished and _needs_delivery(options):
             start_background_delivery(options, claim.fds, claim.state)
         return code
@@ -194,9 +213,33 @@ def _deliver(claim: Claim, control: Controller) -> int:
                 shlex.quote(str(options.directory.absolute())),
                 extra=ESSENTIAL,
             )
-        elif options.ollama and not control.is_signalled:
-            return runner.run(deliver_until_stopped(options))
-        return 0
+            return 0
+        code = 0
+        if options.ollama and not control.is_signalled:
+            code = runner.run(deliver_until_stopped(options))
+        _wait_if_following(claim, control, code)
+        return code
+
+
+def _wait_if_following(claim: Claim, control: Controller, code: int) -> None:
+    """Returns to the standby for the owner's next run, unless the user has stopped the node."""
+    is_stopped = control.is_signalled or control.has_left or code == STOPPED_CODE
+    if claim.options.follow and not is_stopped:
+        drop_leftovers(claim.options.directory)
+        _exec_standby(claim)
+
+
+def _exec_next_run(claim: Claim, node: NextNode) -> NoReturn:
+    """Replaces this process by the node of the next run, whose page has the same address."""
+    fds = claim.fds
+    if node.lock:
+        page = note_page(node.options.directory, fds.page.port, token=fds.page.token)
+        fds = InheritedFds(node.lock, fds.listener, page)
+    hand_over(fds, node.state_from(claim.state), node.options.for_successor().to_argv())
+
+
+def _membership_id(claim: Claim) -> str:
+    return open_directory(claim.options.directory, None).membership_id
 
 
 def _exec_standby(claim: Claim) -> NoReturn:
@@ -210,14 +253,36 @@ def _retrying_from_standby(claim: Claim, control: Controller) -> Iterator[None]:
 
     Such reasons are a full disk, too little memory and a port that is taken. This applies only to a
     node that has paused or restarted, or is about to. On a first start, the error is raised.
-    It also returns there if the owner has replaced the run, to take part in the next one.
+    It also returns there if the owner has replaced the run, to take part in the next one. With
+    `--follow`, it passes over a run that fails, and waits for another.
     """
     try:
         yield
     except (P2PDilocoError, OSError, ExceptionGroup) as error:
-        if takes_replacing_run(claim.options.directory, error) or control.retries_after(error):
+        directory = claim.options.directory
+        if takes_replacing_run(directory, error):
+            _exec_standby(claim)
+        if _passes_over(claim, control, error):
+            pass_over(claim.state, _membership_id(claim), directory, error)
+            _exec_standby(claim)
+        if control.retries_after(error):
             _exec_standby(claim)
         raise
+
+
+def _passes_over(claim: Claim, control: Controller, error: Exception) -> bool:
+    """Returns whether a node goes on following after this error.
+
+    A bug ends it, and so does a mistake in the options that its user has just typed.
+    """
+    options = claim.options
+    if not options.follow or control.is_signalled or control.has_left:
+        return False
+    if isinstance(error, ExceptionGroup) and error.split((P2PDilocoError, OSError))[1]:
+        return False
+    was_typed = options.handover_fd is None and not options.is_service
+    is_mistake = isinstance(error, UserError | ExceptionGroup) and _is_refusal_of_options(error)
+    return not (was_typed and is_mistake)
 
 
 @contextmanager

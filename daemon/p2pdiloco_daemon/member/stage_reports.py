@@ -16,6 +16,7 @@ from p2pdiloco.errors import NoConsentError, StoreError, TooLittleMemoryError, U
 from p2pdiloco.learn.member_result import MemberResult
 from p2pdiloco_daemon.member.context import NodeContext
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
+from p2pdiloco_daemon.member.following.set_aside import TrafficError
 from p2pdiloco_daemon.member.provision.own_data import OwnDataError
 from p2pdiloco_daemon.member.provision.peers import TooLargeForRelay
 from p2pdiloco_daemon.network.client import Exchange, Refused
@@ -200,6 +201,8 @@ def obstacle_of(error: Exception) -> MemberObstacle:
             return MemberObstacle.DISK_FULL
         case StoreError() | Exception(__cause__=StoreError()):
             return MemberObstacle.DISK_ERROR
+        case TrafficError():
+            return MemberObstacle.TRAFFIC_LIMIT
         case NoConsentError():
             return MemberObstacle.NO_CONSENT
         case OwnDataError():

@@ -1,7 +1,8 @@
 """The standby, through which every start of a node passes.
 
 It serves the status page without torch, and waits for as long as the node is paused. It then
-imports torch, while the page keeps answering.
+imports torch, while the page keeps answering. Between two runs of `join --follow`, it waits for the
+next one instead.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import Record
 from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 from p2pdiloco_daemon.member.delivery_lease import lease_ended
+from p2pdiloco_daemon.member.following.waiting import Waiting, is_between_runs
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.status import view
@@ -53,6 +55,8 @@ class StandbyOutcome(Enum):
     """Run the node. Torch is imported by then."""
     RESTART = auto()
     """Exec a new standby, because torch is imported but the node must pause or apply new limits."""
+    NEXT_RUN = auto()
+    """Hand over to the node that `Standby.waiting` has prepared."""
     EXIT = auto()
     """Exit, because of a signal, the end of the lease, or a request to leave the run."""
 
@@ -71,6 +75,8 @@ class Standby:
     """The deadline in Unix seconds, if the node only serves a final model under a lease."""
     is_unconfirmed: bool = False
     """Whether the node has finished with a model that may not be the final one."""
+    waiting: Waiting | None = None
+    """The wait for the owner's next run, if the node has nothing to do in its own."""
 
     def wait(self) -> StandbyOutcome:
         """Waits until the node may run, must restart or should exit, and returns which.
@@ -78,7 +84,7 @@ class Standby:
         Before it returns RUN, a thread has imported `APP` and has been joined, so the process can
         fork safely.
         """
-        if APP in sys.modules:  # This process was forked from one that had imported torch.
+        if APP in sys.modules and not self.waiting:  # This is a fork of a process with torch.
             if self.control.status.pause:
                 return StandbyOutcome.RESTART
             self._begin()
@@ -95,8 +101,8 @@ class Standby:
         builder.sentence = "Starting: loading torch."
 
         def read() -> view.Status:
-            status = builder.build()
-            if control.status.pause or self.serve_until:
+            status = self.waiting.shown(builder.build()) if self.waiting else builder.build()
+            if control.status.pause or self.serve_until or self.waiting:
                 status = replace(status, learner=view.Learner(state=view.LearnerState.STOPPED))
             return control.shown(status, self.is_unconfirmed)
 
@@ -142,12 +148,22 @@ class Standby:
                     signalled.wait(),
                     expire(),
                     control.until(lambda: control.has_left),
-                    self._import_after_pause(importing),
+                    self._prepare(importing),
                 )
-            if is_ending():
-                return StandbyOutcome.EXIT
-            return StandbyOutcome.RESTART if control.must_stop else StandbyOutcome.RUN
+            return StandbyOutcome.EXIT if is_ending() else self._outcome()
         return None
+
+    async def _prepare(self, importing: asyncio.Event) -> None:
+        """Waits for the next run, or else makes this process ready for the node's own."""
+        if self.waiting:
+            await self.waiting.until_invited()
+        else:
+            await self._import_after_pause(importing)
+
+    def _outcome(self) -> StandbyOutcome:
+        if self.waiting:
+            return StandbyOutcome.NEXT_RUN
+        return StandbyOutcome.RESTART if self.control.must_stop else StandbyOutcome.RUN
 
     async def _listen_for_scripts(self, stack: AsyncExitStack, scripts: ScriptListener) -> None:
         """Opens the socket for scripts. If a full disk refuses it, the standby does without."""
@@ -184,6 +200,7 @@ def build_standby(options: JoinOptions, inherited: InheritedFds, control: Contro
     """Returns the standby of the node in `options.directory`, creating its key if it has none."""
     node_dir = open_directory(options.directory, None)
     identity = Identity.load_or_create(node_dir.identity_path)
+    is_waiting = is_between_runs(options, control.state, node_dir.membership_id)
     return Standby(
         inherited=inherited,
         control=control,
@@ -193,6 +210,7 @@ def build_standby(options: JoinOptions, inherited: InheritedFds, control: Contro
         supervisor_fd=options.supervisor_fd,
         serve_until=options.serve_until,
         is_unconfirmed=_is_unconfirmed(options.directory, control.state.record),
+        waiting=Waiting(options, node_dir, control) if is_waiting else None,
     )
 
 

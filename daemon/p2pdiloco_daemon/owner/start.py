@@ -38,7 +38,7 @@ from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
 from p2pdiloco_daemon.owner.earlier_invites import move_unsigned_run
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
-from p2pdiloco_daemon.owner.preflight.input_record import changed_input
+from p2pdiloco_daemon.owner.preflight.input_record import changed_input, subject_of
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware, OnBase
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.signing import (
@@ -56,6 +56,7 @@ from p2pdiloco_daemon.owner.run_file import (
 )
 from p2pdiloco_daemon.owner.tries import directory_for, note_given_keys
 from p2pdiloco_daemon.storage.directories import (
+    people_directory,
     remember_bootstrap_peer,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
@@ -167,8 +168,12 @@ def opened_run(file: SpecFile, options: BootstrapOptions) -> Iterator[BootstrapP
             require_same_run(signed, draft, file.owner, directory)
             _tell_of_change(draft, file.path, directory)
         run = signed or UnsignedRun.open(directory, draft, file.owner.public_key)
+        files = OwnerFiles(directory, run)
+        subject = None if signed else subject_of(file.draft, file.path.absolute().parent)
         with logging_store_errors():
-            OwnerFiles(directory, run).remember_key(owner_key_path(file.path))
+            files.remember_key(owner_key_path(file.path))
+            with suppress(UserError):  # The owner has no home directory.
+                files.remember_people(people_directory(), options.port, subject)
         remember_options(directory, [str(file.path.absolute()), *options.to_saved()])
         yield _prepare_peer(options, file.owner, run)
 

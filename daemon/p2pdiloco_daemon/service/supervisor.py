@@ -17,6 +17,7 @@ from pathlib import Path
 
 from p2pdiloco_daemon.service.job import NODE, Job
 from p2pdiloco_daemon.service.log_files import leave_note, open_log
+from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.private_text import redacted
 from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command
@@ -53,10 +54,14 @@ def supervise(
     """
     note = partial(leave_note, log_folder)
     wait_s = 0.0
+
+    def runs_elsewhere() -> bool:
+        return is_in_use(newest_node(directory) if FOLLOW_FLAG in command else directory)
+
     while True:
-        if is_in_use(directory):
+        if runs_elsewhere():
             note(f"waiting: this {noun} already runs elsewhere, such as in a terminal")
-            while is_in_use(directory):
+            while runs_elsewhere():
                 time.sleep(waits.lock_s)
         note(f"started the {noun}")
         started = time.monotonic()
@@ -64,7 +69,7 @@ def supervise(
         if code == 0:
             note(f"the {noun} has ended: {reason}")
             return 0
-        if code == USAGE_ERROR and not is_in_use(directory):
+        if code == USAGE_ERROR and not runs_elsewhere():
             note(f"the {noun} cannot run, and is not tried again before the next login: {reason}")
             return USAGE_ERROR
         is_first = not wait_s or time.monotonic() - started > waits.healthy_s

@@ -94,6 +94,11 @@ class MemberObstacle(Enum):
         "its memory limit is too low for this run",
         "They can raise it with `p2pdiloco limit --memory SIZE`.",
     )
+    TRAFFIC_LIMIT = (
+        "traffic_limit",
+        "its traffic limit is too low for this run",
+        "They can raise it with `p2pdiloco limit --traffic SIZE/day`.",
+    )
     UNSUPPORTED = (
         "unsupported",
         "its installation does not support this run",

@@ -100,6 +100,10 @@ def bootstrap_directory(name: str) -> Path:
     return data_directory() / "bootstrap" / name
 
 
+def people_directory() -> Path:
+    return data_directory() / "people"
+
+
 def relay_directory() -> Path:
     return data_directory() / "relay"
 

@@ -135,6 +135,20 @@ def _take_lock(file: BinaryIO, directory: Path) -> None:
 
 
 @contextmanager
+def flocked(path: Path) -> Iterator[None]:
+    """Holds an exclusive lock on the file during the block, and warns if it has to wait."""
+    with disk_access(path):
+        file = path.open("ab")
+    with file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            logger.warning("waiting for another of the owner's commands to end")
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+@contextmanager
 def locked_scratch(parent: Path, prefix: str) -> Iterator[Path]:
     """Yields an empty temporary folder, which is locked while this process uses it.
 

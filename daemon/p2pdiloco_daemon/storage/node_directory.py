@@ -1,7 +1,7 @@
 """The files that keep a node's identity and run across restarts.
 
 DIR/identity.key    the node's key
-DIR/join.json       membership id, owner, addresses, relays and contacts of the newest invite
+DIR/join.json       membership id, owner, addresses, relays, contacts and rendezvous of the invite
 DIR/listen.json     the listening port, reused because other nodes know it
 DIR/run.spec        the signed spec, once it was fetched
 DIR/certificate.bin its membership; see `p2pdiloco_daemon.storage.admission`
@@ -25,6 +25,7 @@ from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
+from p2pdiloco_bootstrap.membership.rendezvous import Rendezvous, valid_rendezvous
 from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE as JOIN_FILE
@@ -45,6 +46,7 @@ class NodeDirectory:
     relays: tuple[str, ...] = ()
     """The relays that the run names for its tunnels."""
     contacts: tuple[Contact, ...] = ()
+    rendezvous: Rendezvous | None = None
 
     @property
     def identity_path(self) -> Path:
@@ -90,7 +92,7 @@ class NodeDirectory:
         Returns 0 if no port can be bound; the listener then reports why.
         """
         last = self.last_port()
-        port = _free_port(host, last) or _free_port(host, 0)
+        port = free_port(host, last) or free_port(host, 0)
         if port != last:
             _write(self.directory / LISTEN_FILE, json.dumps(port).encode())
         return port
@@ -98,7 +100,7 @@ class NodeDirectory:
     def last_free_port(self, host: str) -> int:
         """Returns the previous port if it is free, or else 0. Nothing is saved."""
         last = self.last_port()
-        return last and _free_port(host, last)
+        return last and free_port(host, last)
 
     def last_port(self) -> int:
         """Returns the port that the node chose last, or 0 if it has chosen none."""
@@ -109,7 +111,7 @@ class NodeDirectory:
         return 0
 
 
-def _free_port(host: str, port: int) -> int:
+def free_port(host: str, port: int) -> int:
     """Returns `port` if it is free, and else 0. For a `port` of 0, it returns any free port."""
     with suppress(OSError):
         return probe_port(host, port)
@@ -142,6 +144,8 @@ def open_directory(
         fields["relays"] = parsed.relays
     if parsed.contacts:
         fields["contacts"] = parsed.contacts
+    if parsed.rendezvous:
+        fields["rendezvous"] = parsed.rendezvous
     _write(directory / JOIN_FILE, json.dumps(fields, indent=1).encode())
     return NodeDirectory(
         directory,
@@ -150,6 +154,7 @@ def open_directory(
         parsed.bootstraps,
         parsed.relays,
         parsed.contacts,
+        parsed.rendezvous,
     )
 
 
@@ -187,7 +192,10 @@ def _read(path: Path) -> NodeDirectory | None:
                 addresses = tuple(map(str, bootstraps))
                 relays = known_relay_names(rest.get("relays"))
                 contacts = valid_contacts(rest.get("contacts"))
-                return NodeDirectory(path.parent, membership_id, owner, addresses, relays, contacts)
+                rendezvous = valid_rendezvous(rest.get("rendezvous"))
+                return NodeDirectory(
+                    path.parent, membership_id, owner, addresses, relays, contacts, rendezvous
+                )
     except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError, RecursionError) as error:

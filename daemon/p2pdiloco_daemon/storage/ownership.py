@@ -28,7 +28,7 @@ RELAY_FILE = "relay.json"
 _FILES = (
     *("inner.safetensors", "join.json", "listen.json", "node.json", "peers.json", "run.spec"),
     *("certificate.bin", "orders.log", "join-options.json", "partners.json", "losses.json"),
-    *("node-control.json", "node-traffic.json", "node-page.json"),
+    *("node-control.json", "node-traffic.json", "node-page.json", "follow.json"),
 )
 TEMPORARY_NAMES = tuple(f"{name}.tmp" for name in _FILES)
 _FOLDERS = ("fragments", "genesis", "run-files", "first-peer", "compiled-kernels")

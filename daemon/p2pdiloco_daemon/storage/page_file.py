@@ -48,14 +48,15 @@ class Page:
         return f"{self.url}?token={self.token}"
 
 
-def note_page(directory: Path, port: int, pid: int | None = None) -> Page:
+def note_page(directory: Path, port: int, pid: int | None = None, token: str = "") -> Page:
     """Notes the page's port, and the process and version that serve it. A failure is only logged.
 
-    The directory keeps its token, or gets its first one. Port 0 says that the page is closed.
+    Without a `token`, the directory keeps its own, or gets its first one. Port 0 says that the page
+    is closed.
     """
     path = directory / PAGE_FILE
     earlier = _read_note(path)
-    token = earlier[1].token if earlier else secrets.token_hex(TOKEN_BYTES)
+    token = token or (earlier[1].token if earlier else secrets.token_hex(TOKEN_BYTES))
     note = json.dumps(
         {"pid": pid or os.getpid(), "port": port, "token": token, "version": _VERSION}
     )

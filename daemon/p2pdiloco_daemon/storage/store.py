@@ -198,6 +198,19 @@ class Store:
         reach = state.version - depth if depth else None
         self._drop_old(state.fragment, leased, state.version - num_merges_kept, reach, pinned)
 
+    def drop_past(self, fragment: int) -> None:
+        """Deletes the snapshots and merges before the newest readable snapshot, but no record."""
+        stored = self.load(fragment)
+        if stored is None:
+            return
+        version = stored.state.version
+        self._save_records(fragment, self._records(fragment))
+        with disk_access(self._fragments[fragment]):
+            for kind, last in (("snapshot", version - 1), ("merge", version)):
+                for each in self._versions(fragment, kind):
+                    if each <= last:
+                        self._path(fragment, each, kind).unlink()
+
     def restart_log(
         self,
         state: FragmentState,

@@ -33,8 +33,8 @@ def node(data: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(node_claim, "configure_logging", lambda: None)
     standby = SimpleNamespace(wait=lambda: StandbyOutcome.RUN)
     monkeypatch.setattr(node_process, "build_standby", lambda *_: standby)
-    monkeypatch.setattr(node_process, "_train", lambda *_: None)
-    monkeypatch.setattr(node_process, "_deliver", lambda *_: None)
+    monkeypatch.setattr(node_process, "_train", lambda *_: 0)
+    monkeypatch.setattr(node_process, "_deliver", lambda *_: 0)
     remember_options(directory := SavedRun.named("a").node(), ["--port=0"])
     return directory
 

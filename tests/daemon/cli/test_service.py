@@ -188,6 +188,17 @@ def test_a_running_node_and_unknown_options_are_mentioned(command: Command, node
     assert code == 0 and "takes over" in said and "are not known" in said
 
 
+def test_the_service_of_a_finished_node_starts_only_with_follow(
+    command: Command, node: Path
+) -> None:
+    save_record(node, replace(NEW_RECORD, ended="finished"))
+    assert command("install")[0] == 2
+    assert command("install", "--", "--follow")[0] == 0 and "--follow" in job().options
+
+    save_record(node, replace(NEW_RECORD, ended="left"))
+    assert command("install", "--", "--follow")[0] == 2
+
+
 @pytest.mark.parametrize(("ended", "cause"), [("left", "has left"), ("finished", "is finished")])
 def test_status_and_install_say_that_a_node_has_ended(
     command: Command, node: Path, tmp_path: Path, ended: str, cause: str

@@ -29,6 +29,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import NEW_RECORD, ControlState
 from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
 from p2pdiloco_daemon.member import process as node_process
+from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.standby import Standby
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
@@ -82,7 +83,7 @@ def throw(error: BaseException) -> NoReturn:
 def run_guarded(control: Controller, start: Callable[[], object]) -> None:
     with (
         patch.object(node_process, "hand_over", side_effect=Restarted),
-        node_process._retrying_from_standby(Mock(), control),
+        node_process._retrying_from_standby(Mock(options=JoinOptions(dir=Path())), control),
     ):
         start()
 

@@ -26,6 +26,7 @@ from p2pdiloco_daemon.network.ports import port_number
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause, request_headers
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.directories import keep_private
+from p2pdiloco_daemon.storage.followed_runs import newest_node
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, choose_run, local_peers
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
@@ -80,13 +81,22 @@ def find_target(port: int | None, directory: Path | None, wanted_run: str | None
         return on_port(port, ANSWER_S)
     if directory is not None:
         refuse_relay(directory)
-        return in_directory(directory)
+        return in_directory(followed_from(directory))
     # A node that trains goes first, but a bootstrap peer without a learner has limits too.
     prefers_learner = not wanted_run and any(each.meets(Need.LEARNER) for each in local_peers())
     run = choose_run(wanted_run, Need.LEARNER if prefers_learner else Need.ANY, Purpose.CHANGE)
     peer = run.peer(Need.LEARNER) or run.peers[0]
     run.announce(peer)
     return in_directory(peer.directory)
+
+
+def followed_from(directory: Path) -> Path:
+    """Returns the node to which `join --follow` has moved on from here, unless this one runs."""
+    newest = newest_node(directory)
+    if newest == directory or running_page(directory):
+        return directory
+    print(f"that node has moved on to {printable(str(newest))}", file=sys.stderr)
+    return newest
 
 
 def on_port(port: int, timeout_s: float = STATUS_S) -> Target:

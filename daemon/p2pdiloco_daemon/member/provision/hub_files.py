@@ -68,7 +68,7 @@ class HubFetcher:
 
     async def fetch(self, file: RunFile) -> str | None:
         """Fetches a file. Returns None on success, and otherwise the reason. Raises StoreError."""
-        cached = await asyncio.to_thread(_cached, self._hub, file)
+        cached = await asyncio.to_thread(cached_paths, self._hub, file)
         if await self._store.adopt(file, cached):
             source = "from this machine's hub cache"
         else:
@@ -187,7 +187,7 @@ def matching(folder: Path, pattern: str) -> list[Path]:
         return []
 
 
-def _cached(hub: HubSource, file: RunFile) -> list[Path]:
+def cached_paths(hub: HubSource, file: RunFile) -> list[Path]:
     """Returns the file's paths in all cached revisions of the repository.
 
     Revisions often share their weights, and the digest decides whether a path is the right file.

@@ -59,6 +59,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_delivery import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_watcher import OrderWatcher
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_need import relay_when_needed
+from p2pdiloco_daemon.owner.bootstrap_peer.rendezvous_peer import keep_rendezvous
 from p2pdiloco_daemon.owner.bootstrap_peer.traffic_limit import (
     keep_traffic_limit,
     wait_for_allowance,
@@ -330,6 +331,7 @@ async def _limited_network(
             "traffic limit": keep_traffic_limit(control, network),
             "uncapped relaying": warn_of_uncapped_relaying(control, network),
             "need for a relay": relay_when_needed(network),
+            "rendezvous": keep_rendezvous(options),
         }
         async with all_in_background(background):
             yield network

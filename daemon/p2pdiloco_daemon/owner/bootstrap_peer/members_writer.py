@@ -17,11 +17,11 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     DEFAULT_INVITE,
-    PLACEHOLDER_PREFIX,
     RELAY_INVITE,
     InviteEntry,
     is_closed,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.files.people import PLACEHOLDER_PREFIX
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.owner.bootstrap_peer.orders.roster_signer import RosterSigner
 from p2pdiloco_daemon.status.stages import MemberStage

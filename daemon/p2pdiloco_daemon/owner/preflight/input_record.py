@@ -4,6 +4,7 @@ The record stays in the bootstrap peer's directory. Each file has a digest, and 
 file system. Only a file whose stamp differs is read again, so a comparison usually takes no time.
 """
 
+import hashlib
 import json
 import os
 import sys
@@ -68,6 +69,20 @@ def begin_record(draft: RunSpec, base: Path) -> InputRecord:
         files={name: InputFile(stamp=_stamp(base / name)) for name in paths},
         hub=hub_files(draft, base),
     )
+
+
+def subject_of(draft: RunSpec, base: Path) -> str:
+    """Returns a digest of all that the draft's members would get of the owner's data and model.
+
+    Tries that differ only in how they train have the same one. No file is read in full, so one
+    that was merely touched counts as other data.
+    """
+    stamps = {name: _stamp(base / name) for name in _listed(draft, base, known={})}
+    data = draft.data.model_dump(mode="json", exclude={"sequence_length"})
+    start = draft.adapter.start if draft.adapter else None
+    prompts = draft.rl.prompts if draft.rl else None
+    subject = [str(base), stamps, data, draft.model.checkpoint, start, prompts]
+    return hashlib.sha256(json.dumps(subject).encode()).hexdigest()
 
 
 def with_digests(

@@ -262,6 +262,11 @@ def daemon_bytes(spec: RunSpec) -> int:
     )
 
 
+def fragment_states_bytes(spec: RunSpec) -> int:
+    """Returns the size of the states of all fragments, which a newcomer fetches."""
+    return sum(fragment.size for fragment in fragments_of(spec)) * _state_bytes_per_value(spec)
+
+
 def disk_bytes(spec: RunSpec) -> int:
     """Returns the peak size of a node's directory, without the run's files.
 

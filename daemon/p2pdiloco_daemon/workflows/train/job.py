@@ -32,11 +32,7 @@ from p2pdiloco_daemon.member.option_checks import (
     require_suitable,
 )
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
-    OWNER_NAME,
-    PLACEHOLDER_PREFIX,
-    RELAY_INVITE,
-)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, RELAY_INVITE
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.earlier_invites import move_unsigned_run
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OnBase, OwnNode, require_gguf
@@ -71,6 +67,7 @@ from p2pdiloco_daemon.upgrade.successor import continue_run
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.export.launch import Repository
 from p2pdiloco_daemon.workflows.train.export import FinalExport
+from p2pdiloco_daemon.workflows.train.invitees import INVITES_MAX, choose_invitees
 from p2pdiloco_daemon.workflows.train.ollama import OllamaRequest
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 from p2pdiloco_daemon.workflows.train.spec import leaves_length_open, spec_file_for
@@ -78,12 +75,6 @@ from p2pdiloco_daemon.workflows.train.until import Until
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
-
-INVITES_MAX = 16
-"""The most invites that `train` prints, because more would scroll out of a terminal.
-
-`p2pdiloco invite` makes any number of further ones.
-"""
 
 
 def run_train(options: TrainOptions) -> int:
@@ -200,6 +191,9 @@ def _serve(
         only_shows_result = not options.stay and _has_finished(peer)
         # A friend may still join, or a program may be waiting for an invite.
         prints_invites = not (only_shows_result and sys.stdout.isatty())
+        invitees = (
+            choose_invitees(options.invitees, peer.owner_files, num_own) if prints_invites else ()
+        )
         peer = replace(
             peer,
             exports=True,
@@ -209,7 +203,7 @@ def _serve(
             serves_final_model=options.stay and generates_text,
             device=_device_in(flags),
             forkserver=forkserver,
-            invitees=_invitees(options.invitees, peer, num_own) if prints_invites else (),
+            invitees=invitees,
         )
         serve(peer, prepare, part.run)
 
@@ -325,18 +319,3 @@ def _require_own_names(names: Sequence[str]) -> None:
             raise UserError(f"--invite {name!r}: that name is empty or taken; choose another")
     if len(names) > INVITES_MAX:
         raise UserError(f"--invite takes {INVITES_MAX} names; `p2pdiloco invite` makes more")
-
-
-def _invitees(names: Sequence[str], peer: BootstrapPeerOptions, num_own: int) -> tuple[str, ...]:
-    """Returns the names for which invites are printed.
-
-    These are the names given now, or else those of the last start. Names of the form friend-N are
-    added until there is at least one, and enough for the members that the run waits for, beside the
-    `num_own` nodes of the owner.
-    """
-    names = names or list(peer.owner_files.invitees())
-    num_wanted = min(INVITES_MAX, max(1, peer.run.spec.sync.wait_for - num_own))
-    num_missing = max(0, num_wanted - len(names))
-    placeholders = [f"{PLACEHOLDER_PREFIX}{number}" for number in range(1, num_wanted + 1)]
-    unused = [name for name in placeholders if name not in names]
-    return (*names, *unused[:num_missing])

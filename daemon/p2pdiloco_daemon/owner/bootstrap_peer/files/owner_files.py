@@ -7,14 +7,12 @@ Each invite has a key, and all who join with it count as one member. The key of 
 invite is kept in a file, so that the invite can be printed again.
 """
 
-import fcntl
 import hashlib
-import logging
 import os
 import re
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
@@ -37,9 +35,11 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MembersFile,
     read_members,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.files.people import InvitedRun, People
 from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.storage.files import (
     disk_access,
+    flocked,
     lock_directory,
     logging_store_errors,
     read_json,
@@ -57,8 +57,6 @@ RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
 OWNER_NAME = "owner"
 """The name of the owner's node among the members, which no invite may have."""
-PLACEHOLDER_PREFIX = "friend-"
-"""Begins the names of the invites that `train` makes unasked."""
 _RESERVED_NAMES = (DEFAULT_INVITE, RELAY_INVITE, OWNER_NAME)
 SHARED_INVITE = (
     "all who share an invite are one member: they have one voice, are left out together for a "
@@ -72,8 +70,6 @@ INVITE_DAYS = 30
 ID_CHARS = 8
 """The length of a short id: the end of a member's peer id, or the start of an invite's key."""
 _LOCK = "owner.lock"
-
-logger = logging.getLogger(__name__)
 
 
 class InviteEntry(BaseModel, frozen=True):
@@ -99,6 +95,12 @@ class OwnerFile(BaseModel, frozen=True):
     """Whether invites carry their names. If not, those names stay on the owner's machine."""
     relays: tuple[str, ...] = ()
     """The relays that invites name, as chosen at the last start of the bootstrap peer."""
+    people: str | None = None
+    """The URI of the directory of `People`, in which personal invites are recorded too."""
+    port: int = 0
+    """The bootstrap peer's port, from which the first rendezvous derives its own."""
+    subject: str | None = None
+    """The digest of the data and the model with which the run was signed; see `subject_of`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +141,7 @@ class OwnerFiles:
         folder = self.directory / FOLDER
         with disk_access(folder):
             folder.mkdir(exist_ok=True)
-        return _flocked(folder / _LOCK)
+        return flocked(folder / _LOCK)
 
     def issue(self, log: OrderLog, owner: Identity, body: OrderBody) -> Order:
         """Signs and saves an order. The caller must have held the lock since it read `log`."""
@@ -160,6 +162,26 @@ class OwnerFiles:
     def remember_key(self, key_path: Path) -> None:
         with self.locked():
             self._write(key_path=str(key_path.absolute()))
+
+    def remember_people(self, people: Path, port: int, subject: str | None) -> None:
+        """Makes later invites lead to this machine's later runs. A `subject` of None is kept."""
+        with self.locked():
+            subject = subject or self.read().subject
+            self._write(people=people.absolute().as_uri(), port=port, subject=subject)
+
+    def people(self) -> People | None:
+        uri = self.read().people
+        return People(Path.from_uri(uri)) if uri else None
+
+    def invited_run(self) -> InvitedRun:
+        """Returns what `People` keeps of this run, without its invites."""
+        return InvitedRun(
+            membership_id=self.run.membership_id,
+            owner=self.run.owner,
+            directory=self.directory.absolute().as_uri(),
+            subject=self.read().subject or self.run.membership_id,
+            invited_at=time.time(),
+        )
 
     def remember_relays(self, relays: tuple[str, ...]) -> None:
         """Makes later invites name these relays. Nothing is written unless they have changed."""
@@ -237,9 +259,14 @@ class OwnerFiles:
         membership_id = self.run.membership_id
         # The bootstrap peer hands over the invite of its relays while it is running.
         contacts = () if name == RELAY_INVITE else self.contacts()
-        return make_invite(
-            owner, membership_id, addresses, expires_at, key, stored.relays, invitee, contacts
-        )
+        fields = (owner, membership_id, addresses, expires_at, key, stored.relays, invitee)
+        people = self.people() if name and name not in _RESERVED_NAMES else None
+        if people is None:
+            return make_invite(*fields, contacts)
+        text = make_invite(*fields, contacts, people.rendezvous(stored.port))
+        with logging_store_errors():  # A full disk must not keep the peer from serving.
+            people.record(self.invited_run(), key.public_key, name, text)
+        return text
 
     def _key_path(self, name: str) -> Path:
         """Returns the key file of an invite. A name that is unsafe in a path is hashed."""
@@ -276,7 +303,7 @@ def lock_after_commands(directory: Path) -> BinaryIO:
     This waits for such a command, which would otherwise make the start fail.
     """
     path = directory / FOLDER / _LOCK
-    with _flocked(path) if os.path.exists(path) else nullcontext():
+    with flocked(path) if os.path.exists(path) else nullcontext():
         return lock_directory(directory)
 
 
@@ -289,17 +316,3 @@ def is_closed(orders: OrderLog, invite: str) -> bool:
 def _seen_at(member: MemberEntry) -> float:
     """Returns when a member was last seen. Live ones tie, so that their order is steady."""
     return inf if member.is_alive else member.last_seen or 0.0
-
-
-@contextmanager
-def _flocked(path: Path) -> Iterator[None]:
-    """Holds an exclusive lock on the file during the block, and warns if it has to wait."""
-    with disk_access(path):
-        file = path.open("ab")
-    with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            logger.warning("waiting for another of the owner's commands to end")
-            fcntl.flock(file, fcntl.LOCK_EX)
-        yield

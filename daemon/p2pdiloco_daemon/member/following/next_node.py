@@ -1,0 +1,87 @@
+"""Prepares the directory of the next run, and decides which options it gets. All calls block.
+
+What belongs to the machine goes along: its limits, its traffic count, its name, and its options for
+devices and the network. What the user gave for one run does not: own data, and consent to code.
+"""
+
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.limits.files import ControlState, Record, save_record, save_usage
+from p2pdiloco_daemon.member.following.offers import OfferedRun
+from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.storage.admission import open_gate
+from p2pdiloco_daemon.storage.directories import node_directory, remember_last_node
+from p2pdiloco_daemon.storage.files import lock_directory, write_whole
+from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FILE, FollowedRuns
+from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.order_file import load_revocations
+
+
+class NextNode(NamedTuple):
+    """The node that a waiting process hands over to."""
+
+    membership_id: str
+    options: JoinOptions
+    lock: BinaryIO | None
+    """The lock of its directory, or None if that is the waiting node's own."""
+
+    def state_from(self, state: ControlState) -> ControlState:
+        """Returns the waiting node's state without what it has learnt about earlier runs."""
+        notes = {key: note for key, note in state.set_aside.items() if key != self.membership_id}
+        return replace(
+            state,
+            record=_unended(state.record),
+            is_record_saved=False,
+            is_usage_saved=False,
+            use_min_memory=False,
+            failed_start=None,
+            set_aside=notes,
+        )
+
+
+def prepare_next_node(run: OfferedRun, options: JoinOptions, state: ControlState) -> NextNode:
+    """Joins the run in its directory, as `join INVITE` would. Raises UserError or StoreError."""
+    own = options.directory.absolute()
+    directory = run.directory
+    if directory == own:
+        open_directory(own, run.invite)  # The owner's addresses may have changed.
+        return NextNode(run.membership_id, options, None)
+    options = options.for_next_run(directory)
+    with ExitStack() as stack:
+        lock = stack.enter_context(lock_directory(directory))
+        node_dir = open_directory(directory, run.invite)
+        orders = load_revocations(directory, node_dir.membership_id, node_dir.owner)
+        open_gate(node_dir, Identity.load_or_create(node_dir.identity_path), run.invite, orders)
+        save_record(directory, _unended(state.record))
+        save_usage(directory, state.usage)
+        remember_options(directory, options.to_saved())
+        if directory == node_directory(run.membership_id):
+            remember_last_node(directory)
+        _link(own, directory)
+        stack.pop_all()
+    return NextNode(run.membership_id, options, lock)
+
+
+def note_in_ollama(directory: Path) -> None:
+    _write(directory, replace(FollowedRuns.read(directory), is_in_ollama=True))
+
+
+def _link(own: Path, later: Path) -> None:
+    """Links the two directories. The later one is written first, so that no loop can arise."""
+    followed = FollowedRuns.read(own)
+    earlier = tuple(dict.fromkeys([*followed.earlier, str(own)]))
+    _write(later, replace(FollowedRuns.read(later), earlier=earlier, next=None))
+    _write(own, replace(followed, next=str(later)))
+
+
+def _write(directory: Path, followed: FollowedRuns) -> None:
+    write_whole(directory / FOLLOW_FILE, followed.encoded(), ())
+
+
+def _unended(record: Record) -> Record:
+    return replace(record, ended=None, standing=replace(record.standing, needed_bytes=0))

@@ -1,0 +1,72 @@
+"""Chooses among the runs that the owner's rendezvous offers. All calls block."""
+
+import logging
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from p2pdiloco.errors import UserError
+from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_bootstrap.membership.rendezvous import Answer
+from p2pdiloco_daemon.limits.files import SetAside, why_ended
+from p2pdiloco_daemon.storage.directories import node_directory
+from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
+from p2pdiloco_daemon.storage.local_runs import ID_DIGITS
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use
+from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+
+logger = logging.getLogger(__name__)
+
+
+class OfferedRun(NamedTuple):
+    """A run to which the owner invites this member, and the directory that it has or would get."""
+
+    membership_id: str
+    invite: str
+    is_open: bool
+    directory: Path
+
+
+def offered_runs(answer: Answer, node_dir: NodeDirectory) -> list[OfferedRun]:
+    """Returns the offers whose invites this installation can read."""
+    runs = []
+    for offer in answer.offers:
+        try:
+            invite = read_invite(offer.invite)
+        except UserError as error:
+            logger.warning("the owner's next run cannot be joined: %s", error)
+            continue
+        membership_id = invite.membership_id
+        if membership_id.isalnum():  # It becomes part of a path.
+            directory = _directory_for(membership_id, node_dir)
+            runs.append(OfferedRun(membership_id, offer.invite, offer.is_open, directory))
+    return runs
+
+
+def wanted_run(
+    runs: list[OfferedRun], own: NodeDirectory, set_aside: Mapping[str, SetAside]
+) -> OfferedRun | None:
+    """Returns the first run in which this machine has something to do, and can do it."""
+    for run in runs:
+        aside = set_aside.get(run.membership_id)
+        if aside and (aside.retry_at is None or time.time() < aside.retry_at):
+            continue
+        has_joined = (run.directory / JOIN_FILE).exists()
+        has_work = not why_ended(run.directory) if has_joined else run.is_open
+        # The user may have joined another run by hand.
+        if has_work and (run.membership_id == own.membership_id or not is_in_use(run.directory)):
+            return run
+    return None
+
+
+def _directory_for(membership_id: str, node_dir: NodeDirectory) -> Path:
+    """Returns a run's default directory, or one beside the `--dir` of the first run."""
+    own = node_dir.directory.absolute()
+    if membership_id == node_dir.membership_id:
+        return own
+    default = node_directory(membership_id)
+    if default.parent.resolve() == own.parent.resolve():
+        return default
+    first = Path(next(iter(FollowedRuns.read(own).earlier), own))
+    return own.with_name(f"{first.name}-{membership_id[:ID_DIGITS]}")
