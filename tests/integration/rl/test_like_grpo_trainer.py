@@ -154,6 +154,7 @@ def flat(model: Any) -> torch.Tensor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tools", ["None", pytest.param("[add]", marks=pytest.mark.exhaustive)])
+@pytest.mark.filterwarnings("ignore:Module globals is missing a __spec__")  # `runpy` sets none
 def test_arguments_rewards_advantages_and_the_first_update_agree(
     tmp_path: Path, tools: str
 ) -> None:
