@@ -61,11 +61,19 @@ def full_name(name: str) -> str:
     return "{host}/{namespace}/{model}:{tag}".format_map(parts)
 
 
-def name_for_earlier(name: str, model_id: str, taken: Iterable[str]) -> str:
-    """Returns a free name under which to keep the model with this ID when another takes `name`."""
-    first = f"{name.partition(':')[0]}:earlier-{model_id}"
-    names = chain([first], (f"{first}-{number}" for number in count(2)))
-    full_names = set(map(full_name, taken))
+def name_for_earlier(
+    name: str, model_id: str, taken: Iterable[str], run_names: Iterable[str] = ()
+) -> str:
+    """Returns a free name under which to keep the model with this ID when another takes `name`.
+
+    Its tag is the first of `run_names`, the names of the model's run, that will do.
+    """
+    model = name.partition(":")[0]
+    by_id = f"{model}:earlier-{model_id}"
+    by_run = (f"{model}:{each}" for each in run_names)
+    usable = (each for each in by_run if _NAME.fullmatch(each) and not _SOURCE_TAG.search(each))
+    names = chain(usable, [by_id], (f"{by_id}-{number}" for number in count(2)))
+    full_names = set(map(full_name, [*taken, model]))
     return next(each for each in names if full_name(each) not in full_names)
 
 

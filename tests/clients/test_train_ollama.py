@@ -1,6 +1,7 @@
 """`train --ollama` ends with the model in a real Ollama, or with the command that gets it there."""
 
 import asyncio
+import json
 import shlex
 import subprocess
 from contextlib import ExitStack
@@ -71,8 +72,11 @@ def test_one_command_ends_with_a_model_that_runs_and_keeps_the_earlier_one(
 
     said = output_of(*job, "--seed=1", "--ollama=sums", "--gguf=q5_0")
     assert "sums will be kept" in said.partition(SERVED)[0]
-    assert f"kept as sums:earlier-{first_id}" in said
-    assert asyncio.run(model_id(f"sums:earlier-{first_id}")) == first_id
+    assert "kept as sums:chats\n" in said
+    assert asyncio.run(model_id("sums:chats")) == first_id
+    listed = json.loads(output_of("runs", "--json"))
+    assert [each["ollama"] for each in listed] == [["sums:chats"], ["sums"]]
+    assert "sums:chats in Ollama" in output_of("remove", "chats", "--dry-run")
     assert ask_ollama("api/show", {"model": "sums"})["details"]["quantization_level"] == "Q5_0"
 
 

@@ -22,6 +22,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage import directories
+from p2pdiloco_daemon.storage.export_log import note_folder
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE, remember_options
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.storage.store import Store
@@ -46,6 +47,14 @@ _RECORD = Record(
     reason="",
     synchronizer=A,
 ).signed(KeyedSigner(A))
+
+
+def export_to(folder: str | Path, peer: Path, num_merges: int = 1) -> Path:
+    """Leaves a folder as an export of the peer's model does, and returns its real path."""
+    Path(folder).mkdir(exist_ok=True)
+    Path(folder, "model.safetensors").write_bytes(bytes(next(_starts)))
+    note_folder(peer, Path(folder), num_merges)
+    return Path(folder).resolve()
 
 
 @dataclass
@@ -91,6 +100,10 @@ class SavedRun:
         members = (MemberEntry(peer="a", tokens_merged=1),)
         write_members(directory, MembersFile(**{"members": members} | known))
         return directory
+
+    def invite(self, bootstrap_peer: Path, name: str) -> None:
+        address = f"/ip4/127.0.0.1/tcp/1/p2p/{self.owner.peer_id}"
+        OwnerFiles(bootstrap_peer, self.signed).default_invite(self.owner, [address], 1 << 31, name)
 
     def order(self, bootstrap_peer: Path, body: Any) -> None:
         files = OwnerFiles(bootstrap_peer, self.signed)

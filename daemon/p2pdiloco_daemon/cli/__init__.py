@@ -6,6 +6,6 @@ their usual options. An owner goes from `new.py` to `bootstrap.py`, or does the 
 
 A command's module has `add_parser`, which defines the options and sets the function that runs the
 command and returns its exit code. The parsed arguments never leave that module, which passes on
-plain values or typed options. The commands share `options/` (flags) and `runs/` (talking to the
+plain values or typed options. The commands share `options/` (flags) and `peers/` (talking to the
 peers on this machine).
 """

@@ -9,7 +9,7 @@ from dataclasses import replace
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import read_deadline_file
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
 from p2pdiloco_daemon.system.number_arguments import positive_number_of, token_count

@@ -227,7 +227,8 @@ def _export_to_folder(
     hints = hints_for(folder, is_adapter=arguments.adapter, is_state_dict=exported.is_state_dict)
     print("\n".join(hints))
     if arguments.ollama is not None:
-        print(asyncio.run(deliver_to_ollama(arguments.ollama, folder / ollama.MODELFILE)))
+        modelfile = folder / ollama.MODELFILE
+        print(asyncio.run(deliver_to_ollama(arguments.ollama, modelfile, peer=source.directory)))
     elif arguments.gguf:
         _tell_how_to_import(next(folder.absolute().glob("*.gguf")), arguments.gguf)
     if repository:
@@ -244,7 +245,8 @@ def _export_to_ollama(source: LocalPeer, local: LocalRun, arguments: argparse.Na
             remove_killed_exports(source.directory)
             folder = stack.enter_context(unfinished_export(source.directory))
         _write(folder, source, local, arguments)
-        print(asyncio.run(deliver_to_ollama(name, folder / ollama.MODELFILE, retry)))
+        modelfile = folder / ollama.MODELFILE
+        print(asyncio.run(deliver_to_ollama(name, modelfile, retry, source.directory)))
 
 
 def _write(

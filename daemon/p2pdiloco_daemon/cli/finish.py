@@ -16,7 +16,7 @@ from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.protocol.learning.steering import DECAYED_SHARE
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
 from p2pdiloco_daemon.storage.files import disk_access

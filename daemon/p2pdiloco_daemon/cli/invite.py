@@ -7,7 +7,7 @@ import time
 from p2pdiloco.errors import UserError
 from p2pdiloco.limits.times import read_instant
 from p2pdiloco_bootstrap.membership.invite import BOOTSTRAPS_MAX
-from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, SHARED_INVITE
 from p2pdiloco_daemon.owner.install_line import find_own_source
 

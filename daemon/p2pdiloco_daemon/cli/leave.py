@@ -4,7 +4,7 @@ import argparse
 import time
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.runs.node_client import (
+from p2pdiloco_daemon.cli.peers.node_client import (
     ANSWER_S,
     RETRY_S,
     add_target_options,

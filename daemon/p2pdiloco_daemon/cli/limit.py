@@ -9,7 +9,7 @@ from rich.filesize import decimal
 from p2pdiloco.limits.amounts import bytes_text
 from p2pdiloco.limits.settings import NAMES
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
-from p2pdiloco_daemon.cli.runs.node_client import (
+from p2pdiloco_daemon.cli.peers.node_client import (
     add_target_options,
     exit_code,
     find_target,

@@ -13,7 +13,7 @@ from rich.text import Text
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.signed.credentials import NEVER
 from p2pdiloco.protocol.signed.orders import OrderLog
-from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import ID_CHARS, InviteEntry, is_closed
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_label import label_of

@@ -4,7 +4,7 @@ import argparse
 import time
 
 from p2pdiloco.limits.times import read_instant
-from p2pdiloco_daemon.cli.runs.node_client import (
+from p2pdiloco_daemon.cli.peers.node_client import (
     add_target_options,
     exit_code,
     find_target,

@@ -2,7 +2,7 @@
 
 import argparse
 
-from p2pdiloco_daemon.cli.runs.node_client import (
+from p2pdiloco_daemon.cli.peers.node_client import (
     add_target_options,
     exit_code,
     find_target,

@@ -8,7 +8,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import OrderLog, Revocation, fingerprint
 from p2pdiloco_bootstrap.membership.identity import public_key_of
 from p2pdiloco_bootstrap.membership.invite import PREFIX, read_invite
-from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options, is_current
+from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options, is_current
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry, MembersFile
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import ID_CHARS, InviteEntry, is_closed
 from p2pdiloco_daemon.status.figures import plural

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.signed.orders import Amendment, Rollback
-from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS

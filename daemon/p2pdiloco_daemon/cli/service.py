@@ -104,7 +104,7 @@ def run_install(arguments: argparse.Namespace) -> int:
         raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
     log_folder = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
     job = Job(Path(sys.executable), log_folder, directory, options or (), role)
-    manager = _manager(role)
+    manager = manager_of(role)
     was_in_use = is_in_use(directory)
     before = install(manager, job, kept_environment(os.environ))
     lines = ["The service is installed; `p2pdiloco service status` tells how it is doing."]
@@ -127,8 +127,8 @@ def run_install(arguments: argparse.Namespace) -> int:
 def run_remove(arguments: argparse.Namespace) -> int:
     """Stops and removes the service of one role, and mentions the services that remain."""
     role = arguments.role or NODE
-    job = remove(_manager(role))
-    others = [each for each in ROLES if os.path.lexists(_manager(each).path)]
+    job = remove(manager_of(role))
+    others = [each for each in ROLES if os.path.lexists(manager_of(each).path)]
     if job:
         files = f"The {role.noun}'s files stay in {job.directory}."
         _show([f"The service is stopped and removed. {files}"])
@@ -143,11 +143,11 @@ def run_remove(arguments: argparse.Namespace) -> int:
 def run_status(arguments: argparse.Namespace) -> int:
     """Prints the state of the services, and returns 1 if there is none or one is stopped."""
     roles = [arguments.role] if arguments.role else ROLES
-    installed = [installed_job(_manager(role)) for role in roles]
+    installed = [installed_job(manager_of(role)) for role in roles]
     jobs = [job for job in installed if job]
     if not jobs:
         role = roles[0]
-        _manager(role).require_usable()
+        manager_of(role).require_usable()
         install = f"`p2pdiloco service install{role.flag}` starts the {role.noun} at login"
         print(f"No service is installed; {install}.")
         return 1
@@ -161,7 +161,7 @@ def run_status(arguments: argparse.Namespace) -> int:
 
 def _show_status(job: Job) -> bool:
     """Prints the state of one service, and returns whether it is running."""
-    manager = _manager(job.role)
+    manager = manager_of(job.role)
     manager.require_usable()
     is_running = manager.is_running()
     rows = [("last event", last_note(job.log_folder) or "none yet"), *_rows(manager, job)]
@@ -171,7 +171,7 @@ def _show_status(job: Job) -> bool:
     return is_running
 
 
-def _manager(role: Role) -> ServiceManager:
+def manager_of(role: Role) -> ServiceManager:
     return Launchd(role) if sys.platform == "darwin" else Systemd(role)
 
 

@@ -3,7 +3,7 @@
 import argparse
 
 from p2pdiloco.protocol.signed.orders import Start
-from p2pdiloco_daemon.cli.runs.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options
 
 
 def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:

@@ -20,7 +20,7 @@ from rich.filesize import decimal
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco_daemon.cli.runs.node_client import (
+from p2pdiloco_daemon.cli.peers.node_client import (
     Target,
     add_target_options,
     followed_from,
@@ -62,7 +62,7 @@ def run(arguments: argparse.Namespace) -> int:
     if not main:
         assert local
         # Imported late, because asking a running node needs neither pydantic nor the storage.
-        from p2pdiloco_daemon.cli.runs.saved_status import show_saved
+        from p2pdiloco_daemon.cli.peers.saved_status import show_saved
 
         return show_saved(local, arguments.json)
     if status and bootstrap_peer and bootstrap_peer["remaining"]:

@@ -40,6 +40,7 @@ def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         help="the run's description; it is written if options describe the run (default: named "
         "after the data, in the working directory)",
     )
+    _add_from_option(parser)
     parser.add_argument(
         "--invite",
         nargs="+",
@@ -105,6 +106,16 @@ def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     parser.set_defaults(run=run, words=())
 
 
+def _add_from_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--from",
+        dest="from_run",
+        metavar="RUN",
+        help="start a new run from the result of this one, which `p2pdiloco runs` lists; it has "
+        "that run's data, settings and named people, unless options give others",
+    )
+
+
 def _add_node_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options of `join` that `train` takes for its learner and its limits."""
     add_limit_flags(parser)
@@ -118,5 +129,6 @@ def run(arguments: argparse.Namespace) -> int:
     flags = [word for word in arguments.words if word != "--" and Path(word) != options.file]
     draft_parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     add_draft_options(draft_parser)
+    _add_from_option(draft_parser)
     _, other_flags = draft_parser.parse_known_args(flags)
     return run_train(replace(options, flags=tuple(flags), other_flags=tuple(other_flags)))

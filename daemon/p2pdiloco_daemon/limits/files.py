@@ -30,9 +30,9 @@ from p2pdiloco.limits.traffic import Usage
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco_daemon.limits.obstacles import FailedStart
 from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE as CONTROL_FILE
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 
-CONTROL_FILE = "node-control.json"
 TRAFFIC_FILE = "node-traffic.json"
 
 _INSTANT_MAX = 1e11

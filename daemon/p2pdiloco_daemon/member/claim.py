@@ -51,7 +51,7 @@ from p2pdiloco_daemon.storage.directories import (
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns, newest_node
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
-from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
+from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
@@ -132,6 +132,11 @@ def claim_node(
     if ended:
         print(f"{_ENDED[ended]}, so it is not started; `p2pdiloco join` starts it")
         return None
+    if not (options.invite or options.follow) and LocalPeer.read(options.directory).is_removed:
+        raise UserError(
+            "this run was removed; `p2pdiloco join --follow` takes its owner's next run, and "
+            "`p2pdiloco join INVITE` joins it again"
+        )
     options_before: Sequence[str] | None = None
     with suppress(UserError):  # Damaged options are replaced.
         options_before = remembered_options(options.directory) or ()
@@ -265,7 +270,7 @@ def _claim_directory(
         # This has the node's saved settings and its traffic count.
         state = machine_state or load_kept(directory)
         record = _record_at_join(state.record, options, machine)
-        if options.follow and state.record.ended == "finished" and _is_done(options):
+        if options.follow and _is_done(options, state.record):
             record = replace(record, ended="finished")  # The node waits for the next run at once.
         state.is_record_saved &= record == state.record
         state.record = record
@@ -295,10 +300,12 @@ def _state_of_last_node(directory: Path) -> ControlState | None:
     return None
 
 
-def _is_done(options: JoinOptions) -> bool:
-    """Returns whether a finished node owes its model neither to the owner nor to Ollama."""
+def _is_done(options: JoinOptions, record: Record) -> bool:
+    """Returns whether the run is removed, or finished with nothing owed to the owner or Ollama."""
+    if LocalPeer.read(options.directory).is_removed:
+        return True
     awaits_ollama = options.ollama and not FollowedRuns.read(options.directory).is_in_ollama
-    return not (is_undelivered(options.directory) or awaits_ollama)
+    return record.ended == "finished" and not (is_undelivered(options.directory) or awaits_ollama)
 
 
 def _check_before_takeover(options: JoinOptions, machine: Machine) -> None:

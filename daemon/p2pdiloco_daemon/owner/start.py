@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -186,11 +186,12 @@ async def signed_run(
     num_members: int = MEMBERS,
     hardware: Hardware = ANY_HARDWARE,
     time_row: Callable[[Report], str] | None = None,
+    more_rows: Mapping[str, str] | None = None,
 ) -> BootstrapPeerOptions:
     """Checks and signs the run unless it has started, and returns the options with its files.
 
     The check forecasts the costs for a group of `num_members`. `time_row` replaces what the summary
-    says about the run's time.
+    says about the run's time, and `more_rows` are added to it.
     """
     directory = peer.directory
     run = peer.run
@@ -201,7 +202,7 @@ async def signed_run(
             file.owner,
             directory,
             file.path.absolute().parent,
-            partial(_show, run.spec, hardware, time_row),
+            partial(_show, run.spec, hardware, time_row, more_rows or {}),
             forkserver,
             num_members,
             hardware,
@@ -316,7 +317,11 @@ def _keep_length(file: Path, length: int) -> None:
 
 
 def _show(
-    draft: RunSpec, hardware: Hardware, time_row: Callable[[Report], str] | None, report: AnyReport
+    draft: RunSpec,
+    hardware: Hardware,
+    time_row: Callable[[Report], str] | None,
+    more_rows: Mapping[str, str],
+    report: AnyReport,
 ) -> None:
     """Prints the report of the preflight check, or only its summary if the output is brief."""
     if not isinstance(report, Report):  # A script's run has neither data nor a summary.
@@ -327,6 +332,8 @@ def _show(
     if time_row:
         rows["time"] = time_row(report)
         lines.append(rows["time"])
+    rows |= more_rows
+    lines += (f"{label}: {text}" for label, text in more_rows.items())
     brief = [f"{styled(label.ljust(8), 'bold')} {text}" for label, text in rows.items()]
     brief += map(warning_line, summary_warnings(report))
     say("\n".join([*lines, ""]), brief="\n".join(brief), file=sys.stderr)

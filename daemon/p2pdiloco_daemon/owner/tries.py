@@ -60,6 +60,13 @@ def note_given_keys(draft: RunSpec, directory: Path) -> None:
     write_whole(directory / _GIVEN_FILE, " ".join(given_in(draft)).encode(), ())
 
 
+def given_keys(directory: Path) -> list[str]:
+    """Returns what `note_given_keys` has recorded, or nothing if that cannot be read."""
+    with suppress(OSError):
+        return (directory / _GIVEN_FILE).read_text().split()
+    return []
+
+
 def owner_of(file: Path, draft: RunSpec, named: Path | None) -> Identity:
     """Returns the owner's key of a spec file, and creates one for a file that was copied.
 
@@ -86,10 +93,8 @@ def _remembers_key(directory: Path, key: Path) -> bool:
 def changes_to(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
     """Returns how the draft differs from the run in `directory`, or [] if that is unreadable."""
     signed = None
-    given: list[str] = []
     with suppress(UserError, OSError):  # Damage is reported when the run is opened.
         signed = read_signed_spec(directory)
-        given = (directory / _GIVEN_FILE).read_text().split()
     if signed is None:
         return []
     if signed.owner != owner.public_key:
@@ -97,6 +102,7 @@ def changes_to(draft: RunSpec, owner: Identity, directory: Path) -> list[str]:
     run = with_unsigned_keys(signed.spec, directory)
     # An outdated run's successor takes today's value for each setting that the draft leaves out.
     retuned = settings_of(run).keys() - given_in(draft).keys() if signed.is_outdated else set()
+    given = given_keys(directory)
     return run_changes(run, draft, given_earlier=given, is_open=retuned.__contains__)
 
 

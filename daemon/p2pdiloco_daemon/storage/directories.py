@@ -17,7 +17,14 @@ from pathlib import Path
 from platformdirs import user_data_path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE, SPEC_FILE, is_in_use
+from p2pdiloco_daemon.storage.lock_probe import (
+    JOIN_FILE,
+    OPTIONS_FILE,
+    REMOVED_FILE,
+    REMOVING_FILE,
+    SPEC_FILE,
+    is_in_use,
+)
 
 STATUS_PORT = 8700
 """The default port of the status page, which is always on loopback."""
@@ -194,8 +201,9 @@ def known_directories() -> dict[Path, float]:
 
 
 def _holds_run(directory: Path) -> bool:
-    """Returns whether the owner's directory has a signed run, or one that is being checked."""
-    return os.path.exists(directory / SPEC_FILE) or is_in_use(directory)
+    """Returns whether the owner's directory has or had a signed run, or is checking one."""
+    specs = (directory / name for name in (SPEC_FILE, REMOVING_FILE, REMOVED_FILE))
+    return any(map(os.path.exists, specs)) or is_in_use(directory)
 
 
 def _earlier_bootstrap_peers() -> list[Path]:

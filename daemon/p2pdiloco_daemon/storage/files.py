@@ -15,6 +15,7 @@ import fcntl
 import hashlib
 import logging
 import os
+import shlex
 import shutil
 import struct
 import threading
@@ -32,6 +33,7 @@ from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import DirectoryInUseError, StoreError, UserError
 from p2pdiloco.optim.paging import Buffer, pieces
+from p2pdiloco_daemon.storage.lock_probe import REMOVING_FILE
 from p2pdiloco_daemon.storage.ownership import TEMPORARY_NAMES, claim_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
 
@@ -92,17 +94,22 @@ def logging_store_errors() -> Iterator[None]:
         logger.warning("%s", error)
 
 
-def lock_directory(directory: Path) -> BinaryIO:
+def lock_directory(directory: Path, *, to_remove: bool = False) -> BinaryIO:
     """Locks the directory until the returned file is closed, and removes half-written files.
 
-    Raises UserError if another process has the lock or the user's own files are in the way, and
-    StoreError if the disk fails.
+    Raises UserError if another process has the lock, if the user's own files are in the way, or if
+    the run is partly removed, and StoreError if the disk fails.
     """
     with disk_access(directory):
         claim_directory(directory)
         file = (directory / "lock").open("a+b", buffering=0)
         try:
             _take_lock(file, directory)
+            if (directory / REMOVING_FILE).exists() and not to_remove:
+                raise UserError(
+                    f"the run in {directory} is partly removed; finish that first: "
+                    f"p2pdiloco remove {shlex.quote(str(directory))}"
+                )
             for name in TEMPORARY_NAMES:  # Only now is it certain that nobody is writing them.
                 (directory / name).unlink(missing_ok=True)
         except BaseException:

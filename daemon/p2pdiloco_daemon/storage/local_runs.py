@@ -6,6 +6,9 @@ are the runs that have the kind of peer that the command needs, and that match `
 A command takes the only candidate, or else the only running one, or the one started last if none is
 running. If several are running, the command's `Purpose` decides.
 
+A run's *label* is the name by which every command shows and takes it. That is its name, followed by
+the start of its id if another run here has the same name.
+
 This module reads the directories without importing a node's libraries, and verifies nothing. The
 code that opens a directory does the verifying.
 """
@@ -13,6 +16,7 @@ code that opens a directory does the verifying.
 import json
 import os
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -34,13 +38,17 @@ from p2pdiloco_daemon.storage.directories import (
 from p2pdiloco_daemon.storage.lock_probe import (
     JOIN_FILE,
     LEARNER_OPTIONS_FILE,
+    REMOVED_FILE,
+    REMOVING_FILE,
     SPEC_FILE,
     is_in_use,
 )
-from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_of_spec_file
+from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_from, spec_file_of
 
 ID_DIGITS = 8
 """How many digits of a run's id are shown."""
+ID_DIGITS_MIN = 4
+"""The fewest digits that name a run to `named_run`, so that a slip does not match by chance."""
 OTHERS_NAMED = 5
 """The most other runs that a command mentions, since more would bury its own output.
 
@@ -100,6 +108,8 @@ class LocalPeer:
     run_id: str
     name: str
     started_at: float
+    spec_name: str = SPEC_FILE
+    """The name of the spec's file, which tells whether the run is removed, wholly or partly."""
 
     def __str__(self) -> str:
         suffix = "" if self.is_node else " (of `train`)"
@@ -119,8 +129,12 @@ class LocalPeer:
         membership_id = ""
         run_id = ""
         name = ""
+        spec_names = (REMOVING_FILE, SPEC_FILE, REMOVED_FILE)
+        spec_name = next(
+            (each for each in spec_names if os.path.exists(directory / each)), SPEC_FILE
+        )
         with suppress(*DAMAGE):
-            signed = msgpack.unpackb((directory / SPEC_FILE).read_bytes())
+            signed = msgpack.unpackb((directory / spec_name).read_bytes())
             spec = signed["spec"]
             signed_run_id = id_of_run(spec, signed["owner"])
             name = str(json.loads(spec)["name"])
@@ -131,7 +145,16 @@ class LocalPeer:
         if membership_id:
             keep_private(directory)
         is_node = (directory / JOIN_FILE).exists()
-        return cls(directory, is_node, membership_id, run_id or membership_id, name, started_at)
+        run_id = run_id or membership_id
+        return cls(directory, is_node, membership_id, run_id, name, started_at, spec_name)
+
+    @property
+    def is_removed(self) -> bool:
+        return self.spec_name == REMOVED_FILE
+
+    @property
+    def is_partly_removed(self) -> bool:
+        return self.spec_name == REMOVING_FILE
 
     @cached_property
     def is_running(self) -> bool:
@@ -150,6 +173,8 @@ class LocalRun:
     """The run's peers. The one that the user named, or else the one started last, comes first."""
     note: str = ""
     """The text for the user on why this run was chosen, and which others there are."""
+    has_namesake: bool = False
+    """Whether another run on this machine has the same name."""
 
     def __str__(self) -> str:
         which = self.id[:ID_DIGITS] or self.peers[0].directory
@@ -169,14 +194,40 @@ class LocalRun:
         # The peers have the same name or an empty one, so this finds any that is known.
         return max(peer.name for peer in self.peers)
 
-    @property
+    @cached_property
     def local_name(self) -> str:
         """The run's name, or at its owner's, the name that was kept from the members."""
-        owners = self.peer(Need.BOOTSTRAP_PEER) if self.name == OWN_DATA_NAME else None
-        if owners:
-            with suppress(*DAMAGE):
-                return name_of_spec_file(owners.directory)
-        return self.name
+        file = self.spec_file if self.name == OWN_DATA_NAME else None
+        return name_from(file) if file else self.name
+
+    @property
+    def full_name(self) -> str:
+        """The name and the start of the id, which no other run has."""
+        return "-".join(filter(None, (self.local_name, self.id[:ID_DIGITS])))
+
+    @property
+    def label(self) -> str:
+        is_unique = self.local_name and not self.has_namesake
+        return printable(self.local_name if is_unique else self.full_name)
+
+    @property
+    def spec_file(self) -> Path | None:
+        """The TOML file with which the owner has last started the run, on the owner's machine."""
+        owners = self.peer(Need.BOOTSTRAP_PEER)
+        with suppress(*DAMAGE):
+            return spec_file_of(owners.directory) if owners else None
+        return None
+
+    @property
+    def is_removed(self) -> bool:
+        return all(peer.is_removed for peer in self.peers)
+
+    @property
+    def is_partly_removed(self) -> bool:
+        return any(peer.is_partly_removed for peer in self.peers)
+
+    def is_named(self, name: str) -> bool:
+        return bool(name) and name in (self.name, self.local_name, self.full_name)
 
     def has_id(self, start: str) -> bool:
         """Returns whether the id of the run, or that of its membership, has this start."""
@@ -223,7 +274,7 @@ def choose_run(wanted: str | None, need: Need, purpose: Purpose) -> LocalRun:
     Raises NoRunError if there is no candidate, and UserError if `wanted` matches no run or the
     choice is ambiguous.
     """
-    runs = _candidates(wanted, need)
+    runs = _candidates(wanted, need, purpose)
     if len(runs) == 1:
         return runs[0]
     running = [] if purpose is Purpose.START else [run for run in runs if run.is_running(need)]
@@ -254,8 +305,55 @@ def run_of(directory: Path) -> LocalRun:
         own = _in_likely_run(own, peers)
         same = [peer for peer in peers if own.run_id and peer.run_id == own.run_id]
         others = [peer for peer in same if peer.directory != directory.resolve()]
-        return LocalRun((own, *others))
+        run = LocalRun((own, *(peer for peer in others if not peer.is_removed)))
+        names = (each.local_name for each in _runs_of(peers) if _is_other(each, run))
+        return replace(run, has_namesake=run.local_name in names)
     return LocalRun((own,))
+
+
+def named_run(wanted: str) -> LocalRun:
+    """Returns the one run that a word names, without guessing. Raises UserError.
+
+    The word is a run's name, the start of its id, its spec file, or the directory of a peer. A
+    removed run is returned only if no other matches.
+    """
+    runs = local_runs()
+    matching = [run for run in runs if run.is_named(wanted)]
+    if not matching and len(wanted) >= ID_DIGITS_MIN:
+        matching = [run for run in runs if run.has_id(wanted.lower())]
+    if wanted and not matching:
+        path = Path(os.path.realpath(os.path.expanduser(wanted)))
+        if os.path.isdir(path) and LocalPeer.read(path).run_id:
+            return run_of(path)
+        matching = [run for run in runs if run.spec_file and run.spec_file.resolve() == path]
+    matching = [run for run in matching if not run.is_removed] or matching[:1]
+    if not matching:
+        raise NoRunError(f"this machine has no run {wanted!r}; `p2pdiloco runs` lists its runs")
+    if len(matching) > 1:
+        labels = ", ".join(run.label for run in matching)
+        raise UserError(f"{wanted!r} names several runs; choose one of {labels}")
+    return matching[0]
+
+
+def local_runs() -> list[LocalRun]:
+    """Returns this user's runs, also the removed ones, the one started last first."""
+    return _runs_of(local_peers())
+
+
+def _runs_of(peers: Sequence[LocalPeer]) -> list[LocalRun]:
+    by_key: dict[str | Path, list[LocalPeer]] = {}
+    for peer in peers:
+        by_key.setdefault(_run_key(peer), []).append(peer)
+    runs = []
+    for its_peers in by_key.values():
+        present = [peer for peer in its_peers if not peer.is_removed or peer.is_running]
+        runs.append(LocalRun(tuple(present or its_peers)))
+    counts = Counter(run.local_name for run in runs if not run.is_removed)
+    return [replace(run, has_namesake=counts[run.local_name] > 1) for run in runs]
+
+
+def _is_other(run: LocalRun, own: LocalRun) -> bool:
+    return run.id != own.id and not run.is_removed
 
 
 def local_peers() -> list[LocalPeer]:
@@ -272,22 +370,29 @@ def _in_likely_run(peer: LocalPeer, newest_first: Sequence[LocalPeer]) -> LocalP
     return replace(peer, run_id=like.run_id)
 
 
-def _candidates(wanted: str | None, need: Need) -> list[LocalRun]:
+def _candidates(wanted: str | None, need: Need, purpose: Purpose) -> list[LocalRun]:
     """Returns the runs that have the needed peer and match `wanted` by name or id.
 
-    The run whose needed peer was started last comes first.
+    The run whose needed peer was started last comes first. The node of a removed run is still a
+    member, so it counts if it is running or is to be started.
     """
-    peers = local_peers()
-    needed = [peer for peer in peers if peer.meets(need)]
-    # This removes repeated runs and keeps their order.
-    keys = dict.fromkeys(_run_key(peer) for peer in needed)
-    runs = [LocalRun(tuple(peer for peer in peers if _run_key(peer) == key)) for key in keys]
+
+    def counts(peer: LocalPeer) -> bool:
+        if peer.spec_name == SPEC_FILE:
+            return peer.meets(need)
+        return peer.is_node and peer.meets(need) and (purpose is Purpose.START or peer.is_running)
+
+    def started_at(run: LocalRun) -> float:
+        return max(peer.started_at for peer in run.peers if counts(peer))
+
+    runs = [run for run in local_runs() if any(map(counts, run.peers))]
+    runs.sort(key=started_at, reverse=True)
     if wanted is None:
         if not runs:
             raise NoRunError(_why_none(need))
         return runs
     by_id = [run for run in runs if wanted and run.has_id(wanted.lower())]
-    by_name = [run for run in runs if wanted and wanted in (run.name, run.local_name)]
+    by_name = [run for run in runs if run.is_named(wanted)]
     if by_name or by_id:
         return by_name or by_id
     there = f"; these have one:{_listing(runs, need)}" if runs else ""
@@ -327,7 +432,7 @@ def _ask(runs: Sequence[LocalRun], need: Need) -> LocalRun:
     print(question, end="", file=sys.stderr, flush=True)
     answer = sys.stdin.readline().strip()
     by_number = [run for number, run in enumerate(runs, 1) if answer == str(number)]
-    named = [run for run in runs if answer and answer in (run.local_name, run.id[:ID_DIGITS])]
+    named = [run for run in runs if run.is_named(answer) or answer == run.id[:ID_DIGITS]]
     chosen = by_number or named
     if len(chosen) != 1:
         raise UserError(f"expected a number from 1 to {len(runs)}, got {answer!r}")

@@ -18,6 +18,12 @@ LEARNER_OPTIONS_FILE = "first-peer/learner-options.json"
 OPTIONS_FILE = "join-options.json"
 UNDELIVERED_FILE = "fragments/undelivered"
 """A file that exists until the bootstrap peer is seen to have the final model."""
+CONTROL_FILE = "node-control.json"
+RESULT_FILE = "fragments/result.json"
+REMOVING_FILE = ".p2pdiloco-removing"
+"""The name of the spec while its run is being removed; see `removal.py`."""
+REMOVED_FILE = ".p2pdiloco-removed"
+"""Its name after that."""
 
 
 def is_in_use(directory: Path) -> bool:

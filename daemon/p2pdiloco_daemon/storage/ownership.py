@@ -42,6 +42,12 @@ RESERVED_NAMES = (
 )
 """The names that a peer may overwrite. Key files are not among them, because an existing key is
 read and never replaced."""
+_LASTING_NAMES = (
+    *("lock", "join.json", "listen.json", "certificate.bin", "orders.log", "follow.json"),
+    *("join-options.json", "node-control.json", "node-traffic.json", "first-peer", "run.spec"),
+)
+"""These hold the membership and the machine's settings, or `removal.py` treats them by itself."""
+REMOVABLE_NAMES = tuple(name for name in RESERVED_NAMES if name not in _LASTING_NAMES)
 
 logger = logging.getLogger(__name__)
 

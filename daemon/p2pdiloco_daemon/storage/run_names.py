@@ -2,7 +2,10 @@
 
 import json
 import re
+from contextlib import suppress
 from pathlib import Path
+
+from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE
 
 OWN_DATA_NAME = "own-data"
 """The name of a run whose file is named after private data. Members and the model card get it."""
@@ -16,7 +19,12 @@ def name_from(path: Path) -> str:
     return name[:63] or "run"
 
 
-def name_of_spec_file(bootstrap_peer: Path) -> str:
-    """Returns the name that follows from the spec file of the run in this directory."""
+def spec_file_of(bootstrap_peer: Path) -> Path:
+    """Returns the spec file of the run in this directory, which lies beside the owner's key."""
     owner = json.loads((bootstrap_peer / OWNER_FILE).read_bytes())
-    return name_from(Path(owner["key_path"]))
+    key = Path(owner["key_path"])
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        started = Path(json.loads((bootstrap_peer / OPTIONS_FILE).read_bytes())[0])
+        if started.with_suffix(".key") == key:
+            return started
+    return key.with_suffix(".toml")

@@ -32,7 +32,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.storage.content_source import NodeContent
-from p2pdiloco_daemon.storage.export_hints import export_command
+from p2pdiloco_daemon.storage.export_hints import export_command, run_label
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
@@ -234,6 +234,7 @@ async def open_node(
         wants_credit=wants_credit,
         credential=peer.gate.certificate.credential,
     )
+    await storage.disk.run(run_label, peer.node_dir.directory, signed.run_id)  # For later hints.
     now = asyncio.get_running_loop().time()
     core = await storage.disk.run(restore, storage, signed, peer.identity, peer.node_dir, now)
     async with asyncio.TaskGroup() as tasks:

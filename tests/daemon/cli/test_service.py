@@ -39,7 +39,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         (tmp_path / folder).mkdir()
         monkeypatch.setenv(name, str(tmp_path / folder))
     monkeypatch.delenv("XDG_DATA_HOME", raising=False)
-    monkeypatch.setattr(service, "_manager", Systemd)
+    monkeypatch.setattr(service, "manager_of", Systemd)
     stand_in(tmp_path, "systemctl", SYSTEMCTL)
     directory = tmp_path / "my node"
     lock_directory(directory).close()
@@ -95,7 +95,7 @@ def test_install_status_and_remove(command: Command, node: Path, tmp_path: Path)
 def test_on_a_mac_an_agent_is_loaded_and_unloaded(
     command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "_manager", Launchd)
+    monkeypatch.setattr(service, "manager_of", Launchd)
     loaded = f'"{tmp_path}/loaded"'
     cases = f"bootstrap*) echo > {loaded};; bootout*) : > {loaded};;"
     stand_in(tmp_path, "launchctl", f'{cases} print*.node) [ -s {loaded} ] && echo " pid = 7";;')

@@ -10,14 +10,17 @@ from pathlib import Path
 
 import pytest
 from released_samples import FIXTURES
+from saved_runs import export_to
 
 from benchmarks.harness.released_code import COMMITS
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco_bootstrap.membership.certificate import check_certificate, unpack_certificate
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.files import load_kept
-from p2pdiloco_daemon.member.saved_progress import read_progress
+from p2pdiloco_daemon.member.saved_progress import node_progress, read_progress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
+from p2pdiloco_daemon.storage.directories import node_directory
+from p2pdiloco_daemon.storage.export_log import EXPORTS_FILE
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
@@ -99,7 +102,26 @@ def test_the_model_is_exported_and_the_directory_stays_as_it_is(
 
     before = contents()
     assert main(["export", str(tmp_path / "model"), "--from", str(stored / "member")]) == 0
+    (stored / "member" / EXPORTS_FILE).unlink()  # The record of exports is all that is added.
     assert (tmp_path / "model" / "model.safetensors").exists() and contents() == before
+
+
+def test_a_run_is_listed_and_can_be_removed_once_it_is_exported(
+    stored: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_DATA_HOME", raising=False)
+    node = shutil.copytree(stored / "member", node_directory("old"))
+    assert main(["runs", "--json"]) == 0
+    [listed] = json.loads(capsys.readouterr().out)
+    assert listed["model"] and listed["data"] and listed["num_bytes"]
+    assert main(["remove", listed["name"]]) == 2
+    export_to(tmp_path / "model", node, node_progress(node).num_merges)
+    assert main(["remove", listed["name"]]) == 0
+    assert not (node / "fragments").exists()
 
 
 def test_no_file_is_a_key_or_names_a_folder_of_the_recording_machine(stored: Path) -> None:

@@ -25,6 +25,15 @@ def test_an_earlier_model_takes_no_name_that_another_has() -> None:
 
 
 @pytest.mark.parametrize(
+    ("run_name", "tag"),
+    [("chats", "chats"), ("taken", "taken-1"), ("latest", "latest-1"), ("my-cloud", "my-cloud-1")],
+)
+def test_an_earlier_model_is_named_after_its_run_where_that_works(run_name: str, tag: str) -> None:
+    names = (run_name, f"{run_name}-1")
+    assert name_for_earlier("a:v1", "29", ["a:v1", "a:Taken"], names) == f"a:{tag}"
+
+
+@pytest.mark.parametrize(
     "name", ["", "my model", "-h", "a\n", "ä", "a:", "a:b:c", "a.b/c", "a/b/c/d", "./a", "a" * 81]
 )
 def test_a_name_that_ollama_cannot_create_is_refused(name: str) -> None:

@@ -105,7 +105,7 @@ def _inspect_adapter(
 ) -> ModelFacts:
     """Returns the facts about an adapter's base, and how the run starts from the adapter."""
     folder = earlier.adapter_folder(checkpoint_of(model, None))
-    checkpoint = earlier.base_of(folder)
+    checkpoint = options.base or earlier.base_of(folder)
     lora = earlier.as_lora(folder)
     facts = inspect_checkpoint(checkpoint, base, must_settle=must_settle)
     if earlier.has_tokenizer(folder):

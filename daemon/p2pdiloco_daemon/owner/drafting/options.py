@@ -19,6 +19,8 @@ class DraftOptions:
     """The values of the flags that describe a run. Paths are as the owner typed them."""
 
     model: str | None = None
+    base: str | None = None
+    """A folder that is known to hold the base of the adapter `model`, for `train --from`."""
     preset: Preset | None = None
     adapter: Literal["lora", "none"] | None = None
     task: str | None = None

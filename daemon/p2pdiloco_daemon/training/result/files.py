@@ -24,10 +24,9 @@ from p2pdiloco_daemon.storage.files import (
     write_json,
     write_whole,
 )
+from p2pdiloco_daemon.storage.lock_probe import RESULT_FILE as RESULT_FILE
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.training.result.signed import Result, SignedResult
-
-RESULT_FILE = "fragments/result.json"
 
 
 def saved_result(directory: Path, run: SignedSpec) -> Result | None:

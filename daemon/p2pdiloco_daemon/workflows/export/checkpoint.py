@@ -65,6 +65,7 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import GeneralResult
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
+from p2pdiloco_daemon.storage.export_log import note_folder
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.genesis_states import base_anchors
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
@@ -222,6 +223,7 @@ def write_export(
         if system:
             (folder / SYSTEM_FILE).write_text(system, encoding="utf-8", newline="")
         write_card(folder, spec, Origin(spec, task.files), outcome, system)
+    note_folder(node_directory, directory, outcome.num_merges)
     return [*(warnings or ()), *system_warnings, *_thinking_warnings(task)]
 
 

@@ -10,7 +10,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress, has_node_finished, read_progress
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, describe_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
@@ -19,6 +19,7 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.node_directory import how_to_confirm, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.training.result.files import saved_result
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 
@@ -49,6 +50,16 @@ def is_beaten(source: LocalPeer, run: LocalRun) -> bool:
     last = saved_progress(source, run)
     # `beaten` identifies the worse model, by the last rollback that it follows and its merges.
     return last.is_at_end and beaten == (last.epoch, last.num_merges)
+
+
+def result_merges(source: LocalPeer, run: LocalRun) -> int:
+    """Returns the number of merges in the model that a plain export of the peer writes."""
+    signed = signed_spec_of(source)
+    result = saved_result(source.directory, signed) if signed else None
+    if result:
+        return result.num_merges
+    best = describe_best(source.directory) if is_beaten(source, run) else None
+    return sum(best.versions) if best else saved_progress(source, run).num_merges
 
 
 def newest_peer(run: LocalRun) -> LocalPeer:

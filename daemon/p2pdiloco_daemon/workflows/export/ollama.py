@@ -12,12 +12,14 @@ import re
 import shlex
 import shutil
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts, digest_of
 from p2pdiloco.export.ollama_rules import full_name, name_for_earlier
+from p2pdiloco_daemon.storage.export_log import Export, known_exports, note_export
 from p2pdiloco_daemon.storage.files import disk_access, read_json
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.gguf_converter import time_limit_s
@@ -49,15 +51,18 @@ async def require_ollama() -> None:
         raise UserError(f"Ollama must be installed and running: {error}") from error
 
 
-async def import_model(name: str, modelfile: Path, retry: list[str]) -> str:
+async def import_model(
+    name: str, modelfile: Path, retry: list[str], peer: Path | None = None
+) -> str:
     """Gives Ollama the model, proves that it works there, and returns the line that tells so.
 
     Raises OllamaFailed if Ollama has not taken the model, and ProofFailed if it has. `retry` is
-    the command for another attempt.
+    the command for another attempt. `peer` is the directory that the export was written from.
     """
     models = await _models()
+    exports = await asyncio.to_thread(known_exports, *([peer] if peer else []))
     timeout_s = await asyncio.to_thread(time_limit_s, modelfile.parent)
-    await _create(name, modelfile, models, timeout_s)
+    await _create(name, modelfile, models, exports, timeout_s)
     try:
         await _load(name, retry, timeout_s)
         why_not = await _compare_prompts(name, modelfile, timeout_s)
@@ -75,6 +80,11 @@ async def import_model(name: str, modelfile: Path, retry: list[str]) -> str:
 async def model_id(name: str) -> str | None:
     """Returns the ID of Ollama's model of this name, or None if it has no such model."""
     return _id_of(name, await _models())
+
+
+async def names_by_id() -> dict[str, str]:
+    """Returns a name for each of Ollama's models, by its ID. Raises OllamaFailed."""
+    return {each_id: name for name, each_id in (await _models()).items()}
 
 
 async def server_release() -> str | None:
@@ -105,26 +115,38 @@ def in_shell(*commands: list[str]) -> str:
     return " && ".join(map(shlex.join, commands))
 
 
-async def _create(name: str, modelfile: Path, models: dict[str, str], timeout_s: float) -> None:
+async def _create(
+    name: str, modelfile: Path, models: dict[str, str], exports: list[Export], timeout_s: float
+) -> None:
     """Creates the model `name`, and keeps a different one of `models` with this name under another.
 
     The earlier model gets its second name first, so an interruption loses nothing. That takes no
-    disk space. Raises OllamaFailed.
+    disk space. `exports` tell of which runs the two models are. Raises OllamaFailed.
     """
     earlier_id = _id_of(name, models)
     namesakes = (each for each in models if models[each] == earlier_id)
     kept = next((each for each in namesakes if full_name(each) != full_name(name)), None)
+    earlier = next((each for each in exports if earlier_id and each.ollama_id == earlier_id), None)
     if earlier_id and kept is None:
-        kept = name_for_earlier(name, earlier_id, models)
+        kept = name_for_earlier(name, earlier_id, models, earlier.run_names if earlier else ())
         await _output_of(["cp", name, kept])
     # WSL translates the working directory for a program of Windows, but no path in its arguments.
     await _output_of(["create", name, "-f", modelfile.name], timeout_s, modelfile.parent)
-    if kept is None:
-        return
-    if await model_id(name) != earlier_id:
+    new_id = await model_id(name)
+    if kept and new_id != earlier_id:
         say(f"Ollama's earlier model {name} is kept as {kept}")
-    elif kept not in models:  # Only the import shows that it was this very model.
+        await _note(earlier, kept, earlier_id)
+    elif kept and kept not in models:  # Only the import shows that it was this very model.
         await _output_of(["rm", kept])
+    folder = await asyncio.to_thread(modelfile.parent.resolve)
+    await _note(next((each for each in exports if each.folder == folder), None), name, new_id)
+
+
+async def _note(export: Export | None, name: str, ollama_id: str | None) -> None:
+    """Notes that Ollama has the model of this export under `name`, if it is of a known run."""
+    if export and ollama_id:
+        in_ollama = replace(export, place=name, ollama_id=ollama_id, stamps={})
+        await asyncio.to_thread(note_export, in_ollama)
 
 
 async def _load(name: str, retry: list[str], timeout_s: float) -> None:

@@ -25,16 +25,19 @@ CARD_S = 300.0
 """The time limit for finding the card, which includes importing torch from a cold disk."""
 
 
-async def deliver_to_ollama(name: str, modelfile: Path, retry: list[str] | None = None) -> str:
+async def deliver_to_ollama(
+    name: str, modelfile: Path, retry: list[str] | None = None, peer: Path | None = None
+) -> str:
     """Imports a GGUF export, and returns the line that says how to run it. Raises UserError.
 
-    `retry` is the command for another attempt, if the export's folder will be gone by then.
+    `retry` is the command for another attempt, if the export's folder will be gone by then. `peer`
+    is the directory that the export was written from, which `--dir` may have put anywhere.
     """
     source = modelfile.parent if modelfile.name == ollama.MODELFILE else modelfile
     again = retry or ollama.import_command(name, source)
     say(f"giving the model to Ollama as {name} ...", file=sys.stderr)
     try:
-        return await ollama.import_model(name, modelfile, again)
+        return await ollama.import_model(name, modelfile, again, peer)
     except ollama.OllamaFailed as error:
         run = await asyncio.to_thread(ollama.run_command, name)
         kept = "" if retry else f", but its files are in {modelfile.parent}"

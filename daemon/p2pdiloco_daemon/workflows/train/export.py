@@ -35,7 +35,7 @@ from p2pdiloco_daemon.storage.files import (
     remove_killed_exports,
     require_free_directory,
 )
-from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, run_of
+from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import call_in_child
@@ -184,7 +184,7 @@ class FinalExport:
             say("for a new run, change an option, such as --lr or --seed")
         else:
             run = await asyncio.to_thread(run_of, self.directory)
-            say(await asyncio.to_thread(self._further_exports, run.id, folder, spec))
+            say(await asyncio.to_thread(self._further_exports, run.label, folder, spec))
         for line in await asyncio.to_thread(self._absent):
             say(line)
         if solo and solo.caveat:
@@ -273,12 +273,12 @@ class FinalExport:
             return await self.ollama.deliver(folder)
         return f"for Ollama: {in_shell(import_command(name_from(self.file), folder))}"
 
-    def _further_exports(self, run_id: str, model: Path, spec: RunSpec | None) -> str:
+    def _further_exports(self, label: str, model: Path, spec: RunSpec | None) -> str:
         """Gives the commands that export the folder `model` in the other forms that its run has."""
 
         def command(ending: str, *flags: str) -> str:
             folder = first_free(Path(f"{os.path.abspath(model)}-{ending}"))
-            words = ["p2pdiloco", "export", str(folder), "--run", run_id[:ID_DIGITS], *flags]
+            words = ["p2pdiloco", "export", str(folder), "--run", label, *flags]
             return shlex.join(words)
 
         lines = []
@@ -286,7 +286,7 @@ class FinalExport:
             lines.append(f"for peft: {command('adapter', '--adapter')}")
         if spec and why_no_gguf(spec) is None and not self.gguf:
             name = name_from(self.file)
-            words = ["p2pdiloco", "export", "--run", run_id[:ID_DIGITS], "--ollama", name]
+            words = ["p2pdiloco", "export", "--run", label, "--ollama", name]
             lines.append(f"for Ollama: {shlex.join(words)}")
         return "\n".join(lines) or f"to export it again: {command('again')}"
 

@@ -66,6 +66,7 @@ from p2pdiloco_daemon.upgrade.run_file import current_keys
 from p2pdiloco_daemon.upgrade.successor import continue_run
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.export.launch import Repository
+from p2pdiloco_daemon.workflows.train.continuation import continued, who_gets_data
 from p2pdiloco_daemon.workflows.train.export import FinalExport
 from p2pdiloco_daemon.workflows.train.invitees import INVITES_MAX, choose_invitees
 from p2pdiloco_daemon.workflows.train.ollama import OllamaRequest
@@ -91,6 +92,8 @@ def run_train(options: TrainOptions) -> int:
         from p2pdiloco_daemon.workflows.export.push import require_account
 
         require_account(options.push)
+    if options.from_run is not None:
+        options = continued(options, options.from_run)
     with forkserver_on_demand(PEER_MODULE, COMMANDS) as get_forkserver:
         return _train(options, get_forkserver)
 
@@ -165,7 +168,12 @@ def _serve(
     forkserver = get_forkserver()
 
     async def prepare(peer: BootstrapPeerOptions, on_base: OnBase | None) -> BootstrapPeerOptions:
-        peer = await signed_run(file, peer, on_base, forkserver, num_members, hardware, time_row)
+        rows = options.summary_rows
+        if rows:
+            rows = {**rows, "sent to": who_gets_data(file.draft, peer.invitees)}
+        peer = await signed_run(
+            file, peer, on_base, forkserver, num_members, hardware, time_row, rows
+        )
         time_limit = await asyncio.to_thread(until.settle, peer)
         await _require_exports(export, peer)
         if peer.learner:

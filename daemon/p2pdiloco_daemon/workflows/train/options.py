@@ -3,7 +3,7 @@
 import shlex
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
@@ -27,6 +27,7 @@ class TrainOptions:
     """What `train` is asked to do, with the options for the spec, the node and its learner."""
 
     file: Path | None
+    from_run: str | None
     invitees: tuple[str, ...]
     until: Deadline | None
     out: Path | None
@@ -42,12 +43,15 @@ class TrainOptions:
     """The command's words as they were typed, without FILE."""
     other_flags: tuple[str, ...] = ()
     """Those of them that do not describe the run."""
+    summary_rows: Mapping[str, str] = field(default_factory=dict)
+    """What the summary says about the run of `--from`."""
 
     @classmethod
     def parsed(cls, values: Mapping[str, Any]) -> Self:
         """Reads the values of a parser. Raises UserError for flags that contradict each other."""
         return cls(
             file=values["file"],
+            from_run=values["from_run"],
             invitees=tuple(values["invite"]),
             until=None if values["until"] is None else _deadline_of(values["until"]),
             out=values["out"],

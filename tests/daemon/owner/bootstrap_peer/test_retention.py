@@ -25,7 +25,7 @@ from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SecuritySpec, SyncSpe
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.runs import owner
+from p2pdiloco_daemon.cli.peers import owner
 from p2pdiloco_daemon.owner.bootstrap_peer import retention
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, write_members

@@ -60,5 +60,6 @@ def test_a_result_that_is_cut_off_counts_as_missing(run: SavedRun) -> None:
 
 def test_a_hint_names_the_run_wherever_that_finds_the_node(run: SavedRun, tmp_path: Path) -> None:
     run_id = run.signed.run_id
-    assert export_command(run.node(), run_id) == f"p2pdiloco export model --run {run_id[:8]}"
+    name = run.signed.spec.name
+    assert export_command(run.node(), run_id) == f"p2pdiloco export model --run {name}"
     assert export_command(tmp_path / "my node", run_id).endswith(f"--from '{tmp_path}/my node'")

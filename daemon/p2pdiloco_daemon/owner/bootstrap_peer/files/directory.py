@@ -22,10 +22,12 @@ import logging
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco_daemon.storage.export_log import EXPORTED_FILE as EXPORTED_FILE
+from p2pdiloco_daemon.storage.run_contents import OWNERS_FOLDER
 
-FOLDER = "first-peer"
+FOLDER = OWNERS_FOLDER
 SCORES_FILE = f"{FOLDER}/scores.json"
-EXPORTED_FILE = f"{FOLDER}/exported.json"
+MEMBERS_FILE = f"{FOLDER}/members.json"
 SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"
 DEADLINE_FILE = f"{FOLDER}/deadline.json"

@@ -9,7 +9,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from p2pdiloco.learn.member_result import MemberResult
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import MEMBERS_FILE
 from p2pdiloco_daemon.storage.files import read_json, write_json
 
 WRITE_PERIOD_S = 2.0
@@ -116,8 +116,8 @@ class MembersFile(BaseModel, frozen=True):
 
 def read_members(directory: Path) -> MembersFile | None:
     """Reads the members file. Returns None if it is missing or damaged."""
-    return read_json(directory / FOLDER / "members.json", MembersFile)
+    return read_json(directory / MEMBERS_FILE, MembersFile)
 
 
 def write_members(directory: Path, members: MembersFile) -> None:
-    write_json(directory / FOLDER / "members.json", members)
+    write_json(directory / MEMBERS_FILE, members)

@@ -13,6 +13,7 @@ from pydantic import BaseModel
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
 from p2pdiloco_daemon.storage.files import disk_access, read_json, write_json
+from p2pdiloco_daemon.storage.lock_probe import REMOVED_FILE
 
 UNSIGNED_FILE = f"{FOLDER}/unsigned.json"
 
@@ -53,6 +54,8 @@ class UnsignedRun:
         membership_id = stored.membership_id if stored and is_own else secrets.token_hex(16)
         unsigned = UnsignedFile(membership_id=membership_id, owner=owner, sources=sources_of(draft))
         write_json(directory / UNSIGNED_FILE, unsigned)
+        with disk_access(directory):  # The directory no longer stands for a run that it has had.
+            (directory / REMOVED_FILE).unlink(missing_ok=True)
         return cls(directory, draft, owner, membership_id)
 
 

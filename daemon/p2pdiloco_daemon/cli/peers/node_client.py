@@ -83,7 +83,10 @@ def find_target(port: int | None, directory: Path | None, wanted_run: str | None
         refuse_relay(directory)
         return in_directory(followed_from(directory))
     # A node that trains goes first, but a bootstrap peer without a learner has limits too.
-    prefers_learner = not wanted_run and any(each.meets(Need.LEARNER) for each in local_peers())
+    prefers_learner = not wanted_run and any(
+        each.meets(Need.LEARNER) and (each.is_running or not each.is_removed)
+        for each in local_peers()
+    )
     run = choose_run(wanted_run, Need.LEARNER if prefers_learner else Need.ANY, Purpose.CHANGE)
     peer = run.peer(Need.LEARNER) or run.peers[0]
     run.announce(peer)

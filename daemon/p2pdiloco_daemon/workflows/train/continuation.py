@@ -1,0 +1,244 @@
+"""Turns `train --from RUN` into the command that names that run's result, settings and people.
+
+The result is exported beside the new spec file, and becomes `--model`. Of a run with an adapter
+that is the adapter alone, so that both runs have the same base. The export is found again when the
+command is repeated, which therefore resumes. It does not depend on the earlier run's directory.
+"""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from p2pdiloco.data.paths import shown
+from p2pdiloco.display import printable
+from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.models.earlier import ADAPTER_CONFIG
+from p2pdiloco.spec import RunSpec
+from p2pdiloco.spec.files import base_files, sha256_of
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.files.people import PLACEHOLDER_PREFIX
+from p2pdiloco_daemon.owner.drafting.locations import data_of, eval_paths_of
+from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options
+from p2pdiloco_daemon.owner.preflight.input_files import training_files
+from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
+from p2pdiloco_daemon.owner.tries import given_keys
+from p2pdiloco_daemon.storage.export_log import exports_of, known_exports
+from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need, NoRunError, named_run
+from p2pdiloco_daemon.system.private_text import private
+from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.terminal import say
+from p2pdiloco_daemon.workflows.export.freshness import (
+    newest_peer,
+    result_merges,
+    saved_progress,
+    signed_spec_of,
+)
+from p2pdiloco_daemon.workflows.train.inherited import EarlierSettings, inherit
+from p2pdiloco_daemon.workflows.train.model_folder import is_free
+from p2pdiloco_daemon.workflows.train.options import TrainOptions
+from p2pdiloco_daemon.workflows.train.spec import numbered
+
+
+def continued(options: TrainOptions, wanted: str) -> TrainOptions:
+    """Returns the options that go on from the result of the run `wanted`. Raises UserError."""
+    if options.draft.model or options.draft.preset:
+        raise UserError("--from names the model to start from; leave out --model and --preset")
+    run = _earlier_run(wanted)
+    source = newest_peer(run)
+    signed = _require_result(source, run)
+    earlier = _settings_of(run, signed)
+    invitees = options.invitees or _named_people(run, signed)
+    draft = inherit(options.draft, earlier)
+    _require_data(draft, run)
+    start = _exported(source, run, _takes_adapter(draft, signed.spec), options.file)
+    draft = replace(draft, base=_unchanged_base(earlier))
+    awaits_invites = bool(invitees) and not signed.spec.sync.gossips
+    draft = replace(
+        draft, model=str(start), expects_friends=draft.expects_friends or awaits_invites
+    )
+    rows = {
+        "from": _origin(run, draft, options.draft),
+        "earlier": _earlier_data(run, earlier, draft),
+    }
+    return replace(options, draft=draft, invitees=invitees, summary_rows=rows)
+
+
+def who_gets_data(spec: RunSpec, invitees: tuple[str, ...]) -> str:
+    """Returns the summary's words on who can read what the run learns from."""
+    people = printable(", ".join(invitees))
+    if spec.data.source == "own":
+        return f"{people}: the model, but none of your data"
+    return f"{people}: the data and the model, as does anybody whom you invite later"
+
+
+def _earlier_run(wanted: str) -> LocalRun:
+    try:
+        run = named_run(wanted)
+    except NoRunError as error:
+        advice = f". To start from a model's folder, use --model {shlex.quote(wanted)}"
+        raise UserError(f"--from: {error}{advice if os.path.isdir(wanted) else ''}") from error
+    if run.is_removed or run.is_partly_removed:
+        folders = [each for each in exports_of(run, known_exports()) if each.folder]
+        kept = f"; --model starts from an export: {', '.join(each.words for each in folders)}"
+        raise UserError(
+            f"--from: {run.label} was removed{kept if folders else ''}. A run that was started "
+            "from it resumes with `p2pdiloco train FILE`"
+        )
+    return run
+
+
+def _require_result(source: LocalPeer, run: LocalRun) -> SignedSpec:
+    """Returns the run's spec. Raises UserError unless the run has ended with a model."""
+    signed = signed_spec_of(source)
+    if signed and signed.spec.model.module:
+        raise UserError(
+            f"--from: {run.label} is a script's run, whose model only that script builds"
+        )
+    saved = saved_progress(source, run)
+    if signed and saved.has_model and saved.is_at_end:
+        return signed
+    if source.is_running:
+        advice = "wait until it has ended"
+    elif run.spec_file:
+        advice = f"resume it with `p2pdiloco train {shlex.quote(str(run.spec_file))}`"
+    else:
+        advice = f"resume it with `p2pdiloco join --run {run.label}`"
+    if run.spec_file:
+        advice += f", or end it early with `p2pdiloco finish --run {run.label}`"
+    raise UserError(f"--from: {run.label} has no result yet ({saved.words}); {advice}")
+
+
+def _settings_of(run: LocalRun, signed: SignedSpec) -> EarlierSettings:
+    owners = run.peer(Need.BOOTSTRAP_PEER)
+    file = run.spec_file
+    if not (owners and file):
+        return EarlierSettings(signed.spec)
+    by_options: list[str] = []
+    with suppress(OSError):  # The file is the user's, and may be gone.
+        by_options = keys_set_by_options(file)
+    spec = with_unsigned_keys(signed.spec, owners.directory)
+    return EarlierSettings(spec, file.parent, given_keys(owners.directory), by_options)
+
+
+def _named_people(run: LocalRun, signed: SignedSpec) -> tuple[str, ...]:
+    """Returns whom the owner has invited by name, and has neither revoked nor left out since."""
+    owners = run.peer(Need.BOOTSTRAP_PEER)
+    if owners is None:
+        return ()
+    files = OwnerFiles(owners.directory, signed)
+    people = files.people()
+    invited = people.run(signed.membership_id) if people else None
+    names = files.invitees()
+    if invited:
+        names = tuple(each.name for each in invited.invites.values() if each.is_offered)
+    named = (name for name in names if not re.fullmatch(rf"{PLACEHOLDER_PREFIX}\d+", name))
+    return tuple({name.casefold(): name for name in named}.values())
+
+
+def _require_data(draft: DraftOptions, run: LocalRun) -> None:
+    """Reports missing data before the export, which takes a while. Raises UserError."""
+    if not (draft.data or draft.code):
+        raise UserError(
+            f"--from: this machine has no files that {run.label} has learnt from; name the data "
+            "with --data, or the rewards with --code"
+        )
+    try:
+        data_of(draft.data, None, is_own=draft.own_data)
+        eval_paths_of(draft.eval_data, None)
+    except UserError as error:
+        raise UserError(f"{error}; data that is not given is that of {run.label}") from error
+
+
+def _takes_adapter(draft: DraftOptions, spec: RunSpec) -> bool:
+    """Returns whether the new run can go on with the earlier adapter, or needs it merged."""
+    if not (spec.adapter and draft.adapter == "lora") or spec.traits.classifies_images:
+        return False
+    return bool(draft.settings.get("adapter.rank", spec.adapter.rank) == spec.adapter.rank)
+
+
+def _exported(source: LocalPeer, run: LocalRun, is_adapter: bool, file: Path | None) -> Path:
+    """Returns the folder that has the run's result, and writes it unless it is there.
+
+    Members see the folder's name, so it has the run's name as they know it.
+    """
+    num_merges = result_merges(source, run)
+    exports = exports_of(run, known_exports(source.directory))
+    with_result = [each.folder for each in exports if each.num_merges == num_merges]
+    first = (file.parent if file else Path()) / f"{run.name}-{'adapter' if is_adapter else 'model'}"
+    for folder in numbered(first):
+        is_of_kind = (folder / ADAPTER_CONFIG).exists() == is_adapter
+        if folder.resolve() in with_result and is_of_kind and any(folder.glob("*.safetensors")):
+            return folder
+        if is_free(folder):
+            break
+    say(f"writing the result of {run.label} to {folder} ...", file=sys.stderr)
+    flags = [f"--from={source.directory}", *(["--adapter"] if is_adapter else [])]
+    command = cli_command("export", str(folder.absolute()), *flags)
+    child = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    said = child.stderr.decode(errors="replace").strip()
+    if child.returncode:
+        cause = said.rpartition("p2pdiloco: ")[2] or f"status {child.returncode}"
+        raise P2PDilocoError(f"the result of {run.label} cannot be written: {cause}")
+    for line in said.splitlines():
+        if line.startswith("warning: "):
+            say(line, file=sys.stderr)
+    return folder
+
+
+def _unchanged_base(earlier: EarlierSettings) -> str | None:
+    """Returns the owner's folder with the adapter's base, if it still has the run's weights.
+
+    Otherwise the base is the one that the exported adapter names or carries.
+    """
+    base = base_files(earlier.spec)
+    if base.hub or not base.files:
+        return None
+    for folder in earlier.paths([earlier.spec.model.checkpoint]):
+        root = Path(os.path.expanduser(folder))
+        with suppress(OSError):
+            if all(sha256_of(root / f.name.removeprefix("base/")) == f.sha256 for f in base.files):
+                return folder
+    return None
+
+
+def _origin(run: LocalRun, draft: DraftOptions, given: DraftOptions) -> str:
+    """Names the earlier run, and the settings of the training that are taken from it."""
+    taken = {key: value for key, value in draft.tuning.items() if key not in given.tuning}
+    words = ", ".join(f"{key}={value}" for key, value in taken.items() if key[:5] != "data.")
+    return printable(f"the result of {run.label}" + (f", with its {words}" if words else ""))
+
+
+def _earlier_data(run: LocalRun, earlier: EarlierSettings, draft: DraftOptions) -> str:
+    """Says whether the new run repeats the data that the earlier one has learnt from."""
+    forgets = "so the model will forget what the new data does not repeat"
+    if earlier.spec.rl:
+        prompts = earlier.paths([earlier.spec.rl.prompts])
+        is_repeated = draft.is_rl and prompts == tuple(filter(None, [draft.prompts]))
+        left_out = [] if is_repeated else list(prompts or ["the task"])
+    elif earlier.data:
+        kept = _files_of(draft.data, earlier.spec)
+        left_out = [
+            name
+            for name in earlier.data
+            if name not in draft.data and not (set() < _files_of([name], earlier.spec) <= kept)
+        ]
+    else:
+        return f"the data of {run.label} is left out, {forgets}"
+    if not left_out:
+        return f"the data of {run.label} is trained on again"
+    names = private(", ".join(map(shown, left_out)))
+    return f"data of {run.label} is left out ({names}), {forgets}"
+
+
+def _files_of(names: tuple[str, ...] | list[str], spec: RunSpec) -> set[Path]:
+    """Returns the files that a run like `spec` would read for these values of `--data`."""
+    data = spec.data.model_copy(update={"paths": tuple(names), "dataset": None})
+    files = training_files(spec.model_copy(update={"data": data}), Path(), lambda _: True)
+    return {file.resolve() for file in files}
