@@ -70,6 +70,14 @@ def lineage_of(origin: Origin) -> dict[str, Any]:
     return lineage
 
 
+def base_on_card(export: Path) -> str | None:
+    """Returns the hub's name for the base of one of our exports, if its card has that."""
+    path = export / CARD_FILE
+    metadata = _metadata_of(path.read_text("utf-8", "replace")) if path.is_file() else {}
+    base = metadata.get("base_model")
+    return base if isinstance(base, str) and "p2pdiloco" in str(metadata.get("tags")) else None
+
+
 def title_of(origin: Origin) -> str:
     """Returns the model's name in metadata. It is not the run's, which is often the data's."""
     base = lineage_of(origin).get("base_model")

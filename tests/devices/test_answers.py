@@ -108,7 +108,7 @@ def test_sample_puts_a_model_of_8_b_on_any_card_that_can_load_it(
     free = {DEVICE: int(free_gb * 1e9), "cpu": 32 * 10**9}
     monkeypatch.setattr(model_placement, "free_memory_bytes", free.get)
     with imitating(AMPERE):
-        placement = generate._place_model(config, 0, "auto")
+        placement = generate.place_model(config, 0, "auto")
     assert placement and placement.device == expected
 
 

@@ -44,10 +44,10 @@ class Member:
         self.task = open_task(self.spec, RunFiles.in_directory(self.directory))
         shutil.rmtree(first)
 
-    def train(self) -> None:
+    def train(self, deviation: float = 0.01) -> None:
         rng = np.random.default_rng(0)
         for anchor in self.anchors:
-            anchor += rng.normal(0, 0.01, anchor.size).astype(np.float32)
+            anchor += rng.normal(0, deviation, anchor.size).astype(np.float32)
 
     def export(self, name: str = "out", **options: Any) -> Path:
         (folder := self.root / name).mkdir()

@@ -335,6 +335,20 @@ COMMANDS = {
         },
         example='my-model --prompt "Who are you?"',
     ),
+    "eval": Command(
+        Role.ANYONE,
+        "score and compare models on test rows, and show the wrong ones",
+        operands="[RUN|MODEL ...]",
+        usual={
+            "RUN|MODEL": "a run's name, a model's folder, or a name on the hub",
+            "--data PATH ...": "the test rows, in any format that `train` reads",
+            "--wrong FILE": "write the missed rows to this .csv, .xlsx or .jsonl",
+            "--no-base": "do not score the models' base",
+            "--json": "print the result as JSON",
+            **_DEVICE,
+        },
+        example="intents --data test.csv --wrong wrong.csv",
+    ),
     "relay": Command(
         Role.ANYONE,
         "connect the members of a run who cannot dial each other",

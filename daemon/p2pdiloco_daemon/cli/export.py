@@ -29,13 +29,13 @@ from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
+from p2pdiloco_daemon.cli.peers.saving import ask_to_save
 from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.export_hints import ollama_command
 from p2pdiloco_daemon.storage.files import (
     disk_access,
-    lock_directory,
     remove_killed_exports,
     require_free_directory,
     unfinished_export,
@@ -50,8 +50,6 @@ from p2pdiloco_daemon.storage.local_runs import (
     run_of,
 )
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
-from p2pdiloco_daemon.storage.save_request import SaveRequest
-from p2pdiloco_daemon.storage.succession import earlier_folders, enter_staged_run, has_staged_run
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.training.result.files import saved_result
@@ -63,6 +61,7 @@ from p2pdiloco_daemon.workflows.export.freshness import (
     saved_progress,
     signed_spec_of,
     why_not_final,
+    with_saved_models,
 )
 from p2pdiloco_daemon.workflows.export.hints import hints_for, how_far
 from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
@@ -194,7 +193,7 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.node and not arguments.node.is_dir():
         raise UserError(f"there is no node in {arguments.node}; name its directory with --from")
     local = run_of(arguments.node) if arguments.node else _default_run(arguments)
-    local = _with_saved_models(local)
+    local = with_saved_models(local)
     local.announce()
     if arguments.directory:
         for folder in remove_killed_exports(arguments.directory):
@@ -422,15 +421,6 @@ def _which_model(averages: Sequence[Average]) -> str:
     return words
 
 
-def _ask_to_save(node: Path) -> None:
-    """Asks the peer in this directory, if it is running, to save its newest model, and waits."""
-    request = SaveRequest(node)
-    if request.is_possible:
-        print("asking the running node to save its newest model ...", file=sys.stderr)
-        if not request.ask():
-            print("warning: it has not answered, and may hold a newer model", file=sys.stderr)
-
-
 def _tell_how_recent(node: Path) -> None:
     """Prints the age of the node's last save, and warns if its disk is full.
 
@@ -467,20 +457,6 @@ def _default_run(arguments: argparse.Namespace) -> LocalRun:
     return choose_run(arguments.wanted_run, Need.ANY, purpose)
 
 
-def _with_saved_models(local: LocalRun) -> LocalRun:
-    """Lets an earlier run's folder stand for each peer that has no model of the next run yet."""
-    peers = []
-    for peer in local.peers:
-        if has_staged_run(peer.directory) and not peer.is_running:  # A crash has left it so.
-            with lock_directory(peer.directory):
-                enter_staged_run(peer.directory)
-        earlier = earlier_folders(peer.directory)
-        if earlier and not saved_progress(peer, local).has_model:
-            peer = LocalPeer.read(earlier[-1], peer.started_at)
-        peers.append(peer)
-    return replace(local, peers=tuple(peers))
-
-
 def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
     """Returns the peer to export from, after asking the candidates to save their newest models."""
     named: LocalPeer | None = None
@@ -490,7 +466,7 @@ def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
         named = local.peer(Need.BOOTSTRAP_PEER)
     candidates = (named,) if named else local.peers
     for peer in candidates:
-        _ask_to_save(peer.directory)
+        ask_to_save(peer.directory)
     return named or newest_peer(local)
 
 

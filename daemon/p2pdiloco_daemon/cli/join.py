@@ -7,7 +7,7 @@ This module defines the flags, some of which `train` shares. Their defaults are 
 import argparse
 import asyncio
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pdiloco.export.ollama_rules import require_valid_name
@@ -19,13 +19,12 @@ from p2pdiloco_daemon.cli.options.network import (
     add_tunnel_option,
     add_upnp_option,
 )
+from p2pdiloco_daemon.cli.options.reading_flags import add_reading_flags, add_setting
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
 from p2pdiloco_daemon.member.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
-from p2pdiloco_daemon.member.own_settings import checked_setting
 from p2pdiloco_daemon.network.ports import listen_host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
-from p2pdiloco_daemon.storage.peer_options import flag_of
 from p2pdiloco_daemon.system.number_arguments import count_of, token_count
 from p2pdiloco_daemon.system.processes.command import take_invite
 from p2pdiloco_daemon.system.signals import add_supervisor_option
@@ -34,15 +33,6 @@ from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
 
 PREFIX_DIGITS_MIN = 12
 """The fewest hex digits that identify the code, as in the short ids of git and Docker."""
-
-_COLUMNS = {
-    "prompt_column": "a table's input, in one or more columns",
-    "completion_column": "its answers or labels",
-    "chosen_column": "the better answers of preference pairs",
-    "rejected_column": "the worse ones",
-    "text_column": "a column of plain text",
-    "messages_column": "a column of conversations",
-}
 
 
 def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -316,56 +306,5 @@ def _add_own_data_options(parser: argparse.ArgumentParser) -> None:
         help="do not tell the run's owner the loss and accuracy on your data; is remembered",
     )
     group = parser.add_argument_group("how it is read (remembered until the next --data)")
-    for key, words in _COLUMNS.items():
-        _add_setting(group, key, "NAME", words)
-    group.add_argument(
-        "--no-header",
-        dest="set",
-        action="append_const",
-        const="data.header=false",
-        help="the table's first line is data, and its columns are named 1, 2 ...",
-    )
-    _add_setting(group, "label_means", "WHAT", "a column label is a class, or a verdict")
-    _add_setting(group, "answer_numbers", "HOW", "answers count from-0 or from-1, or are text")
-    group.add_argument(
-        "--nan-is-text",
-        dest="set",
-        action="append_const",
-        const="data.nan_is_text=true",
-        help="learn values such as NaN and NULL, which otherwise count as missing",
-    )
-    group.add_argument(
-        "--skip-bad-rows",
-        dest="set",
-        action="append_const",
-        const="data.skip_bad_rows=true",
-        help="train even if more than 1 %% of your rows cannot be read",
-    )
-    _add_setting(group, "system", "TEXT", "a system message for your chats, in place of the run's")
-    _add_setting(group, "max_tokens", "N", "take only the start of your data", token_count)
-    group.add_argument(
-        "--set",
-        action="append",
-        type=checked_setting,
-        metavar="KEY=VALUE",
-        help="set another key for reading your data, such as data.encoding=cp1252",
-    )
-
-
-def _add_setting(
-    group: argparse._ActionsContainer,
-    key: str,
-    metavar: str,
-    words: str,
-    parse: Callable[[str], object] = str,
-) -> None:
-    """Adds the flag that stands for `--set data.KEY=VALUE`."""
-    group.add_argument(
-        flag_of(key),
-        dest="set",
-        action="extend",
-        nargs="+" if key == "prompt_column" else 1,
-        type=lambda text: checked_setting(f"data.{key}={parse(text)}"),
-        metavar=metavar,
-        help=words,
-    )
+    add_reading_flags(group)
+    add_setting(group, "max_tokens", "N", "take only the start of your data", token_count)

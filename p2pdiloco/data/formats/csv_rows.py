@@ -12,6 +12,7 @@ from itertools import dropwhile, islice
 
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.formats.decoding import split_lines
+from p2pdiloco.data.formats.formula_guard import is_guarded, unguarded
 from p2pdiloco.data.formats.header import (
     ABOVE_HEADER,
     HEAD_ROWS,
@@ -126,7 +127,8 @@ def csv_rows(
         if is_filled and index < layout.header_lines.start:
             report.skip(ABOVE_HEADER, f"{place}, line {index + 1}")
     rows = _aligned(_parsed(lines, layout, place), layout.header.names, shapes, report)
-    yield from named_rows(rows, layout.header, shapes, report, place)
+    named = named_rows(rows, layout.header, shapes, report, place)
+    yield from map(unguarded, named) if is_guarded(layout.header.titles) else named
 
 
 def _layout(lines: list[str], delimiter: str, shapes: Shapes) -> CsvLayout:

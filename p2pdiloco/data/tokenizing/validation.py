@@ -86,9 +86,13 @@ class Validation:
             report.skip(f"a copy of a row in {self.name}", f"{record.origin} = {origin}")
         return bool(origin)
 
+    def records(self) -> Iterator[Record]:
+        """Yields the records, and notes in `report` how they are read."""
+        return self._records(self.report)
+
     def examples(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> Iterator[Example]:
         """Yields the examples, in the format of the training data."""
-        records = self._records(self.report)
+        records = self.records()
         with self._naming_errors():
             _, examples = to_examples(records, self._data, task, tokenizer, self.report)
             yield from examples

@@ -78,6 +78,17 @@ def test_friends_get_the_owners_model_also_if_they_slept_through_the_end(
         assert HELD_OUT_WORD in owner.words()
         assert HELD_OUT_WORD not in friend.words() + (friend.directory / RESULT_FILE).read_text()
 
+    capsys.readouterr()
+    (owners,) = (tmp_path / "home").rglob("bootstrap/sums-*")
+    models = (owners, anna.directory, ours, tmp_path / "anna-last")
+    words = [*map(str, models), "--data", str(tmp_path / "other.jsonl"), "--json"]
+    assert main(["eval", *words]) == 0
+    base, *results, last = json.loads(capsys.readouterr().out)["models"]
+    assert base["is_base"]
+    for result in results:
+        assert result["loss"] == pytest.approx(results[0]["loss"], rel=1e-4)
+        assert result["loss"]["value"] < last["loss"]["value"]
+
     (anna.directory / "fragments/result-0.weights").write_bytes(b"1234")
     assert main(["export", str(tmp_path / "damaged"), "--from", str(anna.directory)]) == 1
     assert "`p2pdiloco join` fetches them again" in capsys.readouterr().err

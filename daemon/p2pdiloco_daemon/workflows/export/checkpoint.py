@@ -69,7 +69,7 @@ from p2pdiloco_daemon.storage.export_log import note_folder
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.genesis_states import base_anchors
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
-from p2pdiloco_daemon.storage.local_runs import run_of
+from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, run_of
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME
@@ -80,12 +80,13 @@ from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
-from p2pdiloco_daemon.training.result.files import read_weights
+from p2pdiloco_daemon.training.result.files import read_weights, saved_result
 from p2pdiloco_daemon.training.result.signed import Result
 from p2pdiloco_daemon.upgrade.old_files import in_todays_form
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
+from p2pdiloco_daemon.workflows.export.freshness import is_beaten, signed_spec_of
 
 SCORED_PARAMETERS_MAX = 500_000_000
 """The largest model that an export evaluates. A CPU takes minutes for a larger model: one thread
@@ -240,6 +241,17 @@ def _writing(task: Task, directory: Path, showing: ShowProgress) -> Iterator[Pat
 
         task.on_export = progress
         yield folder
+
+
+def result_of(spec: RunSpec, source: LocalPeer, run: LocalRun) -> list[Vector]:
+    """Returns the values that a plain `export` writes from this peer."""
+    if is_beaten(source, run):
+        return _best_model(spec, source.directory)[1]
+    signed = signed_spec_of(source) if source.is_node else None
+    result = saved_result(source.directory, signed) if signed else None
+    if result:
+        return _result_model(spec, source.directory, result)[1]
+    return current_model(spec, source.directory)[1]
 
 
 def current_model(
@@ -642,7 +654,7 @@ def compare_with_base(directory: Path, device: str) -> tuple[float, float] | Non
             if _why_not_evaluated(task):
                 return None
             model = _model_to_evaluate(task, device)
-            base = _evaluate(task, model, _base_model(spec, directory), STANDARD_SAMPLE)
+            base = _evaluate(task, model, base_model(spec, directory), STANDARD_SAMPLE)
             current = _evaluate(task, model, current_model(spec, directory)[1], STANDARD_SAMPLE)
     except (P2PDilocoError, MemoryError, OSError, RuntimeError) as error:
         logger.warning("warning: the evaluation has failed: %s", one_line(error))
@@ -650,7 +662,7 @@ def compare_with_base(directory: Path, device: str) -> tuple[float, float] | Non
     return (base.nats_per_token, current.nats_per_token) if base and current else None
 
 
-def _base_model(spec: RunSpec, directory: Path) -> list[Vector]:
+def base_model(spec: RunSpec, directory: Path) -> list[Vector]:
     old = OldLog.open(directory)
     return list(map(old.initial, fragments_of(spec))) if old else base_anchors(directory, spec)
 

@@ -1,10 +1,11 @@
 """Compares the models that a run's peers have saved, and finds the final one.
 
-`export`, `train` and `status` use this to choose among a run's peers on this machine.
+`export`, `eval`, `train` and `status` use this to choose among a run's peers on this machine.
 """
 
 import shlex
 from contextlib import suppress
+from dataclasses import replace
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.signed.orders import OrderLog
@@ -16,11 +17,27 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.node_directory import how_to_confirm, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
+from p2pdiloco_daemon.storage.succession import earlier_folders, enter_staged_run, has_staged_run
 from p2pdiloco_daemon.training.result.files import saved_result
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
+
+
+def with_saved_models(local: LocalRun) -> LocalRun:
+    """Lets an earlier run's folder stand for each peer that has no model of the next run yet."""
+    peers = []
+    for peer in local.peers:
+        if has_staged_run(peer.directory) and not peer.is_running:  # A crash has left it so.
+            with lock_directory(peer.directory):
+                enter_staged_run(peer.directory)
+        earlier = earlier_folders(peer.directory)
+        if earlier and not saved_progress(peer, local).has_model:
+            peer = LocalPeer.read(earlier[-1], peer.started_at)
+        peers.append(peer)
+    return replace(local, peers=tuple(peers))
 
 
 def saved_progress(peer: LocalPeer, run: LocalRun) -> SavedProgress:

@@ -105,7 +105,7 @@ class Sampler:
         is_quantized = getattr(self._model, "is_loaded_in_4bit", False)
         if is_quantized and not traits_of(self._model.device).shares_host_memory:
             keep_embedding_on_host(self._model)
-        tokenizer = load_tokenizer(_tokenizer_source(directory))
+        tokenizer = load_tokenizer(tokenizer_source(directory))
         defaults = defaults_in(tokenizer)
         # The caller gives the system message, since it may choose to give none.
         self._tokenizer = with_defaults(tokenizer, replace(defaults, system=None))
@@ -237,7 +237,7 @@ def _arguments_of(decoding: Decoding) -> dict[str, object]:
     return {"do_sample": True, **asdict(decoding)} if decoding.temperature else {}
 
 
-def _tokenizer_source(directory: Path) -> str:
+def tokenizer_source(directory: Path) -> str:
     """Returns the export's folder, or its base if it is an adapter without a tokenizer."""
     if (directory / earlier.ADAPTER_CONFIG).exists() and not has_tokenizer(directory):
         return earlier.base_of(directory)
@@ -255,7 +255,7 @@ def _load(directory: Path, device: str, *, takes_pictures: bool = False) -> PreT
         revision = earlier.adapter_config(directory).get("revision")
         adapter_bytes = sum(each.stat().st_size for each in directory.glob(earlier.ADAPTER_WEIGHTS))
     config = AutoConfig.from_pretrained(source, revision=revision, trust_remote_code=False)
-    placement = _place_model(config, adapter_bytes, device)
+    placement = place_model(config, adapter_bytes, device)
     if placement and placement.precision == "4bit":
         if revision and not Path(source).is_dir():
             source = snapshot_download(source, revision=revision, allow_patterns=_MODEL_FILES)
@@ -282,9 +282,7 @@ def _stored_precision(config: PretrainedConfig) -> Precision:
     return "bf16" if getattr(config.dtype, "itemsize", 4) < 4 else "float32"
 
 
-def _place_model(
-    config: PretrainedConfig, adapter_bytes: int, wanted: str
-) -> ModelPlacement | None:
+def place_model(config: PretrainedConfig, adapter_bytes: int, wanted: str) -> ModelPlacement | None:
     """Chooses the device and precision, with the same fallbacks as a learner.
 
     Returns None if nothing fits. The weights then stay mapped from their files, and the system

@@ -1,0 +1,164 @@
+"""The result of `eval`, which `--json` prints: each model's scores, and how the models differ."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Annotated
+
+from pydantic import BaseModel, PlainSerializer
+
+from p2pdiloco.data.records import Conversation
+from p2pdiloco.learn.early_stopping import NEGLIGIBLE_NATS
+from p2pdiloco.learn.intervals import (
+    Estimate,
+    accuracy_gain,
+    accuracy_of,
+    is_clear_gain,
+    loss_of,
+    loss_rise,
+)
+from p2pdiloco_daemon.workflows.evaluate.overlap import Overlap
+from p2pdiloco_daemon.workflows.evaluate.rows import Rows
+from p2pdiloco_daemon.workflows.evaluate.scoring import Job, Scores
+
+_Estimate = Annotated[Estimate, PlainSerializer(Estimate._asdict)]
+
+
+class Confusion(BaseModel, frozen=True):
+    expected: str
+    answer: str
+    count: int
+    is_unknown: bool
+    """Whether no row of the file has the model's answer."""
+
+
+class ModelReport(BaseModel, frozen=True):
+    name: str
+    is_base: bool
+    num_rows: int
+    loss: _Estimate
+    """In nats per token of the answers, or of all text in documents."""
+    accuracy: _Estimate | None
+    num_right: int | None
+    num_trained_on: int
+    """The rows that were found in the model's training data."""
+    has_checked_all_training_data: bool
+    accuracy_on_unseen: _Estimate | None
+    """The accuracy without the rows that were trained on, if there are both kinds."""
+    confusions: list[Confusion]
+    """The commonest first."""
+
+
+class Comparison(BaseModel, frozen=True):
+    """How `model` differs from `other` on the rows that neither was trained on, or else on all."""
+
+    model: str
+    other: str
+    num_rows: int
+    accuracy_gain: _Estimate | None
+    num_only_model_right: int | None
+    num_only_other_right: int | None
+    loss_rise: _Estimate | None
+    """It is None if the models divide the text into other tokens."""
+    better: str | None
+    """The model that is clearly better: by accuracy if there is one, and otherwise by loss."""
+
+
+class Report(BaseModel, frozen=True):
+    num_rows: int
+    scored_as: str
+    """It is "chat" if only the answers count, and "text" if all tokens do."""
+    models: list[ModelReport]
+    comparisons: list[Comparison]
+    wrong_file: str | None = None
+    num_wrong_rows: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """All that is known of one model on the test rows."""
+
+    job: Job
+    scores: Scores
+    overlap: Overlap
+
+    @property
+    def name(self) -> str:
+        return self.job.model.name
+
+
+def report_on(outcome: Outcome, rows: Rows) -> ModelReport:
+    scores = outcome.scores
+    right = list(scores.are_right.values())
+    seen = outcome.overlap.rows
+    unseen = [is_right for index, is_right in scores.are_right.items() if index not in seen]
+    return ModelReport(
+        name=outcome.name,
+        is_base=outcome.job.is_base,
+        num_rows=len(scores.losses),
+        loss=loss_of(list(chain.from_iterable(scores.losses.values()))),
+        accuracy=accuracy_of(right) if right else None,
+        num_right=sum(right) if right else None,
+        num_trained_on=len(seen),
+        has_checked_all_training_data=outcome.overlap.is_complete,
+        accuracy_on_unseen=accuracy_of(unseen) if seen and unseen else None,
+        confusions=_confusions(scores, rows) if right else [],
+    )
+
+
+def compare(model: Outcome, other: Outcome) -> Comparison | None:
+    """Compares two models row by row. Returns None if no row was scored with both."""
+    common = model.scores.losses.keys() & other.scores.losses.keys()
+    indexes = sorted(common - model.overlap.rows - other.overlap.rows or common)
+    if not indexes:
+        return None
+    rise = _loss_rise(model, other, indexes)
+    gain = num_gained = num_lost = None
+    lead = 0.0
+    if model.scores.are_right:
+        pairs = Counter((model.scores.are_right[i], other.scores.are_right[i]) for i in indexes)
+        num_gained = pairs[True, False]
+        num_lost = pairs[False, True]
+        gain = accuracy_gain(num_gained, num_lost, len(indexes))
+        lead = gain.value if is_clear_gain(num_gained, num_lost) else 0.0
+    elif rise and is_clear_rise(rise):
+        lead = -rise.value
+    return Comparison(
+        model=model.name,
+        other=other.name,
+        num_rows=len(indexes),
+        accuracy_gain=gain,
+        num_only_model_right=num_gained,
+        num_only_other_right=num_lost,
+        loss_rise=rise,
+        better=(model if lead > 0 else other).name if lead else None,
+    )
+
+
+def is_clear_rise(rise: Estimate) -> bool:
+    """Returns whether two losses differ beyond luck, and by enough to matter."""
+    return rise.excludes_zero and abs(rise.value) > NEGLIGIBLE_NATS
+
+
+def _loss_rise(model: Outcome, other: Outcome, indexes: Sequence[int]) -> Estimate | None:
+    later, earlier = (
+        [loss for index in indexes for loss in each.scores.losses[index]] for each in (model, other)
+    )
+    return loss_rise(later, earlier)
+
+
+def _confusions(scores: Scores, rows: Rows) -> list[Confusion]:
+    chats = (each for each in rows.records if isinstance(each, Conversation))
+    answers = (each for chat in chats for each in chat.messages if each["role"] == "assistant")
+    known = {str(each["content"]).strip() for each in answers}
+    known.update(miss.expected for miss in scores.misses.values())
+    return [
+        Confusion(
+            expected=miss.expected,
+            answer=miss.answer,
+            count=count,
+            is_unknown=miss.answer not in known,
+        )
+        for miss, count in Counter(scores.misses.values()).most_common()
+    ]
