@@ -16,18 +16,17 @@ from p2pdiloco_daemon.cli.options.reading_flags import add_reading_flags
 from p2pdiloco_daemon.cli.peers.saving import ask_to_save
 from p2pdiloco_daemon.owner.drafting.locations import data_of, hub_name_in
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.storage.export_log import exports_of, known_exports
 from p2pdiloco_daemon.storage.local_runs import (
     LocalRun,
     Need,
     Purpose,
     choose_run,
-    local_runs,
     run_of,
 )
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.number_arguments import count_of
+from p2pdiloco_daemon.workflows.evaluate.ancestry import run_exported_to
 from p2pdiloco_daemon.workflows.evaluate.options import EvalOptions, NamedModel, NamedRun
 from p2pdiloco_daemon.workflows.evaluate.wrong_rows import require_writable
 from p2pdiloco_daemon.workflows.export.freshness import (
@@ -132,7 +131,7 @@ def _named(name: str) -> NamedRun | NamedModel:
     path = Path(os.path.expanduser(name))
     folder = model_below(path) or path
     if any(os.path.isfile(folder / each) for each in ("config.json", ADAPTER_CONFIG)):
-        return NamedModel(name, str(folder), _run_exported_to(folder))
+        return NamedModel(name, str(folder), run_exported_to(folder))
     if os.path.isfile(path / SPEC_FILE):
         return _of_run(name, run_of(path))
     if path.suffix == ".gguf" or any(path.glob("*.gguf")):
@@ -162,11 +161,3 @@ def _of_run(name: str | None, local: LocalRun) -> NamedRun:
     if why_not_final(source, local):
         print(f"warning: this may not be its final model ({progress.words})", file=sys.stderr)
     return NamedRun(name or local.label, local, source)
-
-
-def _run_exported_to(folder: Path) -> Path | None:
-    """Returns the directory of the peer whose model this folder has, unless its run is removed."""
-    known = known_exports()
-    runs = (run for run in local_runs() if not (run.is_removed or run.is_partly_removed))
-    exports = (each for run in runs for each in exports_of(run, known))
-    return next((each.peer for each in exports if each.folder == folder.resolve()), None)

@@ -69,14 +69,15 @@ class Candidate:
     """The most tokens that the model can take, if it has such a limit."""
     checkpoint: Checkpoint
     applied: Change = nullcontext
-    task: Task | None = None
-    """The task of the run that has trained the model, if that run is on this machine."""
+    tasks: Sequence[Task] = ()
+    """Those of the runs on this machine that have trained the model, the last run first."""
     base: Candidate | None = None
     """The model before its training, if that is known. It is asked with the same prompts."""
 
 
-def of_run(name: str, task: Task, source: LocalPeer, run: LocalRun) -> Candidate:
-    """Returns the run's result, as the peer `source` has it. Raises UserError."""
+def of_run(name: str, tasks: Sequence[Task], source: LocalPeer, run: LocalRun) -> Candidate:
+    """Returns the result of the first task's run, as `source` has it. Raises UserError."""
+    task = tasks[0]
     spec = task.spec
     if spec.model.module or not spec.traits.generates_text:
         raise UserError(
@@ -97,17 +98,17 @@ def of_run(name: str, task: Task, source: LocalPeer, run: LocalRun) -> Candidate
         frozen = Checkpoint(key, partial(_load, folder, genesis=spec.genesis))
         base = Candidate(base_name, tokenizer, _num_positions(folder), frozen)
         applied = partial(_with_run_adapter, task, anchors)
-        return replace(base, name=name, applied=applied, task=task, base=base)
+        return replace(base, name=name, applied=applied, tasks=tasks, base=base)
     whole = Checkpoint(run.id, partial(_load_whole, task))
     # Only a pretrained model has seen positions beyond the run's sequence length.
     length = tokenizer.model_max_length if spec.model.checkpoint else spec.data.sequence_length
-    model = Candidate(name, tokenizer, length, whole, partial(_with_weights, task, anchors), task)
+    model = Candidate(name, tokenizer, length, whole, partial(_with_weights, task, anchors), tasks)
     if not spec.model.checkpoint:
         return model
     if source.is_node:  # A member keeps no first weights.
         return replace(model, base=_base_on_hub(repository, model))
     untrained = partial(_with_weights, task, base_model(spec, source.directory))
-    return replace(model, base=replace(model, name=base_name, applied=untrained, task=None))
+    return replace(model, base=replace(model, name=base_name, applied=untrained, tasks=()))
 
 
 def of_model(name: str, source: str) -> Candidate:

@@ -10,6 +10,7 @@ from p2pdiloco.data.records import Conversation
 from p2pdiloco.errors import UserError
 from p2pdiloco.tasks import open_task
 from p2pdiloco_daemon.workflows.evaluate import candidates
+from p2pdiloco_daemon.workflows.evaluate.ancestry import with_ancestors
 from p2pdiloco_daemon.workflows.evaluate.candidates import Candidate
 from p2pdiloco_daemon.workflows.evaluate.options import EvalOptions, NamedModel, NamedRun
 from p2pdiloco_daemon.workflows.evaluate.overlap import overlap_with
@@ -41,7 +42,7 @@ def evaluate(options: EvalOptions, tell: Callable[[str], None]) -> Report:
         jobs = [*(base for base, _ in bases), *named]
         scores = score_all(jobs, rows, options.device, wants_long_answers=bool(options.wrong))
         outcomes = [
-            Outcome(job, own, overlap_with(job.model.task, job.rows, has_answers=rows.has_answers))
+            Outcome(job, own, overlap_with(job.model.tasks, job.rows, has_answers=rows.has_answers))
             for job, own in zip(jobs, scores, strict=True)
         ]
     of_named = outcomes[len(bases) :]
@@ -59,13 +60,11 @@ def evaluate(options: EvalOptions, tell: Callable[[str], None]) -> Report:
 
 
 def _opened(named: NamedRun | NamedModel, stack: ExitStack) -> Candidate:
+    directory = named.source.directory if isinstance(named, NamedRun) else named.run_directory
+    tasks = [open_task(*stack.enter_context(run_in(each))) for each in with_ancestors(directory)]
     if isinstance(named, NamedRun):
-        task = open_task(*stack.enter_context(run_in(named.source.directory)))
-        return candidates.of_run(named.name, task, named.source, named.run)
-    model = candidates.of_model(named.name, named.source)
-    if named.run_directory is None:
-        return model
-    return replace(model, task=open_task(*stack.enter_context(run_in(named.run_directory))))
+        return candidates.of_run(named.name, tasks, named.source, named.run)
+    return replace(candidates.of_model(named.name, named.source), tasks=tasks)
 
 
 def _bases(named: Sequence[Job]) -> Iterator[tuple[Job, int]]:

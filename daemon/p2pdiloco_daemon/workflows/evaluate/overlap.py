@@ -30,24 +30,29 @@ class Overlap:
     """Whether all of the run's training data was searched."""
 
 
-def overlap_with(task: Task | None, rows: TokenizedRows, *, has_answers: bool) -> Overlap:
-    """Searches the shards of the task's run that this machine has."""
-    if task is None:
+def overlap_with(tasks: Sequence[Task], rows: TokenizedRows, *, has_answers: bool) -> Overlap:
+    """Searches the shards that this machine has of these runs, the newest run first."""
+    if not tasks:
         return Overlap()
-    shards = shards_in(task.files.data)
+    folders = (task.files.data for task in tasks)
+    shards = [folder / shard_name(index) for folder in folders for index in shards_in(folder)]
     probes_of = _last_prompt if has_answers else _passages
     probes = {index: probes_of(examples) for index, examples in rows.examples.items()}
     found: set[int] = set()
     with progress_bar("looking for the rows in the training data", EXAMPLE) as progress:
-        for num_done, index in enumerate(shards):
+        for num_done, path in enumerate(shards):
             progress(num_done * len(probes) // len(shards), len(probes))
-            examples = Shard(task.files.data / shard_name(index))
-            text = b"".join(_packed(one.tokens) for each in examples for one in each.sequences())
+            sequences = (one for each in Shard(path) for one in each.sequences())
+            text = b"".join(_packed(each.tokens) for each in sequences)
             found.update(row for row, own in probes.items() if any(each in text for each in own))
-    spec = task.spec
-    has_shards = spec.shares_data and 0 < len(shards) == len(training_shards(spec))
-    has_earlier_training = bool(spec.adapter and spec.adapter.start)
-    return Overlap(frozenset(found), has_shards and not has_earlier_training)
+    first = tasks[-1].spec
+    has_unknown_start = bool(first.adapter and first.adapter.start)
+    return Overlap(frozenset(found), all(map(_has_all_shards, tasks)) and not has_unknown_start)
+
+
+def _has_all_shards(task: Task) -> bool:
+    num_shards = len(shards_in(task.files.data))
+    return task.spec.shares_data and 0 < num_shards == len(training_shards(task.spec))
 
 
 def _last_prompt(examples: Sequence[Example]) -> list[bytes]:

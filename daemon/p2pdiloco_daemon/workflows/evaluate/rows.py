@@ -60,7 +60,7 @@ def read_rows(
 
     `settings` are the user's, as `data.KEY=VALUE`. Each model adds its own system message later.
     """
-    specs = [each.task.spec for each in models if each.task]
+    specs = [each.tasks[0].spec for each in models if each.tasks]
     local = {"source": "files", "paths": tuple(paths), "eval_paths": (), "dataset": None}
     local |= {"system": None, "max_tokens": None, "chat_template": None}
     of_run = (specs[0].data if specs else DataSpec()).model_copy(update=local)
@@ -82,7 +82,7 @@ def read_rows(
 def tokenized(rows: Rows, model: Candidate) -> TokenizedRows:
     """Makes the examples for a model. Raises UserError if no row has any."""
     tokenizer = model.tokenizer
-    if model.task is None and defaults_in(tokenizer) == PromptDefaults():
+    if not model.tasks and defaults_in(tokenizer) == PromptDefaults():
         # A base model is asked as a run would ask it, so it thinks only if the rows do.
         chats = (each for each in rows.records if isinstance(each, Conversation))
         thinking = defaults_of_rows(chats, tokenizer).thinking

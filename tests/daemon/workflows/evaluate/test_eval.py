@@ -22,6 +22,7 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.local_runs import LocalRun
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.workflows.evaluate import candidates
 
@@ -217,6 +218,24 @@ def test_rows_that_were_trained_on_are_named_and_decide_no_comparison(
     assert "good was trained on 4 of the rows" in text
     assert "On the others, its exact match is 87.0 %" in text
     assert "on 23 rows that neither was trained on" in text
+
+
+def test_a_run_counts_the_rows_of_the_run_that_it_began_with(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    succeeding("export", tmp_path / "adapter", "--run", "good", "--no-evaluate", "--adapter")
+    more = write_table(tmp_path / "more.csv", UNSEEN[:-2])
+    add_run(home, "further", "--model", tmp_path / "adapter", noise=0.001, data=more)
+    data = write_table(tmp_path / "rows.csv", [*TRAIN[:3], *UNSEEN[-4:]])
+    words = ("further", "--data", data, "--no-base")
+
+    (at_a_friends,) = report(*words)["models"]
+    monkeypatch.setattr(LocalRun, "spec_file", home / "further-work/further.toml")
+    (at_the_owners,) = report(*words)["models"]
+
+    keys = ("num_trained_on", "has_checked_all_training_data")
+    assert [at_a_friends[key] for key in keys] == [2, False]
+    assert [at_the_owners[key] for key in keys] == [5, True]
 
 
 def test_a_friend_scores_her_own_columns_after_the_owners_rows_are_gone(
