@@ -7,6 +7,7 @@ helps `tables/` to choose the columns of a new run.
 """
 
 import re
+from collections.abc import Collection
 from functools import lru_cache
 
 from p2pdiloco.data.limits import NAMES_REMEMBERED
@@ -68,6 +69,10 @@ def is_media(name: str) -> bool:
 
 # The names from which the columns of a new run are guessed.
 
+ANSWER_COLUMN = "model_answer"
+PLACE_COLUMN = "found_at"
+"""The columns that `eval --wrong` adds. With several models, a suffix names each one's answers."""
+
 BOOKKEEPING_NAME = re.compile(
     r"(.*_)?(date|time|timestamp|at|url|path|count|length|tokens|license|crawl|dump|snapshot)"
     r"|id|meta(data)?|added|created|updated|modified|perplexity|language_score|unnamed:.*"
@@ -90,6 +95,12 @@ _INPUT_WORD = re.compile(
     r"|sentence|review|premise)s?|[a-e]"
 )
 """Matches a word for a part of a prompt. The letters are the options of a multiple choice."""
+
+
+def added_by_eval(names: Collection[str]) -> set[str]:
+    """Returns the columns that `eval --wrong` has added, if it has written this table."""
+    answers = {name for name in names if name.startswith(ANSWER_COLUMN)}
+    return answers | {PLACE_COLUMN} if answers and PLACE_COLUMN in names else set()
 
 
 def names_an_input(name: str) -> bool:

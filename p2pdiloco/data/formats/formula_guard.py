@@ -8,9 +8,7 @@ import re
 from collections.abc import Iterable
 
 from p2pdiloco.data.cells import Row
-
-ANSWER_COLUMN = "model_answer"
-"""The column with a model's answers. With several models, a suffix names each."""
+from p2pdiloco.data.column_names import ANSWER_COLUMN
 
 _FORMULA = re.compile(r"'*(?!-\d+(\.\d+)?\Z)(\s*[=+\-@]|[\t\r])")
 """Matches the start of a formula, also behind apostrophes. A negative number is harmless."""

@@ -22,6 +22,7 @@ from p2pdiloco.data.column_names import (
     SYSTEMS,
     TOOLS,
     UNNAMED,
+    added_by_eval,
     names_an_answer,
 )
 from p2pdiloco.data.marks import mark_meaning
@@ -53,13 +54,15 @@ class Table:
         for row in reversed(rows):
             filled = (name for name, value in row.items() if not is_blank(value))
             self.examples |= {name: str(row[name])[:EXAMPLE_CHARACTERS_MAX] for name in filled}
+        added = added_by_eval(counts)
         self.columns = [
             Column(name, rows, is_first=index == 0, about_pictures=about_pictures)
             for index, (name, count) in enumerate(counts.items())
             if self.examples[name] and (5 * count >= len(rows) or names_an_answer(name))
+            if name not in added
         ]
-        """The columns that hold any value. A key that fewer than a fifth of the rows have counts
-        only if it is named like an answer."""
+        """The columns that hold any value, but not those that `eval` adds. A key that fewer than a
+        fifth of the rows have counts only if it is named like an answer."""
 
     @cached_property
     def learnable_columns(self) -> list[Column]:

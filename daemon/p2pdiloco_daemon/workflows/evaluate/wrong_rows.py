@@ -13,13 +13,12 @@ from pathlib import Path
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.formats.formula_guard import ANSWER_COLUMN, guarded
+from p2pdiloco.data.column_names import ANSWER_COLUMN, PLACE_COLUMN
+from p2pdiloco.data.formats.formula_guard import guarded
 from p2pdiloco.data.records import Conversation
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
-PLACE_COLUMN = "found_at"
-"""The column that says where in the test files a row is."""
 EXCEL_CHARACTERS_MAX = 32_767
 """The most that a cell of a workbook holds."""
 

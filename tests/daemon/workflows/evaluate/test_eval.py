@@ -294,6 +294,15 @@ def test_the_missed_rows_train_as_the_test_rows_would(
         assert {cell.data_type for row in sheet for cell in row if cell.value} == {"s"}
 
 
+@pytest.mark.parametrize("models", ["good", "good bad"])
+def test_train_needs_no_names_for_the_columns_of_the_missed_rows(
+    models: str, home: Path, tmp_path: Path
+) -> None:
+    succeeding("eval", *models.split(), "--data", "test.csv", "--wrong", tmp_path / "wrong.csv")
+    learnt = [answer for _, answer in learnt_from(tmp_path / "wrong.csv", home)]
+    assert learnt[-3:] == [f"{label}<end>" for _, label in MISLABELLED]
+
+
 @pytest.mark.parametrize("ending", ["csv", "jsonl"])
 def test_a_missed_chat_keeps_its_turns_and_shows_the_wrong_answer(
     ending: str, home: Path, tmp_path: Path
