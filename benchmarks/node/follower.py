@@ -29,7 +29,7 @@ from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.node_directory import open_directory
 
-NUM_CHATS = 48
+NUM_CHATS = 16
 SAMPLE_S = 2.0
 
 
