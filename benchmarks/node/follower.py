@@ -1,6 +1,6 @@
 """What does `join --follow` cost between runs, and how soon does it enter the next?
 
-    python -m benchmarks.node.follower [--runs 10] [--minutes 10]       (as root; 25 minutes)
+    python -m benchmarks.node.follower [--runs 10] [--minutes 10]       (as root; 20 minutes)
 
 An owner and a friend behind NATs meet at stand-in relays, and do short runs on one random base of
 103 MB. The friend types one command. From the second run on, the time is taken from the writing of
