@@ -59,7 +59,7 @@ def test_a_friend_takes_the_next_run_with_her_limits_and_one_base(owner: Home, h
     until_exported(owner.train(str(owner.folder / "sums.toml"), "--lr=1e-4", "--wait-for=2"))
 
     status = until_waiting(anna, ["It has trained sums-2, sums."])
-    assert status["control"]["limits"]["upload"].startswith("50")
+    assert status["control"]["limits"]["upload"].startswith("50") and status["result"]
     bases = [node / "run-files/base/model.safetensors" for node in home.nodes]
     assert len(bases) == 2 and bases[0].samefile(bases[1])
     [first_node] = [node for node in home.nodes if str(node) != status["directory"]]

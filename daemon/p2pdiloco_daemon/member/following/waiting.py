@@ -26,6 +26,7 @@ from p2pdiloco_daemon.system.disk_space import advice_for_space
 from p2pdiloco_daemon.system.shortage import ShortageError
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, say
 from p2pdiloco_daemon.system.waiting import first_of
+from p2pdiloco_daemon.training.result.files import saved_result
 
 POLL_S = 10.0
 """The pause between two questions, which adds up to this much to the start of a run."""
@@ -60,6 +61,9 @@ class Waiting:
         control.idle()
         self._meter = _Meter()
         self._is_disk_full = False
+        signed = node_dir.spec()
+        result = saved_result(node_dir.directory, signed) if signed else None
+        self._result = result.summary if result else None
         self._history = _history(node_dir.directory, control.state.record.name)
 
     def shown(self, status: Status) -> Status:
@@ -67,7 +71,8 @@ class Waiting:
         reasons = (note.reason for note in self._control.state.set_aside.values() if note.reason)
         detail = " ".join([self._history, *reasons])
         finding = Finding.of(Cause.AWAITING_RUN, HEADLINE, detail, ADVICE)
-        return replace(status, sentence=f"{HEADLINE} {detail}", findings=[finding])
+        sentence = f"{HEADLINE} {detail}"
+        return replace(status, sentence=sentence, findings=[finding], result=self._result)
 
     async def until_invited(self) -> None:
         """Asks until the next node is prepared. Raises UserError if the owner has revoked us."""

@@ -72,7 +72,7 @@ async def _serve(people: People, options: BootstrapPeerOptions) -> None:
             tunnel="on",
         )
         if options.announced and not host_options.tunnel_relays:
-            options.say(f"for `join --follow` to find later runs, also forward {rendezvous.port}")
+            options.say(f"for `join --follow`, also forward TCP port {rendezvous.port}")
         ended = asyncio.Event()
         # A traffic-limited network relays for nobody.
         opening = running_network(lambda: host_options, ended.set, is_traffic_limited=True)
