@@ -83,7 +83,7 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
 
     assert "Traceback" not in owner.words() and "not the final" not in owner.words()
     assert "--- after ---" in owner.words() and "before training, " in owner.words()
-    assert re.findall(r"held-out loss.* before training.*", owner.words())[-1] in anna.words()
+    assert re.findall(r"training-set loss.* before training.*", owner.words())[-1] in anna.words()
     assert not shards_of(anna.directory) and shards_of(Path(status["directory"]))
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
     ours, hers = (tmp_path / name / "model.safetensors" for name in ("sums-model", "annas"))
