@@ -28,6 +28,8 @@ POLL_S = 1.0
 """The pause between two questions, which also tell the owner which result this node has."""
 FAILURES_MAX = 5
 """The node stops waiting after so many failures in a row, so that a lost packet does not count."""
+RETRY_S = 300.0
+"""The pause after that, since each attempt may download weights that a full disk cannot take."""
 WAIT_S = 3600.0
 """The longest wait for an owner who keeps evaluating. Even a night's result takes less."""
 
@@ -66,11 +68,12 @@ class ResultFetch:
         await self._restore()
         while True:
             if not self._shell.finished.is_set():
-                self._is_coming = True
+                self._num_failures = 0
+                self._changes.notify()
                 await self._shell.finished.wait()
             self._is_coming = await self._ask()
             self._changes.notify()
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_S if self._num_failures < FAILURES_MAX else RETRY_S)
 
     async def wait(self) -> None:
         """Waits until the node has the result, the owner will not send it, or the run goes on."""
@@ -78,7 +81,8 @@ class ResultFetch:
         def is_over() -> bool:
             return bool(self.result) or not (self._is_coming and self._shell.finished.is_set())
 
-        self._is_coming = True  # The owner may have returned since the last question.
+        # The owner may have returned since the last question.
+        self._is_coming = self._num_failures < FAILURES_MAX
         with suppress(TimeoutError):
             await asyncio.wait_for(self._changes.until(is_over), 2 * POLL_S)
         if is_over():
