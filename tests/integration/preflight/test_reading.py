@@ -69,6 +69,7 @@ def test_the_summary_shows_the_example_with_its_marks(
     report = Report.model_validate_json(capsys.readouterr().out)
     rows = summary_rows(report, read_spec_file(Path("run.toml")))
     assert "choices are shown with their marks" in rows["changed"]
+    assert "teaches" not in rows
     assert "Which boat? " * 12 + r"\n\nA. red\nB. blue" in rows["example"]
     assert "choices" not in "".join(summary_warnings(report))
 
@@ -82,3 +83,13 @@ def test_a_member_sees_the_tools_result_in_its_own_example(tmp_path: Path) -> No
     lines = update_shards(data, "chat", RunFiles(tmp_path / "node"), lambda _done, _total: None)
     [example] = [line for line in lines if line.startswith("example: ")]
     assert '{"hull": "red"}' in example
+
+
+def test_the_summary_says_what_documents_teach(capsys: pytest.CaptureFixture[str]) -> None:
+    write({"text": "The harbour opens at six, and closes at ten. " * 20})
+    assert main(NEW) == 0
+    capsys.readouterr()
+    assert main(["check", "run.toml", "--json"]) == 0
+    report = Report.model_validate_json(capsys.readouterr().out)
+    rows = summary_rows(report, read_spec_file(Path("run.toml")))
+    assert "not to answer questions" in rows["teaches"]

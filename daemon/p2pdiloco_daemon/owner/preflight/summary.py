@@ -17,6 +17,7 @@ def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) ->
         "data": _amount_of_data(report),
         "split": report.data.files.long_chats.summary() if report.data else "",
         **_reading(report),
+        "teaches": _what_text_teaches(draft),
         "classes": _classes(report),
         "device": _device(report),
         "memory": _what_fits(report),
@@ -76,6 +77,18 @@ def _reading(report: Report) -> dict[str, str]:
             "left out": files.left_out_line(),
         }
     return reading_rows(_preview(report.data), report.data.files) if report.data else {}
+
+
+def _what_text_teaches(draft: RunSpec) -> str:
+    """Says what documents teach a pretrained model, since people expect it to answer from them."""
+    traits = draft.traits
+    learns_every_token = traits.has_sequences and not (traits.marks_answers or traits.rolls_out)
+    if not learns_every_token or draft.model.checkpoint is None:
+        return ""
+    return (
+        "to write such text, in its style and with its words, but not to answer questions about it "
+        "reliably; see docs/how-to/documents.md"
+    )
 
 
 def _preview(data: DataFacts) -> Preview:
