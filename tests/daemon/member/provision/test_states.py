@@ -21,11 +21,11 @@ def test_the_first_fetch_and_a_later_one_have_a_bar_and_a_node_in_sync_has_none(
 
     async def main() -> None:
         showing = asyncio.create_task(show_fetches(replica, Stub(arriving=arriving), report))
-        assert await bars() == [("Fetching the model's fragments", 50)]
+        assert await bars() == [("Fetching the current weights", 50)]
         arriving[state_path(1, 7, "ab")] = body
-        assert await bars() == [("Fetching the model's fragments", 75)]
+        assert await bars() == [("Fetching the current weights", 75)]
         arriving.clear()  # the donors have failed
-        assert await bars() == [("Fetching the model's fragments", 75)]
+        assert await bars() == [("Fetching the current weights", 75)]
         held[1] = "state"
         assert await bars() == []
         arriving[state_path(0, 90, "cd")] = body
