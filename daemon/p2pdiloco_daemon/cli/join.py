@@ -25,6 +25,7 @@ from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
 from p2pdiloco_daemon.member.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
 from p2pdiloco_daemon.network.ports import listen_host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
+from p2pdiloco_daemon.system.json_events import add_json_option
 from p2pdiloco_daemon.system.number_arguments import count_of, token_count
 from p2pdiloco_daemon.system.processes.command import take_invite
 from p2pdiloco_daemon.system.signals import add_supervisor_option
@@ -146,6 +147,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         "SHA-256, of which the first 12 digits suffice; is remembered (default: ask on a terminal)",
     )
     add_verbose_option(parser)
+    add_json_option(parser)
     _add_network_options(parser)
     add_limit_flags(parser)
     add_serving_options(parser)

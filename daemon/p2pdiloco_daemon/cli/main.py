@@ -22,6 +22,7 @@ from p2pdiloco.installation import advice_to_update
 from p2pdiloco_daemon.cli.catalog import COMMANDS
 from p2pdiloco_daemon.cli.help_pages import PROGRAM_USAGE, all_commands, short_help, usage_of
 from p2pdiloco_daemon.system.import_failures import import_failure
+from p2pdiloco_daemon.system.json_events import print_event, printing_events
 from p2pdiloco_daemon.system.lasting_import import import_lasting
 from p2pdiloco_daemon.system.libraries import erase_finished_bars, keep_no_kernels
 from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
@@ -36,6 +37,8 @@ _READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
 """The commands whose arguments may contain an invite, which the shell may have split."""
 _DAEMONS = {"bootstrap", "demo", "join", "relay", "train"}
 """The long-running commands, which must keep running even if their output blocks or fails."""
+_HAVE_EVENTS = {"join", "train"}
+"""The commands whose `--json` prints events, and not one document."""
 _OUTPUT_ERRORS = "p2pdiloco-output"
 """The name under which `_escape` is registered as a handler of encoding errors."""
 
@@ -59,6 +62,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except P2PDilocoError as error:
         message = _message_of(error)
         send_event("error", message)
+        print_event("error", message=as_printed(message))
         write_to_log_file(f"ERROR {message}")
         print(as_printed(f"p2pdiloco: {message}"), file=sys.stderr)
         return 2 if isinstance(error, UserError) else 1
@@ -111,13 +115,16 @@ def _run(argv: Sequence[str] | None) -> int:
     """
     try:
         _require_working_directory()
-        arguments = _parse(sys.argv[1:] if argv is None else argv)
+        words = sys.argv[1:] if argv is None else argv
+        arguments = _parse(words)
+        has_events = words[0] in _HAVE_EVENTS
         enable_events(getattr(arguments, "events", False))
         choose_output(
             is_verbose=getattr(arguments, "verbose", True),
             is_supervised=getattr(arguments, "supervisor_fd", None) is not None,
         )
-        code = int(arguments.run(arguments))
+        with printing_events(has_events and arguments.json):
+            code = int(arguments.run(arguments))
         sys.stdout.flush()
         return code
     except Exception as error:

@@ -15,6 +15,7 @@ from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
+from p2pdiloco_daemon.system.json_events import add_json_option
 from p2pdiloco_daemon.system.signals import add_supervisor_option
 from p2pdiloco_daemon.system.terminal import add_verbose_option
 from p2pdiloco_daemon.workflows.train.job import run_train
@@ -99,6 +100,7 @@ def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) ->
         "it still serves the run and exports the model",
     )
     add_verbose_option(parser)
+    add_json_option(parser)
     add_draft_options(parser, default_adapter_help="lora, with --model")
     bootstrap.add_peer_options(parser, also_remembered=["ollama", "until"])
     _add_node_options(parser)

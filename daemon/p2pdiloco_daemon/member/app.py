@@ -42,6 +42,7 @@ from p2pdiloco_daemon.member.provision.provisioner import Provisioner
 from p2pdiloco_daemon.member.provision.states import show_fetches
 from p2pdiloco_daemon.member.stage_reports import reporting_stages
 from p2pdiloco_daemon.member.workloads.interface import Workload
+from p2pdiloco_daemon.status.events import print_progress, print_result
 from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -86,6 +87,7 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
             control.watching(),
             node_context(options, inherited, control, signalled) as context,
             reporting_stages(context) as stages,
+            in_background(print_progress(context.status.build), "events"),
         ):
             signed = await _until_stopped(find_spec(context), context.stop)
             if signed:
@@ -271,7 +273,9 @@ async def _until_finished(context: NodeContext, run: RunContext) -> None:
 
     def tell(words: str) -> None:
         is_final = run.node.shell.node.read.progress().is_final
-        say(last_words(words, context.status.build(), flags, is_final))
+        status = context.status.build()
+        print_result(status, {})
+        say(last_words(words, status, flags, is_final))
 
     async def until_result() -> bool:
         if run.learning.result:

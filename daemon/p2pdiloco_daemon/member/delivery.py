@@ -16,6 +16,7 @@ from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import stored_result
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.stage_reports import reporting_result
+from p2pdiloco_daemon.status.events import print_result
 from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
@@ -86,6 +87,8 @@ async def _serve(context: NodeContext, run_resumed: asyncio.Event, until: float 
         if not node.shell.node.read.progress().is_ending:
             logger.info("the run resumes, so this node starts anew to train", extra=ESSENTIAL)
             run_resumed.set()
+        else:
+            print_result(context.status.build(), {})
     context.stop.set()
 
 

@@ -16,6 +16,7 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, LocalPeer
 from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.system.json_events import print_event
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
@@ -55,12 +56,15 @@ async def put_into_ollama(options: JoinOptions) -> int:
         return 0
     name = await asyncio.to_thread(_name_in_ollama, options)
     command = cli_command("export", f"--from={directory}", f"--ollama={name}")
-    child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
+    child = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=2 if options.json else None
+    )
     try:
         code = await child.wait()
     finally:
         await _end(child)
     if code == 0:
+        print_event("ollama", name=name)
         await asyncio.to_thread(_forget_if_done, options)
     return code
 

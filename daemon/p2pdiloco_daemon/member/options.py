@@ -89,6 +89,7 @@ class JoinOptions(PeerOptions):
     new_key: bool = False
     unless_ended: bool = False
     verbose: bool = False
+    json: bool = False
     serve_until: float | None = None
     handover_fd: int | None = None
 

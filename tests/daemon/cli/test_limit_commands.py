@@ -90,7 +90,7 @@ def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
         "--devices 2 --data /d --base /b --precision bf16 --micro-batch 2 "
         "--gradient-checkpointing on --supervisor-fd 0 --credit --events --compile "
         "--announce [2001:db8::7]:80 --serve-hours 0 --serve-until 9 --unless-ended --no-upnp "
-        "--verbose --tunnel off --hide-result --prompt-column q --follow --ollama hers"
+        "--verbose --tunnel off --hide-result --prompt-column q --follow --ollama hers --json"
     )
     before = parse_options(words.split()[1:])
     assert parse_options(before.for_successor().to_argv()) == before

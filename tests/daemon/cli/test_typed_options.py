@@ -56,7 +56,7 @@ def test_the_saved_options_of_a_bootstrap_peer_keep_their_form_and_meaning() -> 
 def test_each_option_of_join_is_remembered_or_known_not_to_need_it() -> None:
     in_other_files = {"invite", "name", "data", "allow_code", "limits"}
     of_one_start = {"dir", "supervisor_fd", "events", "handover_fd", "unless_ended"}
-    of_one_start |= {"wanted_run", "forget", "serve_until", "verbose", "new_key"}
+    of_one_start |= {"wanted_run", "forget", "serve_until", "verbose", "json", "new_key"}
     remembered = set(JoinOptions.remembered_fields())
     assert parsed_names("join") - in_other_files - of_one_start == remembered
 
@@ -71,7 +71,7 @@ def test_each_flag_has_a_field_which_has_its_default(line: str, kind: type[PeerO
 
 
 def test_train_gives_its_node_each_option_that_is_for_it() -> None:
-    of_train_itself = {"invite", "data", "set", "stay", "verbose", "ollama"}
+    of_train_itself = {"invite", "data", "set", "stay", "verbose", "ollama", "json"}
     of_train_itself |= set(vars(BootstrapOptions()))
     assert (parsed_names("train") & parsed_names("join")) - of_train_itself <= set(NODE_FIELDS)
     line = "train --device auto --threads 2 --compile --port 9 --stay --invite anna"

@@ -66,6 +66,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.traffic_limit import (
     warn_of_uncapped_relaying,
 )
 from p2pdiloco_daemon.status.app import listen_for_page, serving_page
+from p2pdiloco_daemon.status.events import print_progress
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
@@ -76,7 +77,7 @@ from p2pdiloco_daemon.system.processes.command import send_event
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import Detail, is_brief
-from p2pdiloco_daemon.system.waiting import all_in_background
+from p2pdiloco_daemon.system.waiting import all_in_background, in_background
 from p2pdiloco_daemon.training.memory.resources import require_resources_to_follow
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 
@@ -110,7 +111,10 @@ async def _serve(
     Setting `stop` makes the caller cancel this. `ended` is set by the network when it gives up.
     """
     ended = asyncio.Event()
-    async with _bootstrap_peer(options, ended) as (peer, page):
+    async with (
+        _bootstrap_peer(options, ended) as (peer, page),
+        in_background(print_progress(peer.status.build), "events"),
+    ):
         await run_until(ended, _serve_run(peer, page, prepare, stop, companion))
 
 

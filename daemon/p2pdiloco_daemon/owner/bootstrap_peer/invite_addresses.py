@@ -19,6 +19,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     RELAY_INVITE,
     is_closed,
 )
+from p2pdiloco_daemon.system.json_events import print_event
 
 POLL_S = 2.0
 """How often the host is asked for its addresses."""
@@ -70,9 +71,11 @@ class InviteAddresses:
         return self._audience
 
     async def invites(self, audience: Audience) -> dict[str, str]:
-        """Returns the invites to print, by name."""
+        """Returns the invites to print, by name. A program gets them as events."""
         names = self.peer.options.invitees
-        return {name: await self._invite(name, audience.addresses) for name in names}
+        invites = {name: await self._invite(name, audience.addresses) for name in names}
+        _print_events(invites)
+        return invites
 
     async def tell_of_changes(self, told: Audience) -> None:
         """Prints new invites whenever the printed addresses are outdated in two polls in a row."""
@@ -116,6 +119,7 @@ class InviteAddresses:
             logger.warning("the unused invites cannot be renewed: %s", reason)
             return
         self._has_renewed = True
+        _print_events(renewed)
         with suppress(OSError):  # The terminal is gone.
             options.say(messages.renewed_invites(options, renewed))
 
@@ -155,3 +159,8 @@ class InviteAddresses:
         expires_at = int(time.time()) + INVITE_DAYS * 86400
         make = options.owner_files.default_invite
         return await asyncio.to_thread(make, options.owner, addresses, expires_at, name)
+
+
+def _print_events(invites: Mapping[str, str]) -> None:
+    for name, invite in invites.items():
+        print_event("invite", name=name, invite=invite)

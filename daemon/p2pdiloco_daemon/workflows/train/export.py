@@ -87,6 +87,8 @@ class FinalExport:
     """The command that runs the model in Ollama or gets it there, if there is a GGUF file."""
     unevaluated: Path | None = None
     """The folder to which `write_early` has written a model, if it has."""
+    paths: dict[str, Path] = field(default_factory=dict)
+    """The folders that have the result, by what they hold."""
     _folder: ModelFolder = field(init=False)
 
     def __post_init__(self) -> None:
@@ -170,6 +172,7 @@ class FinalExport:
             return 1
         folder = self._folder.path
         assert folder
+        self.paths["model"] = folder
         if not is_repeated:
             await asyncio.to_thread(self._tell, result, folder, written)
             await self._write_with_all_members(evaluating, folder)
@@ -207,6 +210,7 @@ class FinalExport:
                 wanted = Path(f"{await asyncio.to_thread(os.path.abspath, model)}-with-all-members")
                 folder = await asyncio.to_thread(first_free, wanted)
                 await self._writer(evaluating).write(earlier, folder)
+                self.paths["with_all_members"] = folder
                 say(
                     f"the last model in which all members had a part is in {folder}; it has had "
                     "less training, but may know the data of those who left far better"
@@ -254,6 +258,7 @@ class FinalExport:
                 say(f"p2pdiloco: {error}", file=sys.stderr)
                 failed.append("converted to GGUF")
             else:
+                self.paths["gguf"] = folder
                 folders.insert(0, folder)  # The hub keeps the model card that is uploaded last.
                 self.last_words = await self._give_to_ollama(folder)
         if self.repository:

@@ -27,6 +27,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.owner.preflight.launch import require_gguf
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors, read_json, write_json
 from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
+from p2pdiloco_daemon.system.json_events import print_event
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.system.terminal import say, warn
@@ -114,6 +115,7 @@ class OllamaRequest:
             return f"p2pdiloco: {error}"
         await asyncio.to_thread(_remove_note, self.directory)
         self.is_done = True
+        print_event("ollama", name=self.request.name)
         return last_words
 
     async def _tell_of_earlier_model(self) -> None:

@@ -13,6 +13,7 @@ from p2pdiloco.views import MemberView
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
+from p2pdiloco_daemon.status.events import print_result
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.waiting import Changes, first_of, in_background
@@ -44,6 +45,7 @@ class OwnPart:
             raise UserError(f"no model is exported: {problem}")
         await self.export.write(observer.evaluating)
         conclusion.is_exported = True
+        print_result(peer.status.build(), self.export.paths)
         await conclusion.until_stored()
         if self.stays:
             self.export.say_last_words()
