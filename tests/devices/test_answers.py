@@ -120,6 +120,6 @@ def test_sample_says_that_it_does_without_a_faulty_4_bit_kernel(
     right = bitsandbytes.matmul_4bit
     monkeypatch.setattr(bitsandbytes, "matmul_4bit", lambda *args, **named: -right(*args, **named))
     placement = model_placement.ModelPlacement(DEVICE, "4bit")
-    monkeypatch.setattr(generate, "_place_model", lambda *_: placement)
+    monkeypatch.setattr(generate, "place_model", lambda *_: placement)
     generate.Sampler(Path(checkpoint), 3, 0, 0)
     assert "wrong 4-bit product" in caplog.text

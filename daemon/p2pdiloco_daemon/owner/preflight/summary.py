@@ -17,7 +17,7 @@ def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) ->
         "data": _amount_of_data(report),
         "split": report.data.files.long_chats.summary() if report.data else "",
         **_reading(report),
-        "teaches": _what_text_teaches(draft),
+        "teaches": _what_text_teaches(report, draft),
         "classes": _classes(report),
         "device": _device(report),
         "memory": _what_fits(report),
@@ -79,10 +79,10 @@ def _reading(report: Report) -> dict[str, str]:
     return reading_rows(_preview(report.data), report.data.files) if report.data else {}
 
 
-def _what_text_teaches(draft: RunSpec) -> str:
+def _what_text_teaches(report: Report, draft: RunSpec) -> str:
     """Says what documents teach a pretrained model, since people expect it to answer from them."""
-    traits = draft.traits
-    learns_every_token = traits.has_sequences and not (traits.marks_answers or traits.rolls_out)
+    data = report.data
+    learns_every_token = data and not report.images and data.sample_targets == data.sample
     if not learns_every_token or draft.model.checkpoint is None:
         return ""
     return (
