@@ -27,11 +27,12 @@ def recording() -> Iterator[None]:
         probe = Probe.inherited()
         probe.log("state", fragment=state.fragment, version=state.version, digest=state.digest)
 
+    trains = property(lambda _: Probe.inherited().trains)
     with (
         patch.object(Learner, "module", "benchmarks.links.learner"),
         patch.object(Learner, "_evaluate_if_due", lambda *_: None),
         # A learner that only adds noise has no base, so a rollout worker loads its own.
-        patch.object(serving, "shares_base", lambda *_: Probe.inherited().trains),
+        patch.object(serving.ServingWorkload, "_shares_learners_process", trains),
         patch.object(Replica, "put", logged_put),
         patch.object(assembly, "NodeStorage", _LoggedStorage),
     ):

@@ -21,7 +21,7 @@ import asyncio
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -44,7 +44,6 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.recipes.resolve import with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.strategies.quorum import timing
-from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.dispatch import turns
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
@@ -53,12 +52,11 @@ from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.network.client import Exchange, Refused
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, WorkerLoad
-from p2pdiloco_daemon.training.rl.worker.trajectories import LocalWorker
 
 GROUP_SIZE = 8
 PROMPT_TOKENS = 280
@@ -236,14 +234,9 @@ class PacedNode:
         """Numbers the engine's jobs, since two dispatchers may ask for the same turn."""
         self._engine = PacedEngine(card, workload.num_groups * PROMPT_TOKENS)
         learner = PacedLearner(spec, me, card, node.shell.strategy.on_learner)
-        checker = Checker(
-            own=lambda: cast(LocalWorker, self),
-            rulebook_of=partial(rulebook_of, spec, "run"),
-            replayed_share=0.0,
-            rng=random.Random(0),
-        )
+        intake = Intake(partial(rulebook_of, spec, "run"), draft_from=lambda _episode: None)
         self.receiver = shares.ShareReceiver(
-            self.view, GROUP_SIZE, checker, lambda: cast(learners.Learner, learner)
+            self.view, GROUP_SIZE, intake, lambda: cast(learners.Learner, learner)
         )
         remote = partial(Remote, swarm.network, all_, me)
         self.dispatcher = Dispatcher(
@@ -254,7 +247,7 @@ class PacedNode:
             workload.step,
             Rules(turns_max=1, tokens_max=TOKENS_MAX, answer_tokens_max=ANSWER_TOKENS_MAX),
             spec.sync.inner_steps,
-            checker,
+            intake,
             RewardWatch(self.view, workload.num_groups, GROUP_SIZE),
         )
         node.start_learner(learner)
@@ -282,11 +275,6 @@ class PacedNode:
             reward=0.0,
         )
         return Played(Held(turn, Holding.ENDED, len(episode.tokens)), num_reused, pack(episode))
-
-    async def check(
-        self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool
-    ) -> list[Verdict]:
-        return [Verdict()] * len(episodes)
 
 
 @dataclass

@@ -93,7 +93,7 @@ class Lockstep:
 
     def train(self, num_steps: int) -> None:
         spec = self._files.localized(self._spec)
-        engine = Engine(self._task.policy().eval(), LIMITS, time.process_time, is_exact=False)
+        engine = Engine(self._task.policy().eval(), LIMITS, time.process_time)
         with open_rl_task(self._spec, self._files) as task:
             for step in range(num_steps):
                 engine.swap(self._weights(), step)

@@ -83,7 +83,7 @@ def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float]]:
             assert node.is_alive, node.words()
             if status := node.status():
                 said = "\n".join(event["text"] for event in status["events"])
-                assert "not true" not in said and "failed verification" not in said, node.words()
+                assert "malformed" not in said, node.words()
                 for step, reward in status["reward_curve"]:
                     shares[step][node.name] = reward
                 version = max([version, *(each["version"] for each in status["fragments"])])

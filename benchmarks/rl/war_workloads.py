@@ -55,7 +55,6 @@ class Workload(ABC):
             group_size=GROUP_SIZE,
             turns_max=self.num_turns,
             answer_tokens_max=self.answer_tokens_max,
-            replayed_share=0.0,
             **task_keys,
         )
         return draft.model_copy(update={"seed": SEED})

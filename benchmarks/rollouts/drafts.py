@@ -1,7 +1,7 @@
 """What drafts bring an instruct model at low load, on long trajectories with tools.
 
     python -m benchmarks.rollouts.drafts [--workloads agent review] [--seeds 3] [--group-size 2]
-    python -m benchmarks.rollouts.drafts --length 8000 --tolerant --group-size 1
+    python -m benchmarks.rollouts.drafts --length 8000 --group-size 1
 
 One group plays on two engines, one with drafts and one without. They take steps in turns, so a
 machine that changes its speed affects both alike. The drafter starts empty, as in the first step of
@@ -41,7 +41,7 @@ from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.environments import Task
 
 OUTPUT = RESULTS / "rollout_drafts"
-KINDS = ("prefill", "decode", "float64")
+KINDS = ("prefill", "decode")
 WORKLOADS = ("agent", "review")
 REVIEW_LIMITS = conversation.Limits(turns_max=4, answer_tokens_max=64, tokens_max=4096)
 LONG_AGENT, LONG_REVIEW = Renames(num_edits=44), Reviews(num_turns=36)
@@ -63,10 +63,9 @@ class Player:
         by_id = {self._submit(each): each for each in self.conversations}
         answers: dict[str, list[Token]] = {}
         while self.engine.has_work:
-            kind, num_verdicts = self._next_kind(), self.engine.referee.num_verdicts
+            kind = self._next_kind()
             started = time.process_time()
             added = self.engine.step()
-            kind = kind if self.engine.referee.num_verdicts == num_verdicts else "float64"
             self.seconds[kind] += time.process_time() - started
             for progress in added:
                 self.num_tokens += len(progress.tokens)
@@ -122,7 +121,6 @@ def compare(
         "drafting_s": drafting.seconds,
         "drafted": drafting.engine.num_drafted,
         "held": drafting.engine.num_held,
-        "margin": plain.engine.referee.margin,
     }
 
 
@@ -130,13 +128,13 @@ def report(result: dict[str, Any]) -> str:
     head = (
         "# Drafts on long trajectories\n\nCommand: `python -m benchmarks.rollouts.drafts`. CPU time"
         " on one thread, in float32. Both engines gave the same tokens. A step counts as prefill if"
-        " it has prompt tokens, and as float64 if the referee decided a near tie in it. The agent's"
+        " it has prompt tokens. The agent's"
         " reward is the share of its edits that are exactly right, which is 0 by chance. Edits"
         " beyond the limit of tokens count as wrong."
     )
     parts = [head]
     columns = ["seed", "lengths", "reward", "generated", "accepted of drafted"]
-    columns += ["s without drafts: prefill, decode, float64", "s with drafts", "speedup"]
+    columns += ["s without drafts: prefill, decode", "s with drafts", "speedup"]
     for setting, runs in result.items():
         rows = [
             [
@@ -179,7 +177,7 @@ def _run(given: argparse.Namespace, workload: str, seed: int, adapter: Path) -> 
     if given.length:
         limits = replace(limits, turns_max=given.length, tokens_max=given.length)
         room = replace(room, cache_bytes=given.group_size * LONG_CACHE_BYTES)
-    engine_for = partial(Engine, limits=room, clock=time.process_time, is_exact=not given.tolerant)
+    engine_for = partial(Engine, limits=room, clock=time.process_time)
     rules = partial(rules_for, task=task, limits=limits)
     return compare(loader, rules, engine_for, given.group_size)
 
@@ -192,14 +190,12 @@ def main() -> None:
     parser.add_argument("--temperature", type=float, default=1.0)
     parser.add_argument("--group-size", type=int, default=2)
     parser.add_argument("--length", type=int, metavar="TOKENS", help="of each trajectory")
-    parser.add_argument("--tolerant", action="store_true", help="no float64, as in a new run")
     parser.add_argument("--adapter", type=Path, metavar="FILE", help="keeps the agent's adapter")
     given = parser.parse_args()
     torch.set_num_threads(1)
     result = read_json(OUTPUT)
     setting = f"{given.model}, {given.group_size} at once, temperature {given.temperature:g}"
     setting += f", {given.length} tokens" if given.length else ""
-    setting += ", tolerant" if given.tolerant else ""
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as directory:
         adapter = given.adapter or Path(directory) / "adapter.safetensors"
         for workload in given.workloads:

@@ -3,7 +3,7 @@
     python -m benchmarks.rollouts.prepacked
 
 Two engines hold SmolLM2-135M-Instruct in float32 with the default adapter, as the workers of a
-tolerant run do, on one thread. One of them prepacks, if its own timing says so. They take turns
+run do, on one thread. One of them prepacks, if its own timing says so. They take turns
 pass by pass, and alternate in going first.
 
 A group of 1, 2, 4 or 8 sequences continues a prompt of Python source, at temperature 1 and without
@@ -112,7 +112,7 @@ def main() -> None:
     model, prompter = load(options.model)
     add_adapter(model, AdapterSpec(), seed=0)
     models = copy.deepcopy(model), model
-    engines = [Engine(each, LIMITS, time.process_time, is_exact=False) for each in models]
+    engines = [Engine(each, LIMITS, time.process_time) for each in models]
 
     bytes_before = psutil.Process().memory_info().rss
     started = time.process_time()

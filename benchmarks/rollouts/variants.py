@@ -51,16 +51,13 @@ def with_engine(
     calibrated: bool = True,
     reuse: bool = True,
     at_once: int | None = None,
-    is_exact: bool = True,
 ) -> Outcome:
     """The dialogues of a load, so many `at_once`. Calibration is not part of the time, but told;
     without it every draft is tried whole."""
     limits = Limits(num_rows_max=at_once or load, cache_bytes=1 << 28)
     model = copy.deepcopy(policy.model)
     drafts = drafter and drafter()
-    engine = Engine(
-        model, limits, time.process_time, drafter=drafts, reuse=reuse, is_exact=is_exact
-    )
+    engine = Engine(model, limits, time.process_time, drafter=drafts, reuse=reuse)
     started = time.process_time()
     if drafter and calibrated:
         engine.calibrate()
@@ -74,8 +71,6 @@ def with_engine(
     seconds = time.process_time() - calibrated_at
     detail = {
         "tokens per step": round(num_tokens / num_steps, 2),
-        "verdicts": engine.referee.num_verdicts,
-        "errors beyond the margin": engine.referee.num_exceeded,
         "calibration s": round(calibrated_at - started, 1),
     }
     if drafter and calibrated:

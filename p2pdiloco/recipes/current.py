@@ -213,7 +213,6 @@ def _rl(draft: RunSpec, width: int | None) -> Recipe:
     recipe: Recipe = {
         "sync.adaptive": True,
         "sync.num_fragments": 1,  # A step is rolled out with one version of the whole model.
-        "rl.verification": "tolerant",
     }
     if not draft.model.checkpoint:
         return recipe | DENSE_ROUNDS

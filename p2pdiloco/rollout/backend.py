@@ -4,7 +4,7 @@ It is implemented by the built-in `engine.Engine`, by `fallback.FallbackEngine`,
 client of vLLM.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 import torch
@@ -14,15 +14,13 @@ from transformers import PreTrainedModel
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.request import Progress, Request
-from p2pdiloco.rollout.verify import TieBreaker
 
 
 class Backend(Protocol):
     """An engine that generates with one policy. Calls must not overlap.
 
-    Tokens follow from the sampling rule (sampling.py). Exact backends apply the rule to the
-    canonical logits (verify.py), so all of them agree, as `tests/library/rollout/test_backends.py`
-    checks. Other backends apply it to their own logits.
+    Tokens follow from the sampling rule (sampling.py). Each backend applies it to its own logits,
+    so backends agree except where rounding decides a near tie.
     """
 
     @property
@@ -32,10 +30,6 @@ class Backend(Protocol):
     @property
     def dtype(self) -> torch.dtype:
         """The floating-point type in which the backend computes."""
-
-    @property
-    def referee(self) -> TieBreaker:
-        """The tie-breaker. An exact replay allows for logit errors up to its margin."""
 
     @property
     def version(self) -> int:
@@ -114,14 +108,6 @@ class Backend(Protocol):
 
     def step(self) -> list[Progress]:
         """Runs one pass. Returns the new tokens of each request, and which were cancelled."""
-
-    def logits(
-        self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
-    ) -> Iterator[Tensor]:
-        """Yields the policy's logits after the tokens at `places`, in chunks [chunk_size, V].
-
-        Replays use this method, and may call it while requests are running.
-        """
 
     def limit_cache(self, num_bytes: int) -> None:
         """Keeps the KV cache within this size until the next call, and frees at once what it must.

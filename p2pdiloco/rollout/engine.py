@@ -9,17 +9,15 @@ passes of their own.
 The KV cache also keeps prefixes for later requests that begin with them (cache.py). A request may
 ask to have its prompt scored, and then gets the log-probabilities of the prompt's own tokens.
 
-In an exact engine, tokens depend only on the weights, prompt, sampling parameters, trajectory and
-position (verify.py). No optimization may change them. An engine that is not exact adds the same
-noise to logits in the model's own precision, so rounding decides near ties. An exact one leaves
-them to its `referee`, a tie-breaker that recomputes the logits in float64.
+Tokens depend only on the weights, prompt, sampling parameters, trajectory and position
+(sampling.py). Batching, caching and drafts change them only where rounding decides a near tie.
 
 Shapes: N positions that need logits, V vocabulary.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import count
 
 import torch
@@ -41,7 +39,6 @@ from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import Scheduler
 from p2pdiloco.rollout.suffix import Draft, Drafter
-from p2pdiloco.rollout.verify import Position, logits_in_chunks, settle
 
 DRAFT_TOKENS_MAX = 32
 """The longest draft. Longer ones are hardly ever accepted whole, and drafting takes time too."""
@@ -57,11 +54,6 @@ _TIMINGS = 3
 slow a step down."""
 _TIMINGS_S_MAX = 0.04
 """A step that takes longer is timed once, since all that time delays the worker's start."""
-_ADAPTER_SWAPS_PER_PROBE = 16
-"""With an adapter, the tie-breaker's margin is measured only once in this many weight swaps.
-
-Rounding errors come mostly from the unchanged base model, and a measurement takes a float64 pass.
-"""
 _NARROW_TOKENS_MAX = 2
 """Up to this many tokens, a 16-bit pass on the CPU bypasses oneDNN.
 
@@ -111,7 +103,6 @@ class Engine:
         drafter: Drafter | None = None,
         reuse: bool = True,
         version: int = 0,
-        is_exact: bool = True,
         recomputes: bool = True,
     ) -> None:
         """Prepares the model, or raises UserError if the engine cannot compute it.
@@ -121,7 +112,7 @@ class Engine:
         `recomputes`, running requests keep their keys and values when the weights change.
         """
         self._trained = frozenset(trained_parameters(model))  # Preparing freezes them all.
-        self._passing, self.referee = prepare_and_check(model, is_exact=is_exact)
+        self._passing = prepare_and_check(model)
         self.model = model
         self.dtype: torch.dtype = model.dtype
         self.costs = CostTable()
@@ -139,7 +130,6 @@ class Engine:
         self._drafter = drafter
         self._cancelled: list[Progress] = []
         self._is_prepacked = False
-        self._num_swaps = 0
         self._allowance = Allowance(limits.cache_bytes, limits.num_rows_max, limits.chunk_tokens)
         self._row_slots = 0.0
         """The moving average of the cache slots that rows take."""
@@ -210,9 +200,6 @@ class Engine:
         for running in self.scheduler.running:
             # A row that still holds keys and values of the old weights must not become a prefix.
             running.is_stale = running.num_held > 0
-        self._num_swaps += 1
-        if not has_adapter(self.model) or self._num_swaps % _ADAPTER_SWAPS_PER_PROBE == 0:
-            self.referee.probe()
         self._allowance.undo_halving()
         self._apply_allowance()
 
@@ -229,11 +216,6 @@ class Engine:
         self._apply_allowance()
         if self.cache.num_slots > self.cache.num_slots_allowed:
             self._preempt()
-
-    def logits(
-        self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
-    ) -> Iterator[Tensor]:
-        return logits_in_chunks(self.model, tokens, places, chunk_size)
 
     def learn(self, tokens: Sequence[int]) -> None:
         if self._drafter is not None:
@@ -289,12 +271,11 @@ class Engine:
         """
         scored, logits_NV = self._score_prompts(works, logits_NV)
         _constrain(works, logits_NV)
-        positions = [p for work in works for p in self._positions(work)]
+        places = [(work.running, index) for work in works for index in range(work.num_wanted)]
         choices = decide(
             logits_NV,
-            [position.sampling for position in positions],
-            [position.key for position in positions],
-            self.referee.margin,
+            [running.request.sampling for running, _index in places],
+            [running.noise_key(index) for running, index in places],
         )
         settled: list[tuple[_Work, list[Token]]] = []
         start = 0
@@ -304,7 +285,7 @@ class Engine:
             if work.num_wanted:
                 span = slice(start, start + work.num_wanted)
                 start = span.stop
-                of_work = self._settled(work, positions[span], choices[span], logits_NV[span])
+                of_work = self._settled(work, choices[span])
                 tokens = reported(work.running.request, of_work, logits_NV[span], self.version)
                 settled.append((work, tokens))
         progress = [work.running.commit_scores(tokens) for work, tokens in scored]
@@ -331,8 +312,6 @@ class Engine:
             matrices = wrap_frozen_layers(self.model, self._trained)
         outcome = prepack(matrices, self._limits.prepacked_bytes, clock)
         self._is_prepacked = outcome.share > 0
-        if self._is_prepacked:
-            self.referee.probe()  # The new kernel rounds differently.
         return outcome
 
     @torch.inference_mode()
@@ -399,7 +378,7 @@ class Engine:
         while len(seconds) < _TIMINGS and sum(seconds) < _TIMINGS_S_MAX:
             started = self._clock()
             logits_NV = self._forward(segments, range(batch * width))
-            decide(logits_NV, samplings, keys, self.referee.margin)
+            decide(logits_NV, samplings, keys)
             seconds.append(self._clock() - started)
         return min(seconds)
 
@@ -470,29 +449,14 @@ class Engine:
                 scored.append((work, score_prompt(work.running, part_NV, self.version)))
         return scored, torch.cat(parts[1::2])
 
-    def _positions(self, work: _Work) -> list[Position]:
-        """Returns the positions to sample: after the last token, and after each draft token."""
-        return [
-            Position.after(work.running, work.draft[:index]) for index in range(work.num_wanted)
-        ]
+    def _settled(self, work: _Work, choices: Sequence[Choice]) -> Sequence[Choice]:
+        """Returns the tokens to commit for one sequence, and updates the statistics of drafts.
 
-    def _settled(
-        self,
-        work: _Work,
-        positions: Sequence[Position],
-        choices: Sequence[Choice],
-        logits_NV: Tensor,
-    ) -> list[Choice]:
-        """Returns the tokens to commit for one sequence, and updates the statistics of drafts."""
-        request = work.running.request
-        # A choice that is marked as certain is never given to the tie-breaker.
-        if request.constraint or not request.breaks_ties:
-            choices = [replace(choice, certain=True) for choice in choices]
-        elif len(work.running.tokens) == 1:  # Errors here can exceed the margin (verify.py).
-            choices = [replace(choices[0], certain=False), *choices[1:]]
-        settled = settle(
-            work.draft, choices, lambda i: self.referee.verdict(positions[i], logits_NV[i])
-        )
+        They are the draft's tokens as far as the rule picks them too, and the rule's next token.
+        """
+        pairs = enumerate(zip(work.draft, choices, strict=False))
+        wrong = (index for index, (token, choice) in pairs if token != choice.token)
+        settled = choices[: next(wrong, len(work.draft)) + 1]
         self.num_drafted += len(work.draft)
         self.num_held += len(settled) - 1
         # The whole guess is compared, so that a draft that was not tried is learnt from too.

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from transformers import PreTrainedModel
 
-from p2pdiloco.errors import UnsupportedModelError, UserError
+from p2pdiloco.errors import UnsupportedModelError
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.fallback import FallbackEngine
@@ -19,7 +19,6 @@ def open_engine(
     drafter: Drafter | None = None,
     reuse: bool = True,
     version: int = 0,
-    is_exact: bool = True,
     recomputes: bool = True,
 ) -> Backend:
     """Returns an engine that has taken over the model. The arguments are those of `Engine`.
@@ -35,17 +34,10 @@ def open_engine(
             drafter=drafter,
             reuse=reuse,
             version=version,
-            is_exact=is_exact,
             recomputes=recomputes,
         )
     except UnsupportedModelError as error:
         cause = error.cause
-    if is_exact:
-        # Recurrent layers compute in float32 whatever their weights, so no pass could settle a tie.
-        raise UserError(
-            f"exact rollouts need the built-in engine, which cannot compute this "
-            f'{type(model).__name__}: {cause}; set rl.verification = "tolerant"'
-        )
     if model.config._attn_implementation != attention:
         model.set_attn_implementation(attention)
     model.requires_grad_(False)

@@ -1,7 +1,6 @@
 """The engine for models that the built-in one cannot compute, on transformers' own cache.
 
-It samples by the same rule (sampling.py), so other nodes verify its tokens in the same way. It has
-no drafts and no prefix cache, and it is never exact.
+It samples by the same rule (sampling.py), but has no drafts and no prefix cache.
 
 A step is one pass. It computes either a chunk of one prompt, or the next token of all sequences
 that are decoding. The two kinds of pass take turns. A finished prompt joins the decoding batch
@@ -13,7 +12,7 @@ Shapes: R sequences, N positions that need logits, V vocabulary.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -31,7 +30,6 @@ from p2pdiloco.rollout.policy import overwrite, require_answerable
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Sampling, decide
 from p2pdiloco.rollout.scheduler import require_place, too_long
-from p2pdiloco.rollout.verify import NoTieBreaker, Position, logits_in_chunks
 
 
 class FallbackEngine:
@@ -63,7 +61,6 @@ class FallbackEngine:
         self.dtype: torch.dtype = model.dtype
         self.abilities = proven_abilities(model)
         self.row_size = measure_row(model)
-        self.referee = NoTieBreaker(model)
         self.version = version
         self.busy_s = 0.0
         self._costs = CostTable(widths=(1,))
@@ -157,11 +154,6 @@ class FallbackEngine:
     def learn(self, tokens: Sequence[int]) -> None:
         """Does nothing, since this engine does not draft."""
 
-    def logits(
-        self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
-    ) -> Iterator[Tensor]:
-        return logits_in_chunks(self.model, tokens, places, chunk_size)
-
     def limit_cache(self, num_bytes: int) -> None:
         self._allowance.limit_cache(num_bytes)
         # Cancelled sequences hold their memory until the next step.
@@ -180,14 +172,14 @@ class FallbackEngine:
         # The other half of the positions is left for the decoding steps.
         length = max(1, min(CALIBRATION_TOKENS, self._allowance.chunk_tokens, self.length_max // 2))
         batch = PaddedBatch(self.model)
-        decide(batch.advance([[0] * length])[:, 0], [Sampling()], [0], margin=0.0)
+        decide(batch.advance([[0] * length])[:, 0], [Sampling()], [0])
         self.pace.prefilled(length, self._clock() - started)
 
         def time_step(num_rows: int, _width: int) -> float:
             batch.select([0] * num_rows)
             step_started = self._clock()
             logits_RV = batch.advance([[0]] * num_rows)[:, 0]
-            decide(logits_RV, [Sampling()] * num_rows, [0] * num_rows, margin=0.0)
+            decide(logits_RV, [Sampling()] * num_rows, [0] * num_rows)
             return self._clock() - step_started
 
         num_rows_max = max(1, self.num_rows_of(2 * length))
@@ -283,9 +275,8 @@ class FallbackEngine:
         """Appends a token to each sequence."""
         for running, logits_V in zip(sequences, logits_RV, strict=True):
             running.constrain(logits_V)
-        positions = [Position.after(running) for running in sequences]
-        samplings = [position.sampling for position in positions]
-        choices = decide(logits_RV, samplings, [position.key for position in positions], margin=0.0)
+        samplings = [running.request.sampling for running in sequences]
+        choices = decide(logits_RV, samplings, [running.noise_key() for running in sequences])
         for running, choice, logits_V in zip(sequences, choices, logits_RV, strict=True):
             self._commit(running, reported(running.request, [choice], logits_V[None], self.version))
 

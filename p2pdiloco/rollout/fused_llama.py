@@ -9,8 +9,8 @@ The weights become views of joint tensors, so nothing is stored twice, and the p
 in-place update of a parameter. LoRA matrices are joined in the same way. A frozen base is not
 joined, because the learner shares its memory.
 
-The logits differ from the modules' only in the last bits, which the tie-breaker (verify.py) allows
-for. `lean_pass` returns None for any model that it does not recognize exactly.
+The logits differ from the modules' only in the last bits. `lean_pass` returns None for any model
+that it does not recognize exactly.
 
 Shapes: T tokens of the pass, N wanted ones, E width, H query heads, K key-value heads, D head size.
 """

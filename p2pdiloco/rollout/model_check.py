@@ -14,7 +14,7 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UnsupportedModelError, UserError, one_line
-from p2pdiloco.models.hardware.accelerators import is_out_of_memory, traits_of
+from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.rollout.fused_llama import Pass, lean_pass
 from p2pdiloco.rollout.packed import (
     ATTENTION,
@@ -26,7 +26,6 @@ from p2pdiloco.rollout.packed import (
 )
 from p2pdiloco.rollout.routing import RouterTies
 from p2pdiloco.rollout.rows import Rows
-from p2pdiloco.rollout.verify import NoTieBreaker, TieBreaker, plain_logits
 
 TOLERANCE = 1e-3
 """The allowed error, relative to the largest logit. Float32 rounding stays below 1e-4, and losing
@@ -40,16 +39,11 @@ _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, Type
 
 
 @torch.no_grad()
-def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple[Pass, TieBreaker]:
-    """Prepares the model in place, and returns its forward pass and its tie-breaker.
+def prepare_and_check(model: PreTrainedModel) -> Pass:
+    """Prepares the model in place, and returns its forward pass.
 
     Raises UserError unless the engine's logits match those of the unmodified model.
     """
-    if is_exact and not traits_of(model.device).has_float64:
-        raise UserError(
-            f"exact rollouts need float64, which {model.device.type} lacks; move the model to the "
-            "CPU"
-        )
     if cause := unsupported_feature(model):
         raise _refusal(model, cause)
     with refusing_errors(model):
@@ -59,8 +53,7 @@ def prepare_and_check(model: PreTrainedModel, *, is_exact: bool = True) -> tuple
         passing = lean_pass(model) or partial(forward, model)
         for wanted_TV, got_TV in zip(expected, _decoded(model, passing, sequences), strict=True):
             require_same(model, wanted_TV, got_TV[: len(wanted_TV)])
-        kind = TieBreaker if is_exact else NoTieBreaker
-        return passing, kind(model, partial(_logits_alone, model, passing))
+        return passing
 
 
 @contextmanager
@@ -102,6 +95,25 @@ def trial_sequences(model: PreTrainedModel) -> list[list[int]]:
         [(1 + row + i * 7919) % vocabulary for i in range(min(ends[-1], num_positions(model)))]
         for row, ends in enumerate(_ENDS)
     ]
+
+
+def plain_logits(model: PreTrainedModel, tokens: Sequence[int]) -> Tensor:
+    """Returns the logits [T, V] of a plain pass over one sequence."""
+    device = next(model.parameters()).device
+    # Given only the number of positions, Gemma 4 would slice its masks, which are not tensors here.
+    positions_T = torch.arange(len(tokens), device=device)
+    tokens_1T = torch.tensor([list(tokens)], device=device)
+    logits: Tensor = model(input_ids=tokens_1T, use_cache=False, logits_to_keep=positions_T).logits
+    return logits[0]
+
+
+@torch.no_grad()
+def plain_logprobs(
+    model: PreTrainedModel, tokens: Sequence[int], temperature: float = 1.0
+) -> list[float]:
+    """Returns the log-probability of each token but the first, from a plain pass."""
+    logprobs_TV = (plain_logits(model, tokens[:-1]).float() / temperature).log_softmax(dim=1)
+    return logprobs_TV[range(len(tokens) - 1), list(tokens[1:])].tolist()
 
 
 def unmodified_logits(model: PreTrainedModel, sequences: Sequence[Sequence[int]]) -> list[Tensor]:
@@ -155,12 +167,6 @@ def require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> N
             f"its logits in decoding differ from those of a plain pass by {difference:.2g}, where"
             f" rounding explains {allowed:.2g}",
         )
-
-
-def _logits_alone(model: PreTrainedModel, passing: Pass, tokens: Sequence[int]) -> Tensor:
-    rows = Rows(model)
-    rows.resize(1, len(tokens))
-    return passing([Segment(0, 0, tokens)], rows, range(len(tokens)))
 
 
 def _refusal(model: PreTrainedModel, cause: str) -> UnsupportedModelError:

@@ -5,7 +5,7 @@ kernel. FBGEMM's kernel takes weights that were rearranged once and stored in fl
 computes in float32, so its results differ only by the order of their sums.
 
 That requires weights that float16 can hold, as those of a 16-bit checkpoint are. Trained weights
-have more bits, and are never prepacked. The float32 weights stay, for prefill and verification.
+have more bits, and are never prepacked. The float32 weights stay, for prefill.
 
 Shapes: T tokens, K inputs, N outputs.
 """

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.rollout.sampling import Sampling
+from p2pdiloco.rollout.sampling import Sampling, noise_key
 
 
 class QueueFull(P2PDilocoError):
@@ -51,8 +51,6 @@ class Request:
     scores_prompt: bool = False
     """Whether the prompt's own tokens are reported, from the second on."""
     constraint: Constraint | None = None
-    breaks_ties: bool = True
-    """Whether an exact engine settles near ties in float64. With a `constraint`, it never does."""
     slice_tokens: int | None = None
     """Cache is reserved for this many answer tokens at a time, and waiting requests go first after
     each slice. With None, it is reserved for the whole answer."""
@@ -166,6 +164,11 @@ class Running:
         """Counts the next tokens of the prompt as scored, and returns their report."""
         self.num_scored += len(scored)
         return Progress(self.request.id, (), scored=tuple(scored))
+
+    def noise_key(self, num_drafted: int = 0) -> int:
+        """Returns the key of the noise for the next token, after this many draft tokens."""
+        position = len(self.tokens) + num_drafted
+        return noise_key(self.request.sampling.seed, self.request.trajectory, position)
 
     def commit(self, tokens: Sequence[int]) -> Finish | None:
         """Appends tokens, and drops any after the end of the answer.

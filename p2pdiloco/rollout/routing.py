@@ -1,9 +1,8 @@
 """Finds the tokens at which a mixture of experts nearly chose other experts.
 
-Nodes verify each other's rollouts by computing the logits again, and allow a small margin for
-rounding. At a near tie, however, rounding decides which experts run. That moves the token's logits
-far beyond such a margin, and those of later tokens a little, so two honest float32 passes may
-disagree.
+The check of an engine compares its logits with those of a plain pass, and allows for rounding. At a
+near tie, however, rounding decides which experts run. That moves the token's logits much further,
+and those of later tokens a little, so the comparison ends there.
 """
 
 from collections.abc import Callable, Mapping, Sequence

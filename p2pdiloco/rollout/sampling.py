@@ -1,8 +1,7 @@
-"""The sampling rule, which picks a token from logits and says whether rounding could change it.
+"""The sampling rule, which picks a token from logits with keyed noise.
 
-Another node must be able to reproduce every sampled token. The rule is therefore defined on the
-*canonical* logits z, which a plain float64 pass over the sequence alone would give, and on noise
-that follows from the request's seed and the name of its trajectory. The token at a position is
+The noise follows from the request's seed and the name of its trajectory. With the logits z, the
+token at a position is
 
     argmax over kept i of  z_i + T * G_i(seed, trajectory, position)
 
@@ -10,14 +9,6 @@ This is the Gumbel-max form of sampling from softmax(z / T). G is standard Gumbe
 function of its arguments and of i. The token therefore depends only on z, and not on the batch or
 on drafts. T = 0 is greedy. A token is kept if z_i is at least the top_k-th largest logit (ties
 stay), and if the likelier kept tokens have less than the share top_p of the mass at temperature T.
-
-An engine does not have z itself, because float32 logits vary in the last bits with the shape of the
-batch. `decide` takes logits that are each within `margin` of z, and reports whether every z that
-close gives the same token. The tie-breaker (verify.py) decides the uncertain tokens.
-
-A run with tolerant verification (`rl.verification`) has no z. Each worker applies the rule to its
-own logits with a margin of 0, and a verifier uses `compare` to measure how far the tokens fall
-short. Neither needs float64.
 
 Log-probabilities are those of a trainer that divides logits by the temperature (as TRL does):
 log softmax(z / T), with neither top-k nor top-p; for T = 0 those of T = 1.
@@ -72,11 +63,10 @@ class Sampling:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A sampled token, its log-probability, and whether rounding is sure not to have changed it."""
+    """A sampled token and its log-probability."""
 
     token: int
     logprob: float
-    certain: bool
 
 
 def noise_key(seed: int, trajectory: str, position: int) -> int:
@@ -118,46 +108,14 @@ def _shifted(bits: Tensor, places: int) -> Tensor:
     return (bits >> places).bitwise_and_((1 << (64 - places)) - 1)
 
 
-def decide(
-    logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int], margin: float
-) -> list[Choice]:
-    """Samples one token for each row of logits.
-
-    A choice is `certain` if no change of up to `margin` in each logit can change the token. With a
-    margin of 0, the rule is applied to these logits in their own precision, but at least in
-    float32.
-    """
-    dtype = torch.float64 if margin else torch.promote_types(logits_NV.dtype, torch.float32)
+def decide(logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int]) -> list[Choice]:
+    """Samples one token for each row of logits, in their own precision but at least in float32."""
+    dtype = torch.promote_types(logits_NV.dtype, torch.float32)
     return [
         choice
         for span in _spans(logits_NV)
-        for choice in _decide(logits_NV[span].to(dtype), samplings[span], keys[span], margin)
+        for choice in _decide(logits_NV[span].to(dtype), samplings[span], keys[span])
     ]
-
-
-def compare(
-    logits_NV: Tensor, sampling: Sampling, keys: Sequence[int], tokens: Sequence[int]
-) -> Iterator[tuple[float, float]]:
-    """Yields the gap and the log-probability of each claimed token, computed in float32.
-
-    The gap is how far the token's logit would have to rise for the token to win. It is 0 for the
-    rule's own choice. For an honest worker's token it is at most twice the largest logit error, at
-    any temperature. With top-k or top-p the result is a lower bound, since a competing token that
-    falls behind the claimed one may be cut off.
-    """
-    is_cut = sampling.top_k is not None or sampling.top_p < 1
-    keys_N, tokens_N = torch.tensor([keys, tokens], dtype=torch.int64, device=logits_NV.device)
-    for span in _spans(logits_NV):
-        some_NV = logits_NV[span].float()
-        claimed_N1 = tokens_N[span, None]
-        noise_NV = gumbel(keys_N[span], some_NV.shape[1], torch.float32)
-        scores_NV = noise_NV.mul_(sampling.temperature).add_(some_NV)
-        leads_NV = scores_NV - scores_NV.gather(1, claimed_N1)
-        if is_cut:
-            leads_NV = leads_NV.minimum(some_NV - some_NV.gather(1, claimed_N1))
-        logprobs_NV = (some_NV / (sampling.temperature or 1.0)).log_softmax(dim=1)
-        logprobs_N = logprobs_NV.gather(1, claimed_N1)[:, 0]
-        yield from zip(leads_NV.amax(dim=1).tolist(), logprobs_N.tolist(), strict=True)
 
 
 def _spans(logits_NV: Tensor) -> Iterator[slice]:
@@ -167,9 +125,7 @@ def _spans(logits_NV: Tensor) -> Iterator[slice]:
     return (slice(first, first + at_once) for first in range(0, num_rows, at_once))
 
 
-def _decide(
-    logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int], margin: float
-) -> list[Choice]:
+def _decide(logits_NV: Tensor, samplings: Sequence[Sampling], keys: Sequence[int]) -> list[Choice]:
     """Implements `decide` for one chunk of rows.
 
     To save time, the noise is computed only for the tokens that could win.
@@ -179,31 +135,23 @@ def _decide(
     mixed_NV = _mixed(keys_N, logits_NV.shape[1])
     largest_N = logits_NV.amax(dim=1)
     # Below this floor, the largest quiet noise cannot make up for the distance to the top logit.
-    floor_N = largest_N - cut.temperature_N * (_QUIET_MAX - _NOISE_MIN) - 2 * margin
+    floor_N = largest_N - cut.temperature_N * (_QUIET_MAX - _NOISE_MIN)
     tokens_C = _candidates(logits_NV, mixed_NV, floor_N)
     logits_NC = logits_NV[:, tokens_C]
     noise_NC = _noise(mixed_NV[:, tokens_C], logits_NV.dtype)
     scores_NC = noise_NC.mul_(cut.temperature_N[:, None]).add_(logits_NC)
     if cut.applies:
-        scores_NC.masked_fill_(logits_NC < cut.least_kept(logits_NV, margin)[:, None], -math.inf)
-    best_N1, winner_N1 = scores_NC.max(dim=1, keepdim=True)
+        scores_NC.masked_fill_(logits_NC < cut.least_kept(logits_NV)[:, None], -math.inf)
+    winner_N1 = scores_NC.argmax(dim=1, keepdim=True)
     chosen_N = logits_NC.gather(1, winner_N1)[:, 0]
-    # The winner is certain if no other score is within two margins, since both logits may move.
-    certain_N = (best_N1 - scores_NC <= 2 * margin).sum(dim=1) == 1
-    if cut.applies:
-        certain_N &= cut.surely_keeps(chosen_N, logits_NV, margin)
     total_N = (logits_NV / cut.divisor_N[:, None]).logsumexp(dim=1)
     logprobs_N = chosen_N / cut.divisor_N - total_N
-    return [
-        Choice(token, logprob, certain)
-        for token, logprob, certain in zip(
-            tokens_C[winner_N1[:, 0]].tolist(), logprobs_N.tolist(), certain_N.tolist(), strict=True
-        )
-    ]
+    tokens_N = tokens_C[winner_N1[:, 0]]
+    return list(map(Choice, tokens_N.tolist(), logprobs_N.tolist()))
 
 
 def _candidates(logits_NV: Tensor, mixed_NV: Tensor, floor_N: Tensor) -> Tensor:
-    """Returns the tokens that can win or nearly win in some row.
+    """Returns the tokens that can win in some row.
 
     A token with quiet noise and a logit below the floor clearly loses to the largest logit,
     whatever noise that has.
@@ -215,11 +163,7 @@ def _candidates(logits_NV: Tensor, mixed_NV: Tensor, floor_N: Tensor) -> Tensor:
 
 @dataclass(frozen=True, slots=True)
 class _Cut:
-    """Temperature, top-k and top-p of each row, and what they keep when logits are uncertain.
-
-    If every logit may move by a margin, two that are less than two margins apart may swap places,
-    and a share of the mass changes by a factor within exp(±2 margin / T).
-    """
+    """Temperature, top-k and top-p of each row, and the tokens that they keep."""
 
     temperature_N: Tensor
     top_k_N: Tensor
@@ -260,48 +204,21 @@ class _Cut:
         """The temperature where it is not 0, or else 1."""
         return torch.where(self.temperature_N > 0, self.temperature_N, 1.0)
 
-    def least_kept(self, logits_NV: Tensor, margin: float) -> Tensor:
+    def least_kept(self, logits_NV: Tensor) -> Tensor:
         """Returns the logit below which no token can be kept."""
         vocabulary = logits_NV.shape[1]
         num_ranked = vocabulary if self.p_min < 1 else self.k_max + 1
         ranked_NR = logits_NV.topk(num_ranked).values
         kth_N = ranked_NR.gather(1, (self.top_k_N[:, None] - 1).clamp(max=num_ranked - 1))[:, 0]
-        in_top_k_N = torch.where(self.top_k_N < vocabulary, kth_N - 2 * margin, -math.inf)
+        in_top_k_N = torch.where(self.top_k_N < vocabulary, kth_N, -math.inf)
         if self.p_min == 1:
             return in_top_k_N
-        # The nucleus is made as large as the margin allows, so that no token that might be in it is
-        # cut.
         weights_NV = self._weights(ranked_NR, ranked_NR[:, :1])
         mass_N = weights_NV.masked_fill(ranked_NR < in_top_k_N[:, None], 0).sum(dim=1)
-        target_N = self.top_p_N * mass_N * (2 * margin / self.divisor_N).exp()
+        target_N = self.top_p_N * mass_N
         last_N = (weights_NV.cumsum(dim=1) < target_N[:, None]).sum(dim=1).clamp(max=vocabulary - 1)
-        in_nucleus_N = ranked_NR.gather(1, last_N[:, None])[:, 0] - 2 * margin
+        in_nucleus_N = ranked_NR.gather(1, last_N[:, None])[:, 0]
         return in_top_k_N.maximum(torch.where(self.top_p_N < 1, in_nucleus_N, -math.inf))
-
-    def surely_keeps(self, chosen_N: Tensor, logits_NV: Tensor, margin: float) -> Tensor:
-        """Returns whether each chosen token is kept, however the logits move within the margin."""
-        # In the worst case, every token within two margins overtakes the chosen one.
-        ahead_NV = logits_NV > chosen_N[:, None] - 2 * margin
-        in_top_k_N = ahead_NV.sum(dim=1) <= self.top_k_N
-        if self.p_min == 1:
-            return in_top_k_N
-        largest_N1 = logits_NV.amax(dim=1, keepdim=True)
-        weights_NV = self._weights(logits_NV, largest_N1)
-        ahead_N = weights_NV.masked_fill(~ahead_NV, 0).sum(dim=1)
-        ahead_N -= self._weights(chosen_N[:, None], largest_N1)[:, 0]
-        target_N = self.top_p_N * self._least_mass(logits_NV, weights_NV, margin)
-        return in_top_k_N & (
-            (ahead_N * (2 * margin / self.divisor_N).exp() < target_N) | (self.top_p_N == 1)
-        )
-
-    def _least_mass(self, logits_NV: Tensor, weights_NV: Tensor, margin: float) -> Tensor:
-        """Returns the least total weight that the top k tokens can have within the margin."""
-        if self.k_max == 0:
-            return weights_NV.sum(dim=1)
-        ranked_NR = logits_NV.topk(self.k_max + 1).values
-        beyond_N = ranked_NR.gather(1, self.top_k_N[:, None].clamp(max=self.k_max))[:, 0]
-        beyond_N = torch.where(self.top_k_N < logits_NV.shape[1], beyond_N + 2 * margin, -math.inf)
-        return weights_NV.masked_fill(logits_NV <= beyond_N[:, None], 0).sum(dim=1)
 
     def _weights(self, logits_NV: Tensor, largest_N1: Tensor) -> Tensor:
         """Returns the probabilities at the row's temperature, relative to the likeliest token's."""

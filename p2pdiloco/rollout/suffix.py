@@ -17,7 +17,7 @@ continuations, so only the longest is examined. An automaton cannot forget, so t
 kept in a few generations of automata, and the oldest is dropped whole. Counts are not added up
 across generations.
 
-Drafts never change the sampled tokens (verify.py), so texts may come from any node and any policy.
+Drafts never change the sampled tokens (sampling.py), so texts may come from any node or policy.
 """
 
 from collections import deque

@@ -70,18 +70,9 @@ class RlSpec(Section):
     lag_max: int = Field(default=1, ge=0, le=64)
     """Merges by which the model that learns may be ahead of the one that was rolled out. What is
     older is dropped; the importance ratio corrects the rest."""
-    replayed_share: float = Field(default=0.05, ge=0, le=1)
-    """The fraction of peers' episodes whose tokens are recomputed. Every transcript is checked."""
-    verification: Literal["exact", "tolerant"] = "exact"
-    """`tolerant`: workers generate in any precision, and a replay measures how far their tokens
-    fall short of the best. `exact`: they generate in float32, and every token must match."""
     load_in_4bit: bool = False
     """Whether every member holds the adapter's base in 4 bits (QLoRA), so that smaller GPUs can
-    join. All must do the same, or they would refuse each other's rollouts."""
-
-    @property
-    def is_tolerant(self) -> bool:
-        return self.verification == "tolerant"
+    join. All do the same, so that they generate with one policy."""
 
     @model_validator(mode="after")
     def _prompts_have_code(self) -> Self:

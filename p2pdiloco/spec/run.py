@@ -259,11 +259,6 @@ class RunSpec(Section):
         return self.rl.code if self.rl else None
 
     @property
-    def rolls_out_exactly(self) -> bool:
-        """Whether rollouts are verified token for token, so that all nodes compute in float32."""
-        return self.rl is not None and not self.rl.is_tolerant
-
-    @property
     def loads_in_4bit(self) -> bool:
         """Whether all nodes hold the base in 4 bits, whatever their memory."""
         return self.rl is not None and self.rl.load_in_4bit

@@ -115,7 +115,7 @@ def test_two_cards_learn_from_rewards_and_each_holds_the_base_once(
     write_sources(tmp_path, REWARDS, rows)
     base = write_checkpoint(tmp_path / "base", FAMILIES[family].model().bfloat16())
     files = [f"--code={tmp_path / 'rewards.py'}", f"--prompts={tmp_path / 'prompts.jsonl'}"]
-    step = ["--set=rl.num_groups=2", "--set=rl.group_size=4", "--set=rl.replayed_share=1.0"]
+    step = ["--set=rl.num_groups=2", "--set=rl.group_size=4"]
     options = [*files, *step, "--set=rl.answer_tokens_max=3", "--precision=4bit", "--wait-for=2"]
     owner = homes.train("4060", base, None, *options)
     consent = ["--allow-code", sha256_of(tmp_path / "rewards.py")]

@@ -119,7 +119,7 @@ def test_an_rl_step_shrinks_with_the_same_loss(sample: Sample, ledger: Ledger) -
 
 def engine_on_device() -> Engine:
     model = torch.nn.Module.to(small_model(), DEVICE)
-    return Engine(model, Limits(), lambda: 0.0, drafter=SuffixDrafter(), is_exact=False)
+    return Engine(model, Limits(), lambda: 0.0, drafter=SuffixDrafter())
 
 
 @pytest.mark.slow

@@ -8,10 +8,10 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedModel
 
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.model_check import plain_logits
 from p2pdiloco.rollout.request import Finish, Request, Token
-from p2pdiloco.rollout.sampling import Choice, Sampling, decide, noise_key
+from p2pdiloco.rollout.sampling import Choice, Sampling, decide, gumbel, noise_key
 from p2pdiloco.rollout.suffix import Drafter
-from p2pdiloco.rollout.verify import canonical_logits
 
 VOCABULARY = 61
 POSITIONS = 512
@@ -113,14 +113,34 @@ def tokens_of(answers: dict[str, list[Token]]) -> dict[str, list[int]]:
 
 
 def tokens_by_the_rule(model: PreTrainedModel, request: Request) -> Iterator[Choice]:
-    """The definition: one float64 pass per token, over the sequence alone."""
+    """The definition: one plain pass per token, over the sequence alone."""
     tokens = list(request.prompt)
     for _ in range(request.num_tokens_max):
         key = noise_key(request.sampling.seed, request.trajectory, len(tokens))
-        logits_1V = canonical_logits(model, tokens, num_last=1)
-        [choice] = decide(logits_1V, [request.sampling], [key], margin=0.0)
+        logits_1V = plain_logits(model, tokens)[-1:].detach()
+        [choice] = decide(logits_1V, [request.sampling], [key])
         tokens.append(choice.token)
         yield choice
+
+
+@torch.no_grad()
+def gaps_and_logprobs(
+    model: PreTrainedModel, request: Request, answer: Sequence[int]
+) -> list[tuple[float, float]]:
+    """For each token: how far its logit must rise in a plain pass to win, and its log-probability.
+
+    With top-k or top-p the gap is a lower bound, since a competing token may be cut off.
+    """
+    start, sampling = len(request.prompt), request.sampling
+    logits_NV = plain_logits(model, [*request.prompt, *answer[:-1]])[start - 1 :].float()
+    keys = [noise_key(sampling.seed, request.trajectory, start + i) for i in range(len(answer))]
+    scores_NV = logits_NV + sampling.temperature * gumbel(torch.tensor(keys), logits_NV.shape[1])
+    answer_N1 = torch.tensor(answer)[:, None]
+    leads_NV = scores_NV - scores_NV.gather(1, answer_N1)
+    if sampling.top_k is not None or sampling.top_p < 1:
+        leads_NV = leads_NV.minimum(logits_NV - logits_NV.gather(1, answer_N1))
+    logprobs_N1 = (logits_NV / (sampling.temperature or 1)).log_softmax(dim=1).gather(1, answer_N1)
+    return list(zip(leads_NV.amax(dim=1).tolist(), logprobs_N1[:, 0].tolist(), strict=True))
 
 
 def _no_clock() -> float:

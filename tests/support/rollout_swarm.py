@@ -5,9 +5,8 @@ The policy is a function: each trajectory has one true episode, and a worker giv
 
 import asyncio
 import math
-import random
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
@@ -18,7 +17,7 @@ from p2pdiloco.learn.text import ByteTokenizer
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks
-from p2pdiloco.tasks.rl.checks import Reason, Refusal, RolloutConfig, Verdict, check_transcript
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.share_assignment import ShareRecipient
@@ -27,14 +26,11 @@ from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.episode_buffer import until
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco_daemon.network.client import Busy, Refused, Unreachable
-from p2pdiloco_daemon.training.rl.dispatch.arbiter import Arbiter
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import (
-    DOUBTED,
     NotYet,
-    ShareDoubted,
     ShareReceiver,
     ShareRefused,
     pack_groups,
@@ -75,43 +71,28 @@ def step_of(number: int, draw: int = 0) -> Step:
     return Step(number=number, prompt_tokens=tuple(prompts), group_size=GROUP_SIZE, draw=draw)
 
 
-def episode_of(step: int, trajectory: int, salt: str = "") -> Episode:
-    """The true one; with a salt, one of another policy."""
+def episode_of(step: int, trajectory: int) -> Episode:
     conversation = rollout_config(step).conversation(trajectory)
     while conversation.episode is None:
-        text = f"{salt}/{step}/{trajectory}/{conversation.turn}"
+        text = f"/{step}/{trajectory}/{conversation.turn}"
         digit = blake2b(text.encode(), digest_size=1).digest()[0] % 10
         conversation.answered([Token(ord("0") + digit, -1.0, step)])
     return conversation.episode
 
 
-def verdict_of(step: int, data: bytes, *, replay: bool, ended: bool) -> Verdict:
-    episode = unpack(data)
-    if ended and (refusal := check_transcript(episode, rollout_config(step))):
-        return Verdict.of(refusal)
-    if replay:
-        truth = episode_of(step, episode.trajectory)
-        for position, pair in enumerate(zip(episode.tokens, truth.tokens, strict=False)):
-            if len(set(pair)) > 1:
-                return Verdict.of(Refusal(Reason.WRONG_TOKEN, position))
-    return Verdict()
-
-
 @dataclass
 class Worker:
-    """`manner` is "honest" or how it fails; `turn_s` and `check_s` what turns and checks take."""
+    """`manner` is "honest" or how it fails; `turn_s` is what a turn takes."""
 
     manner: str = "honest"
     turn_s: float = 1.0
-    check_s: float = 0.01
     num_rows: int = 4
     is_up: bool = True
     version: int = 0
     num_unsent: int = 0
     kept: dict[int, tuple[int, bool]] = field(default_factory=dict)
     """By trajectory of the present step: turns that it holds, and whether that is the end."""
-    handed: set[int] = field(default_factory=set)
-    """Of those, what a cheater handed it to go on from."""
+    drafted_from: list[bytes] = field(default_factory=list)
     played: Counter[TurnId] = field(default_factory=Counter)
     num_running: int = 0
     num_running_max: int = 0
@@ -119,7 +100,6 @@ class Worker:
     def install(self, version: int) -> None:
         self.version = version
         self.kept.clear()
-        self.handed.clear()
 
     @property
     def is_ready(self) -> bool:
@@ -160,10 +140,6 @@ class Worker:
         if not self.is_up:
             raise RolloutsBusy("the rollout worker died")
         self.played[turn] += 1
-        if (history and not _is_forged(history)) or not turn.turn:
-            self.handed.discard(turn.trajectory)
-        elif history:
-            self.handed.add(turn.trajectory)
         played = self._given(turn.trajectory, turn.turn + 1)
         self.kept[turn.trajectory] = (turn.turn + 1, played.held.holding is Holding.ENDED)
         return played
@@ -173,32 +149,13 @@ class Worker:
             raise RolloutsBusy("not held")
         return self._given(trajectory, self.kept[trajectory][0])
 
-    async def check(
-        self,
-        step: int,
-        episodes: Sequence[bytes],
-        replayed: Collection[int],
-        *,
-        ended: bool = True,
-    ) -> list[Verdict]:
-        await asyncio.sleep(self.check_s)
-        if not self.is_up or step > self.version:
-            raise RolloutsBusy("the rollout worker is starting")
-        if self.manner == "doubts" and replayed:
-            return [Verdict(Reason.WRONG_TOKEN.value)] * len(episodes)
-        return [
-            verdict_of(step, data, replay=i in replayed, ended=ended)
-            for i, data in enumerate(episodes)
-        ]
-
     def _given(self, trajectory: int, num_turns: int) -> Played:
-        is_forged = self.manner == "other tokens" or trajectory in self.handed
-        whole = episode_of(self.version, trajectory, "forged" if is_forged else "")
+        whole = episode_of(self.version, trajectory)
         num_turns = min(num_turns, len(whole.answers))
         is_ended = num_turns == len(whole.answers)
         episode = until(whole, num_turns)
-        if self.manner == "invented reward":
-            episode, is_ended = replace(episode, reward=0.875), True
+        if self.manner == "unknown token":
+            episode = replace(episode, tokens=(1 << 20, *episode.tokens[1:]))
         data = b"rubbish" if self.manner == "rubbish" else pack(episode)
         holding = Holding.ENDED if is_ended else Holding.READY
         turn = TurnId(self.version, trajectory, num_turns - is_ended)
@@ -206,12 +163,6 @@ class Worker:
 
     def _held(self, trajectory: int) -> Held:
         return self._given(trajectory, self.kept[trajectory][0]).held
-
-
-def _is_forged(data: bytes) -> bool:
-    episode = unpack(data)
-    truth = episode_of(episode.answers[0].versions[0], episode.trajectory)
-    return truth.tokens[: len(episode.tokens)] != episode.tokens
 
 
 def _before(held: Held) -> TurnId:
@@ -237,17 +188,11 @@ class Node:
         self.blamed: list[tuple[PeerId, str]] = []
         self.notes: list[str] = []
         self._learning: set[asyncio.Task[None]] = set()
-        checker = Checker(
-            own=lambda: self.worker,
-            rulebook_of=rollout_config,
-            replayed_share=world.replayed_shares.get(name, world.replayed_share),
-            rng=random.Random(name),
-            arbiter=world.arbiter_of(name),
-        )
+        intake = Intake(rollout_config, lambda data: self.worker.drafted_from.append(data))
         self.receiver = ShareReceiver(
             self,
             GROUP_SIZE,
-            checker,
+            intake,
             lambda: self,
         )
         self.watch = RewardWatch(self, NUM_GROUPS, GROUP_SIZE)
@@ -259,7 +204,7 @@ class Node:
             step_of,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
-            checker,
+            intake,
             self.watch,
         )
 
@@ -361,8 +306,6 @@ class Peers:
             await node.receiver.take(self._me, step, unpack_share(body))
         except NotYet as error:
             raise Busy(peer, 503, str(error)) from error
-        except ShareDoubted as error:
-            raise Refused(peer, DOUBTED, str(error)) from error
         except ShareRefused as error:
             raise Refused(peer, 409, str(error)) from error
         except PeerError as error:
@@ -409,10 +352,6 @@ class World:
     """Merges as soon as the median living learner has done its steps."""
 
     names: tuple[PeerId, ...] = (ANNA, BERT, CLEO)
-    replayed_share: float = 0.0
-    replayed_shares: dict[PeerId, float] = field(default_factory=dict)
-    """Of those nodes that look at more, or less."""
-    arbiter_of: Callable[[PeerId], Arbiter | None] = lambda _name: None
     version: int = 0
     dead: dict[PeerId, float] = field(default_factory=dict)
     """Since when."""

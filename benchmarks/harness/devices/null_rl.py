@@ -1,7 +1,7 @@
 """An RL node of a real model's size on the null GPU, and the memory that each part of a step takes.
 
 One process plans as a node's learner does, and then does the node's work in turn: it generates with
-all rows, replays a trajectory, plays held-out tasks beside the turns, and learns. Every trajectory
+all rows, plays held-out tasks beside the turns, and learns. Every trajectory
 has the run's greatest length. Only small tensors get values, so all logits are equal. That is the
 worst case for sampling, and every draft is accepted.
 """
@@ -35,12 +35,11 @@ from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.engines import open_engine
 from p2pdiloco.rollout.request import Request
-from p2pdiloco.rollout.sampling import Sampling, compare
+from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
-from p2pdiloco.tasks.rl.replay import PLACES_AT_ONCE
 from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
 from p2pdiloco_daemon.owner.preflight.footprint import sketch_rl_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -51,6 +50,8 @@ from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX, plan_worker
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 
 SMALL_NUMEL_MAX = 1 << 14
+TOKENS_LEFT = 256
+"""The room that the longest row has left when it begins."""
 PROMPT_TOKENS = 40
 NUM_DECODING_PASSES = 4
 NUM_EPISODES = 4
@@ -134,8 +135,6 @@ class _Node:
         with self._measuring("generating"):
             engine.limit_cache(plan.cache_bytes)
             num_rows = self._generate(engine)
-        with self._measuring("verifying"):
-            self._replay()
         with self._measuring("evaluating"):
             engine.limit_cache(plan.evaluating_cache_bytes)
             self._decode(engine)
@@ -162,12 +161,12 @@ class _Node:
         limits = Limits(cache_bytes=cache_bytes, num_rows_max=ROWS_MAX)
         drafter = SuffixDrafter()
         drafter.learn([0] * self._length)
-        return open_engine(policy, limits, time.perf_counter, drafter=drafter, is_exact=False)
+        return open_engine(policy, limits, time.perf_counter, drafter=drafter)
 
     def _generate(self, engine: Backend) -> int:
         """Fills all rows, one of them nearly to its end. Returns how many are running."""
         for index in range(ROWS_MAX):
-            num_tokens = PROMPT_TOKENS if index else self._length - PLACES_AT_ONCE
+            num_tokens = PROMPT_TOKENS if index else self._length - TOKENS_LEFT
             name = str(index)
             request = Request(
                 id=name,
@@ -185,13 +184,6 @@ class _Node:
         while num_passes < NUM_DECODING_PASSES:
             num_passes += len(engine.step()) >= engine.num_running
         return engine.num_running
-
-    @torch.inference_mode()
-    def _replay(self) -> None:
-        places = range(PROMPT_TOKENS, self._length - 1)
-        for logits_NV in self._engine.logits([0] * self._length, places, PLACES_AT_ONCE):
-            zeros = [0] * len(logits_NV)
-            list(compare(logits_NV, Sampling(), zeros, zeros))
 
     def _learn(self, step: int) -> None:
         """Trains on a share, beside the rows that a straggler or the chat box may keep in use."""

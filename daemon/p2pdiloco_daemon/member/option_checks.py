@@ -188,10 +188,10 @@ def base_folder(name: str) -> Path:
 def _require_base(compute: ComputeOptions, spec: RunSpec, is_4bit: bool) -> None:
     """Raises UserError if the node cannot load the run's frozen base in the chosen precision."""
     if not is_4bit:
-        if spec.rl and spec.rl.is_tolerant and compute.preferences.precision == "4bit":
+        if spec.rl and compute.preferences.precision == "4bit":
             raise RefusedOptionError(
-                f"--precision 4bit changes the base of the run {spec.name}, so other members "
-                "would refuse this node's rollouts; take --precision bf16, or ask its owner "
+                f"--precision 4bit changes the base of the run {spec.name}, but all members "
+                "must generate with the same one; take --precision bf16, or ask its owner "
                 "for a run with rl.load_in_4bit = true"
             )
         return

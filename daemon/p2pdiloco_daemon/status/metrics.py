@@ -151,7 +151,6 @@ def _sums(status: Status) -> Iterator[tuple[Metric, float]]:
         workers = status.dispatching.workers
         yield Metric("turns_dispatched_total", "Turns delivered."), sum(w.turns for w in workers)
         yield Metric("turn_failures_total", "Turns that failed."), sum(w.failures for w in workers)
-        yield Metric("turn_lies_total", "Turns found invalid."), sum(w.lies for w in workers)
 
 
 def _control(status: Status) -> Iterator[tuple[Metric, Any]]:

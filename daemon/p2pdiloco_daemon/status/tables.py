@@ -31,8 +31,6 @@ class DispatchedWorker:
     cached_share: float | None
     """The share of prompt tokens served from its cache."""
     failures: int
-    lies: int
-    """Turns that failed verification."""
     last_problem: Annotated[str | None, Private()] = None
 
 

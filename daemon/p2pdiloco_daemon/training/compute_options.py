@@ -37,7 +37,7 @@ def require_base_precision(spec: RunSpec, precision: Precision | None) -> None:
     rule = f"all members of the run {spec.name} hold its base in 4 bits (rl.load_in_4bit)"
     if precision not in (None, "4bit"):
         raise RefusedOptionError(
-            f"{rule}, and would refuse rollouts in --precision {precision}; take --precision auto"
+            f"{rule}, which rules out --precision {precision}; take --precision auto"
         )
     if find_spec("bitsandbytes") is None:
         raise UserError(f"{rule}, which needs bitsandbytes: {install_command('bitsandbytes')}")

@@ -44,8 +44,6 @@ def why_not_vllm(spec: RunSpec, precision: str | None = None) -> str | None:
     """Returns why vLLM cannot take this run, as far as the spec and `--precision` tell."""
     if spec.adapter is None:
         return "vLLM can only update adapters, but this run trains all weights"
-    if spec.rolls_out_exactly:
-        return "vLLM rounds numbers differently, and this run verifies rollouts exactly"
     if "4bit" in (precision, stored_precision(spec)):
         return "vLLM cannot load this node's 4-bit base model"
     return None if sys.platform == "linux" else "vLLM needs Linux"

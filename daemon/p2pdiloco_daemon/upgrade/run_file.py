@@ -20,6 +20,8 @@ RETIRED_KEYS = {
     "sync.weighting": "runs on own data weigh their members by themselves",
     "security.by_invite": "security.robust includes it",
     "security.members_only": "every run admits only its members",
+    "rl.verification": "rollouts are no longer verified",
+    "rl.replayed_share": "no rollout is replayed",
 }
 """The reason for each key that a run file or a signed spec of an earlier release may have."""
 

@@ -23,7 +23,6 @@ class DeviceTraits:
     precision: FloatType = "float32"
     """The type of the device's fastest matrix products, in which a 4-bit base computes too."""
     has_tf32: bool = False
-    has_float64: bool = False
     fuses_adamw: bool = False
     fuses_attention: tuple[FloatType, ...] = ()
     """The types in which training keeps no matrix of attention weights."""
@@ -58,7 +57,6 @@ class DeviceTraits:
 
 CPU = DeviceTraits(
     "cpu",
-    has_float64=True,
     fuses_adamw=True,
     fuses_attention=_ALL,
     fuses_grouped_attention=_ALL,
@@ -69,7 +67,7 @@ CPU = DeviceTraits(
 """Any CPU. Its flags do not tell whether bf16 is faster, so a learner measures that. The heap waste
 is that of glibc 2.36, as `doctor --device cpu` shows it."""
 
-_CUDA = DeviceTraits("cuda", has_float64=True, fuses_adamw=True, pins_memory=True, fuses_norm=True)
+_CUDA = DeviceTraits("cuda", fuses_adamw=True, pins_memory=True, fuses_norm=True)
 
 AMPERE = replace(
     _CUDA,

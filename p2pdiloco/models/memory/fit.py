@@ -338,7 +338,7 @@ def stored_precision(spec: RunSpec) -> Precision:
     A base that the run has every node quantize counts as stored in 4 bits.
     """
     footprint = spec.footprint
-    if not (spec.adapter and footprint and spec.traits.has_sequences) or spec.rolls_out_exactly:
+    if not (spec.adapter and footprint and spec.traits.has_sequences):
         return "float32"
     if footprint.base_is_4bit or spec.loads_in_4bit:
         return "4bit"

@@ -107,7 +107,7 @@ def skips_16_bits(traits: DeviceTraits) -> bool:
 
 def could_load_in_4bit(spec: RunSpec) -> bool:
     """Returns whether this is an RL run that lacks `rl.load_in_4bit`, and could have it."""
-    is_open = spec.rl is not None and spec.rl.is_tolerant and not spec.loads_in_4bit
+    is_open = spec.rl is not None and not spec.loads_in_4bit
     return is_open and spec.adapter is not None and not config_sizes(spec).reads_weights
 
 
@@ -234,8 +234,6 @@ def _for_rl(spec: RunSpec, wanted: Preferences) -> Preferences:
     checkpointing."""
     if spec.loads_in_4bit:
         wanted = wanted.in_precision("4bit")
-    if spec.rolls_out_exactly:
-        wanted = wanted.in_precision("float32")
     if spec.traits.rolls_out and spec.data.sequence_length > RL_UNCHECKPOINTED_TOKENS_MAX:
         wanted = wanted.model_copy(update={"gradient_checkpointing": True})
     return wanted

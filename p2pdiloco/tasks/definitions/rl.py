@@ -32,10 +32,6 @@ def _validate(spec: RunSpec) -> None:
         )
     if spec.rl.load_in_4bit and not spec.adapter:
         raise ValueError("rl.load_in_4bit is for the frozen base under an adapter; add [adapter]")
-    # A draft that leaves the verification out gets it from its recipe.
-    has_verification = spec.genesis or "verification" in spec.rl.model_fields_set
-    if spec.rl.load_in_4bit and has_verification and not spec.rl.is_tolerant:
-        raise ValueError('rl.load_in_4bit needs rl.verification = "tolerant"')
 
 
 RL = TaskDefinition(

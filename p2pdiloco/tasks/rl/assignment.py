@@ -1,6 +1,6 @@
 """Derives a step's tasks and seeds from nothing but the run, the step and their assignee.
 
-No worker can thus choose easy tasks or favourable noise, and a verifier knows what was assigned.
+Any worker can thus play any trajectory, given only its number.
 
 A step normally has one *draw* of tasks, number 0. If that brings no reward, its dispatcher makes
 another. A trajectory's number holds its draw, and its index within the draw.

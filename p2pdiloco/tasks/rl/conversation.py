@@ -129,11 +129,6 @@ class Conversation:
         else:
             self._go_on(completion, outcome)
 
-    def failed(self, answer: Sequence[Token]) -> None:
-        """Appends an answer on which the environment is reported to fail, and ends the episode."""
-        self._append(answer)
-        self._end(Failed("its worker says so"), is_cut=False)
-
     def so_far(self) -> Episode:
         """Returns the partial episode for `checks.resume`: one or more answers, with replies."""
         assert self.episode is None, "the trajectory has ended"

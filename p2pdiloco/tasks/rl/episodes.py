@@ -1,7 +1,7 @@
 """Episodes: a trajectory's tokens, log-probabilities and policy versions.
 
 The wire format is a msgpack map with little-endian arrays. This module validates the format, and
-`checks.py` the content.
+`checks.py` the limits of the run.
 """
 
 from collections.abc import Iterator
@@ -55,8 +55,7 @@ class Episode:
     has_failed: bool = False
     """Whether the environment gave no result. The reward is then 0, and counts nowhere."""
     scores: tuple[float | None, ...] = ()
-    """The score from each reward function. Scores are shown, but not
-    verified."""
+    """The score from each reward function, which is only shown."""
 
     @property
     def num_generated(self) -> int:

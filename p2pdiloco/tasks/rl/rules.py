@@ -81,7 +81,6 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
         policy=Policy(temperature=rl.temperature, stop_token=min(stops), more_stop_tokens=stops),
         limits=limits_of(spec),
         versions=frozenset({step}),
-        is_tolerant=rl.is_tolerant,
     )
 
 

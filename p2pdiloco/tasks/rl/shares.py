@@ -50,6 +50,9 @@ class ShareResult:
     """Groups whose rewards are all equal."""
     scores: tuple[float | None, ...] = ()
     """The mean of each reward function, or None if it gave nothing."""
+    mismatch: float = 0.0
+    """The drift of a first step on the very weights that generated the share, which only rounding
+    should cause. It is 0 if the learner's weights had changed by then."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,7 @@ class _Share:
     num_learnt_from: int = 0
     num_stepped: int = 0
     """Episodes in the parts that have been processed."""
+    mismatch: float = 0.0
 
     def result(self, groups: Iterable[Sequence[Episode]]) -> ShareResult:
         num_tokens = sum(gradient.num_tokens for gradient in self.gradients)
@@ -108,6 +112,7 @@ class _Share:
             num_groups=len(are_alike),
             num_groups_alike=sum(are_alike),
             scores=tuple(fmean(each) if each else None for each in scores),
+            mismatch=self.mismatch,
         )
 
 
@@ -133,6 +138,8 @@ class Shares:
         self._lag_max = lag_max
         self._variant: Variant = variant
         self._version: int | None = None
+        self._has_learnt = False
+        """Whether the weights have changed since that version was received."""
         self._shares: deque[_Share] = deque()
         self._seen: dict[int, set[int]] = {}
         """The trajectories received for each step, so that none is trained on twice."""
@@ -158,6 +165,7 @@ class Shares:
             if version < self._version:
                 self._shares = deque(share for share in self._shares if share.step <= version)
         self._version = version
+        self._has_learnt = False
         self._drop_old()
 
     @property
@@ -183,6 +191,9 @@ class Shares:
         assert share and share.parts is not None, "no part was taken"
         share.num_stepped += len(part.chosen) + len(part.alike)
         if gradient:
+            if share.step == self._version and not self._has_learnt:
+                share.mismatch = gradient.drift
+            self._has_learnt = True
             share.gradients.append(gradient)
             share.num_learnt_from += len(part.chosen)
         if not share.parts:

@@ -145,9 +145,7 @@ def test_it_shows_each_members_path_and_the_tunnel(page: Page, node: Served) -> 
 
 @pytest.mark.exhaustive
 def test_it_shows_each_workers_share_of_the_tokens(page: Page, node: Served) -> None:
-    worker = view.DispatchedWorker(
-        peer="ann", turns=0, tokens=0, cached_share=None, failures=0, lies=0
-    )
+    worker = view.DispatchedWorker(peer="ann", turns=0, tokens=0, cached_share=None, failures=0)
     workers = [
         replace(worker, turns=30, tokens=600, token_share=0.6, cached_share=0.8),
         replace(worker, peer="bob", turns=20, tokens=400, token_share=0.4),

@@ -45,7 +45,7 @@ def quoting_statuses() -> Iterator[view.Status]:
     sample = whole_run.Sample(ROW, answer, answer)
     turns = [Turn(number=0, prompt=ROW, answer=ROW)]
     worker = view.DispatchedWorker(
-        peer="a", turns=1, tokens=1, cached_share=None, failures=1, lies=0, last_problem=ROW
+        peer="a", turns=1, tokens=1, cached_share=None, failures=1, last_problem=ROW
     )
     member = replace(
         status(),

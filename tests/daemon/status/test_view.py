@@ -28,7 +28,7 @@ disagreement.curve[] disagreement.outputs disagreement.parameters disagreement.p
 events[].seconds_ago events[].text
 dispatching.groups_waiting dispatching.phase dispatching.step dispatching.trajectories.ended
 dispatching.trajectories.waiting dispatching.workers[].cached_share
-dispatching.workers[].failures dispatching.workers[].last_problem dispatching.workers[].lies
+dispatching.workers[].failures dispatching.workers[].last_problem
 dispatching.workers[].peer dispatching.workers[].tokens dispatching.workers[].turns
 dispatching.workers[].token_share
 files.base_source files.data_notes[] files.data_source files.problem files.shards_held
@@ -259,7 +259,6 @@ def status(name: str = "birch") -> view.Status:
                     token_share=1.0,
                     cached_share=0.75,
                     failures=1,
-                    lies=1,
                     last_problem="its reward is another (token 7)",
                 )
             ],

@@ -24,7 +24,6 @@ data.sequence_length = 128
 num_groups = 4
 group_size = 2
 answer_tokens_max = 16
-replayed_share = 1.0
 """
 
 
@@ -43,7 +42,7 @@ def has_accepted_turns(dispatcher: NodeProcess, worker: NodeProcess) -> bool:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", KINDS)
-def test_two_nodes_verify_each_other_and_answer_a_chat(kind: str, tmp_path: Path) -> None:
+def test_two_nodes_learn_together_and_answer_a_chat(kind: str, tmp_path: Path) -> None:
     base = write_checkpoint(tmp_path / "base", FAMILIES[kind].model(initializer_range=0.1))
     with ExitStack() as daemons:
         boot = BootstrapProcess(tmp_path, spec=SPEC.format(base=base))
@@ -53,7 +52,7 @@ def test_two_nodes_verify_each_other_and_answer_a_chat(kind: str, tmp_path: Path
         ben = NodeProcess(tmp_path / "ben", boot.invite)
         daemons.callback(ben.end)
         wait_until(
-            "a dispatcher to verify the other node's turns",
+            "a dispatcher to accept the other node's turns",
             lambda: has_accepted_turns(anna, ben) or has_accepted_turns(ben, anna),
         )
         version = max(anna.versions() + ben.versions())

@@ -30,7 +30,7 @@ def length(completions, **kwargs):
 """
 
 
-def has_replayed_another(node: NodeProcess) -> bool:
+def has_turns_of_another(node: NodeProcess) -> bool:
     status = node.get()
     workers = status["dispatching"]["workers"] if status["dispatching"] else []
     return any(each["peer"] != status["peer_id"] and each["turns"] for each in workers)
@@ -43,7 +43,7 @@ def test_two_nodes_learn_on_a_base_in_4_bits(tmp_path: Path) -> None:
     words = [
         *("train", str(tmp_path / "run.toml"), f"--model={model}", "--precision=4bit"),
         *(f"--code={tmp_path / 'rewards.py'}", f"--prompts={tmp_path / 'prompts.jsonl'}"),
-        *("--set=rl.num_groups=4", "--set=rl.group_size=4", "--set=rl.replayed_share=1.0"),
+        *("--set=rl.num_groups=4", "--set=rl.group_size=4"),
         *("--max-length=32", "--wait-for=2", f"--dir={tmp_path / 'peer'}"),
         *("--listen=127.0.0.1", "--no-upnp", f"--port={free_port()}", "--status-port=0"),
     ]
@@ -53,7 +53,7 @@ def test_two_nodes_learn_on_a_base_in_4_bits(tmp_path: Path) -> None:
         friend = NodeProcess(tmp_path / "friend", owner.line_starting(PREFIX), options=consent)
         stack.callback(friend.end)
         owner.until("three steps", lambda status: len(status["reward_curve"]) >= 3)
-        wait_until("the friend to verify the owner's node", lambda: has_replayed_another(friend))
+        wait_until("the friend to get turns from the owner", lambda: has_turns_of_another(friend))
         owner.until("a held-out reward", lambda status: status["overview"]["evaluation"]["reward"])
         assert main(["finish", "--dir", str(tmp_path / "peer")]) == 0
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()

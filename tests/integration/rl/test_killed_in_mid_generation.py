@@ -9,7 +9,7 @@ from held_rollouts import HELD, HOLD, LAUNCHER, LEARNT
 from benchmarks.harness.daemons import NodeProcess, wait_until
 from benchmarks.harness.small_run import SPEC
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
-from p2pdiloco.tasks.rl.checks import check_transcript
+from p2pdiloco.tasks.rl.checks import check_shape
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
@@ -30,7 +30,6 @@ num_groups = {NUM_TRAJECTORIES // 4}
 group_size = 4
 turns_max = 3
 answer_tokens_max = 3
-replayed_share = 1.0
 """
 BLAME = (*ACCUSATIONS, "is banned")
 LOSSES = ("timed out on a turn", "given up", "are not learnt from")
@@ -91,7 +90,9 @@ def test_a_step_survives_sigkill(swarm: Swarm, process: str, dispatches: bool) -
     files = swarm.root.glob(LEARNT.format(step=step, trajectory="*", pid="*"))
     episodes = [unpack(file.read_bytes()) for file in files]
     assert sorted(each.trajectory for each in episodes) == list(range(NUM_TRAJECTORIES))
-    assert not [each for each in episodes if each.has_failed or check_transcript(each, rules)]
+    for episode in episodes:
+        assert not episode.has_failed
+        check_shape(episode, rules)
 
     if process == "worker":
         victim.until("a restart", lambda status: status["rollouts"]["restarts"] == 1)

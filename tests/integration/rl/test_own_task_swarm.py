@@ -46,7 +46,7 @@ def describe_run(folder: Path) -> str:
     files = ["--code", str(folder / "rewards.py"), "--prompts", str(folder / "prompts.jsonl")]
     assert not main(["new", str(spec), "--task=rl", f"--model={model}", "--adapter=lora", *files])
     document = tomlkit.parse(spec.read_text())
-    document["rl"].update(num_groups=4, group_size=4, answer_tokens_max=5, replayed_share=0.5)
+    document["rl"].update(num_groups=4, group_size=4, answer_tokens_max=5)
     document["rl"]["code_timeout_s"] = 1.0
     return document.as_string()
 

@@ -6,7 +6,7 @@ import signal
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import cycle
 
 import pytest
@@ -16,9 +16,9 @@ from benchmarks.harness.launchers import shared_forkserver
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
-from p2pdiloco.tasks.rl.checks import Verdict, check_transcript
+from p2pdiloco.tasks.rl.checks import check_shape
 from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
-from p2pdiloco.tasks.rl.episodes import pack, unpack
+from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
 from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, TurnRefused
@@ -113,22 +113,11 @@ def test_a_trajectory_is_the_same_at_one_worker_and_at_two() -> None:
                 assert [turn.held for turn in ours] == [turn.held for turn in theirs]
                 episode, other = unpack(ours[-1].episode), unpack(theirs[-1].episode)
                 assert (episode.tokens, episode.reward) == (other.tokens, other.reward)
-                assert check_transcript(episode, RULES) is None
-            await check_them(two, [turns[-1].episode for turns in alone])
+                check_shape(episode, RULES)
+                two.rollouts.draft_from(ours[-1].episode)
             await move_on(one)
 
     asyncio.run(run())
-
-
-async def check_them(worker: Worker, episodes: list[bytes]) -> None:
-    assert await worker.rollouts.check(STEP, episodes, range(4)) == [Verdict()] * 4
-    unfinished = await worker.rollouts.check(STEP, episodes, ended=False)
-    assert all("ends before or after" in verdict.refusal for verdict in unfinished)
-    honest = unpack(episodes[0])
-    forged = pack(replace(honest, reward=0.5 if honest.reward == 1 else 1.0))
-    [believed, refused] = await worker.rollouts.check(STEP, [episodes[1], forged], [0])
-    assert believed == Verdict()
-    assert "its reward is another" in refused.refusal
 
 
 async def move_on(worker: Worker) -> None:
@@ -157,16 +146,12 @@ def test_who_waits_for_a_killed_worker_is_told_so_and_it_comes_back() -> None:
             assert pid is not None
             os.kill(pid, signal.SIGSTOP)
             playing = asyncio.create_task(worker.rollouts.play(TurnId(STEP, 0, 0), b""))
-            checking = asyncio.create_task(worker.rollouts.check(STEP, [b"garbage"]))
-            await asyncio.wait({playing, checking}, timeout=0)
+            await asyncio.wait({playing}, timeout=0)
             os.kill(pid, signal.SIGKILL)
-            for waiting in (playing, checking):
-                with pytest.raises(RolloutsBusy):
-                    await waiting
+            with pytest.raises(RolloutsBusy):
+                await playing
             assert not worker.rollouts.is_ready
             await worker.serve(worker.newest or Policy(STEP, []))
-            [verdict] = await worker.rollouts.check(STEP, [b"garbage"])
-            assert "malformed episode" in verdict.refusal
             assert (await trajectory(0, worker))[0].held.turn.trajectory == 0
 
     asyncio.run(run())

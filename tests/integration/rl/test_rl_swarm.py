@@ -24,7 +24,6 @@ RL_SPEC = (
 [rl]
 num_groups = 6
 group_size = 4
-replayed_share = 0.2
 """
 )
 

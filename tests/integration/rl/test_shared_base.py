@@ -40,7 +40,7 @@ SPEC = made_up_spec(
         name="test",
         sync=SyncSpec(num_fragments=1),
         data=DataSpec(sequence_length=64),
-        rl=RlSpec(environment="guess", num_groups=2, group_size=2, verification="tolerant"),
+        rl=RlSpec(environment="guess", num_groups=2, group_size=2),
     )
 )
 
@@ -81,9 +81,9 @@ def test_a_worker_that_is_ended_comes_back_in_the_same_learner(tmp_path: Path) -
         async with running(tmp_path) as node:
             pid = node.stage.learner.pid
             before = await node.rollouts.play(TURN, b"")
-            node.rollouts.rest("it steps aside", 0.0)
+            node.rollouts.give_up("it is ended")
             await node.serves(num_restarts=1)
-            assert node.report.last_error == "it steps aside"
+            assert node.report.last_error == "it is ended"
             assert node.rollouts.pid == node.stage.learner.pid == pid
             assert (await node.rollouts.play(TURN, b"")).episode == before.episode
 

@@ -31,7 +31,6 @@ data.sequence_length = 128
 [rl]
 num_groups = 2
 group_size = 2
-replayed_share = 1.0
 """
 
 
@@ -64,9 +63,9 @@ def servers(node: NodeProcess) -> list[psutil.Process]:
     return node.rollout_worker().children(recursive=True)
 
 
-def test_its_tokens_pass_verification_across_a_kill_of_the_server(tmp_path: Path) -> None:
+def test_the_run_goes_on_across_a_kill_of_the_server(tmp_path: Path) -> None:
     """Both nodes generate with vLLM, because a far slower worker rightly gets no turn of so small a
-    step. Each verifies the other's tokens with its own model."""
+    step."""
     with ExitStack() as stack:
         invite, node = run_with_vllm(stack, tmp_path, RL_WITH_LORA)
         assert "by vLLM" in node.words()

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from p2pdiloco import read_spec_file
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import check_transcript
+from p2pdiloco.tasks.rl.checks import check_shape
 from p2pdiloco.tasks.rl.rules import rulebook_of
 
 
@@ -14,7 +14,7 @@ def use_environment() -> None:
     digits = sorted(token for token in conversation.tokens if chr(token).isdigit())
     conversation.answered([Token(token, -0.5, 0) for token in [*digits, ord("\n")]])
     assert len(digits) == 5 and conversation.episode.reward == 1
-    assert check_transcript(conversation.episode, rules) is None
+    check_shape(conversation.episode, rules)
 
 
 if __name__ == "__main__":

@@ -88,7 +88,7 @@ def test_an_engine_leaves_the_original_as_it_was_and_copies_no_frozen_layer(
     before = logits_of(model)
     weights = {name: 2 * each.detach() for name, each in trained_parameters(model).items()}
     policy = with_own_weights(model, torch.bfloat16 if precision == "bf16" else torch.float32)
-    engine = Engine(policy, Limits(), lambda: 0.0, is_exact=False)
+    engine = Engine(policy, Limits(), lambda: 0.0)
     engine.swap(weights, version=1)
     after = logits_of(model)
     assert torch.equal(after, before) and after.requires_grad

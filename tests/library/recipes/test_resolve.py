@@ -26,7 +26,7 @@ NEW_MODELS: dict[str, Keys] = {
     "vit": IMAGES,
     "resnet": IMAGES | {"model.preset": "tiny-resnet"},
     "script": SCRIPT,
-    "rl": {"rl.environment": "sums", "rl.verification": "exact", "sync.num_fragments": 1},
+    "rl": {"rl.environment": "sums", "sync.num_fragments": 1},
     "gossip": {"sync.strategy": "gossip"},
     "factored": {"sync.strategy": "factored"},
     "script gossip": SCRIPT | {"sync.strategy": "gossip"},

@@ -10,6 +10,7 @@ import torch
 from rollout_builders import (
     POSITIONS,
     drain,
+    gaps_and_logprobs,
     generate,
     requests,
     small_model,
@@ -24,9 +25,8 @@ from p2pdiloco.models.presets import cast, trained_parameters
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
-from p2pdiloco.rollout.sampling import Sampling, compare, noise_key
+from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
-from p2pdiloco.rollout.verify import plain_logits
 from p2pdiloco.spec import AdapterSpec
 
 LIMITS = Limits(num_rows_max=4, num_waiting_max=10, cache_bytes=1 << 25)
@@ -56,7 +56,6 @@ def test_tokens_and_log_probabilities_are_those_of_the_rule(backend: Backend) ->
         assert [token.token for token in answer] == [choice.token for choice in expected]
         logprobs = [choice.logprob for choice in expected]
         assert [token.logprob for token in answer] == pytest.approx(logprobs, abs=1e-4)
-    assert backend.referee.num_exceeded == 0
 
 
 def test_neither_order_nor_company_changes_tokens(backend: Backend) -> None:
@@ -65,16 +64,6 @@ def test_neither_order_nor_company_changes_tokens(backend: Backend) -> None:
     assert tokens_of(generate(backend, wanted[::-1])) == together
     for request in wanted[:3]:
         assert tokens_of(generate(backend, [request])) == {request.id: together[request.id]}
-
-
-def test_what_the_referee_decides_is_the_same(backend: Backend) -> None:
-    wanted = requests(5, num_tokens=10)
-    expected = tokens_of(generate(backend, wanted))
-    margin, num_verdicts = backend.referee.margin, backend.referee.num_verdicts
-    backend.referee.margin = 0.1
-    assert tokens_of(generate(backend, wanted)) == expected
-    backend.referee.margin = margin
-    assert backend.referee.num_verdicts > num_verdicts
 
 
 def test_a_stop_token_is_the_last(backend: Backend) -> None:
@@ -249,26 +238,20 @@ def adapted(folder: Path, seed: int | None = None) -> PreTrainedModel:
     return model.eval()
 
 
-def tolerant(model: PreTrainedModel) -> Backend:
+def in_bf16(model: PreTrainedModel) -> Backend:
     ticks, drafter = count(), SuffixDrafter()
     cast(model, torch.bfloat16)
-    return Engine(model, LIMITS, lambda: next(ticks) / 1000, drafter=drafter, is_exact=False)
+    return Engine(model, LIMITS, lambda: next(ticks) / 1000, drafter=drafter)
 
 
-@torch.no_grad()
 def largest_gap(model: PreTrainedModel, request: Request, answer: list[int]) -> float:
-    start, sampling = len(request.prompt), request.sampling
-    logits_NV = plain_logits(model, [*request.prompt, *answer[:-1]])[start - 1 :]
-    keys = [noise_key(sampling.seed, request.trajectory, start + i) for i in range(len(answer))]
-    return max(gap for gap, _logprob in compare(logits_NV, sampling, keys, answer))
+    return max(gap for gap, _logprob in gaps_and_logprobs(model, request, answer))
 
 
 @pytest.mark.parametrize("has_adapter", [False, True])
-def test_in_16_bits_tokens_drafts_and_replays_follow_each_policy(
-    has_adapter: bool, tmp_path: Path
-) -> None:
+def test_in_16_bits_tokens_and_drafts_follow_each_policy(has_adapter: bool, tmp_path: Path) -> None:
     model_of(0, tied=True).to(torch.bfloat16).save_pretrained(tmp_path)
-    backend = tolerant(adapted(tmp_path) if has_adapter else model_of(0, tied=True))
+    backend = in_bf16(adapted(tmp_path) if has_adapter else model_of(0, tied=True))
     policies = [adapted(tmp_path, s) if has_adapter else model_of(s, tied=True) for s in (1, 2)]
     samplings = (Sampling(seed=1), Sampling(seed=2, temperature=0.7))
     wanted = requests(6, num_tokens=24, samplings=samplings)
@@ -278,18 +261,13 @@ def test_in_16_bits_tokens_drafts_and_replays_follow_each_policy(
         for request in wanted:
             backend.submit(request)
         begun = backend.step()
-        tokens, places = wanted[0].prompt, [0, 5, 200, 479]
-        with torch.inference_mode():
-            replayed_NV = torch.cat(list(backend.logits(tokens, places, 3))).float()
-            right_NV = plain_logits(policy, tokens)[places]
-        torch.testing.assert_close(replayed_NV, right_NV, rtol=0, atol=GAP_MAX)
         answers = tokens_of(drain(backend))
         for progress in begun:
             answers[progress.id][:0] = [token.token for token in progress.tokens]
         assert {len(answer) for answer in answers.values()} == {24}
         assert max(largest_gap(policy, r, answers[r.id]) for r in wanted) < GAP_MAX
         assert max(largest_gap(other, r, answers[r.id]) for r in wanted) > 3 * GAP_MAX
-    assert (backend.dtype, backend.referee.margin) == (torch.bfloat16, 0)
+    assert backend.dtype == torch.bfloat16
     [new] = requests(1, num_tokens=24, seed=8)
     num_held, known = backend.num_held, tokens_of(generate(backend, [new]))[new.id]
     backend.learn(known)
@@ -305,7 +283,7 @@ def test_a_frozen_base_in_16_bits_stays_in_the_pages_of_its_file(tmp_path: Path)
     model = adapted(tmp_path)
     frozen = [p for name, p in model.named_parameters() if ".lora_" not in name]
     before = [p.data_ptr() for p in frozen]
-    engine = tolerant(model)
+    engine = in_bf16(model)
     engine.swap(trained_parameters(adapted(tmp_path, 1)), 1)
     generate(engine, requests(2, num_tokens=4))
     assert [p.data_ptr() for p in frozen] == before

@@ -98,43 +98,6 @@ def test_reused_prefixes_do_not_change_tokens(one_by_one: dict[str, list[int]]) 
     assert num_stored == engine.cache.prefixes.num_slots > len(wanted) * 24
 
 
-def test_a_wide_margin_sends_choices_to_the_referee_and_changes_nothing(
-    one_by_one: dict[str, list[int]],
-) -> None:
-    engine = small_engine(num_rows_max=8, drafter=SuffixDrafter())
-    engine.referee.margin = 0.1
-    wanted = workload()[:8]
-    answers = tokens_of(generate(engine, wanted))
-    assert answers == {request.id: one_by_one[request.id] for request in wanted}
-    assert engine.referee.num_verdicts > 5
-    assert engine.referee.num_exceeded == 0
-
-
-def test_the_token_after_a_single_one_is_always_the_referee_s() -> None:
-    engine = small_engine()
-    request = replace(requests(1, num_tokens=3)[0], prompt=(5,))
-    expected = [choice.token for choice in tokens_by_the_rule(small_model(), request)]
-    assert tokens_of(generate(engine, [request])) == {request.id: expected}
-    assert engine.referee.num_verdicts == 1
-
-
-def test_weights_in_half_precision_give_the_same_tokens_in_any_batch() -> None:
-    answers = []
-    for num_rows in (1, 5):
-        engine = small_engine(small_model().bfloat16(), num_rows_max=num_rows)
-        answers.append(tokens_of(generate(engine, requests(5, num_tokens=12))))
-        assert engine.referee.num_verdicts > 5
-    assert answers[0] == answers[1]
-
-
-def test_without_the_referee_rounding_would_change_tokens() -> None:
-    wanted = requests(6, num_tokens=24, samplings=(Sampling(seed=1), Sampling(seed=2)))
-    expected = tokens_of(generate(small_engine(small_model().bfloat16()), wanted))
-    careless = small_engine(small_model().bfloat16())
-    careless.referee.margin = 0.0
-    assert tokens_of(generate(careless, wanted)) != expected
-
-
 def test_log_probabilities_are_those_of_a_plain_pass() -> None:
     engine = small_engine(num_rows_max=4, drafter=SuffixDrafter(), chunk_tokens=16)
     wanted = requests(10)

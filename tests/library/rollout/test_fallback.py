@@ -11,7 +11,7 @@ import pytest
 import torch
 from checkpoint_kinds import model_with_tower
 from costly_cases import exhaustive, exhaustive_but
-from rollout_builders import drain, generate, requests, tokens_of
+from rollout_builders import drain, gaps_and_logprobs, generate, requests, tokens_of
 from tiny_checkpoint import tiny_model
 from torch import Tensor
 from transformers import PreTrainedModel
@@ -31,9 +31,9 @@ from p2pdiloco.rollout.cache_check import Abilities
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.engines import explain_fallback, open_engine
 from p2pdiloco.rollout.fallback import FallbackEngine
+from p2pdiloco.rollout.model_check import plain_logits
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
-from p2pdiloco.rollout.sampling import Sampling, compare, noise_key
-from p2pdiloco.rollout.verify import plain_logits
+from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.spec import AdapterSpec, ModelSpec, RunSpec
 from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
 from p2pdiloco.tasks.rl.dispatch.turns import Load
@@ -81,9 +81,7 @@ def model_of(kind: str = "lfm3", spread: float = 0.1) -> PreTrainedModel:
 def opened(model: PreTrainedModel, *, recomputes: bool = True, **changes: int) -> Backend:
     ticks = count()
     limits = replace(Limits(num_rows_max=3, chunk_tokens=16), **changes)
-    return open_engine(
-        model, limits, lambda: next(ticks) / 1000, is_exact=False, recomputes=recomputes
-    )
+    return open_engine(model, limits, lambda: next(ticks) / 1000, recomputes=recomputes)
 
 
 def fallback(model: PreTrainedModel | None = None, **changes: Any) -> FallbackEngine:
@@ -105,13 +103,9 @@ def uneven_requests() -> list[Request]:
 
 @torch.no_grad()
 def largest_error(model: PreTrainedModel, request: Request, answer: Sequence[Token]) -> float:
-    """Returns the largest gap or error of a log-probability that a verifier would find."""
-    start = len(request.prompt)
+    """Returns the largest gap or error of a log-probability, by a plain pass."""
     tokens = [token.token for token in answer]
-    logits_NV = plain_logits(model, [*request.prompt, *tokens[:-1]])[start - 1 :]
-    sampling = request.sampling
-    keys = [noise_key(sampling.seed, request.trajectory, start + i) for i in range(len(tokens))]
-    found = zip(answer, compare(logits_NV, sampling, keys, tokens), strict=True)
+    found = zip(answer, gaps_and_logprobs(model, request, tokens), strict=True)
     errors = [(gap, abs(token.logprob - logprob)) for token, (gap, logprob) in found]
     # Where top-k or top-p cuts, the gap is a lower bound, which may be negative.
     return max(map(max, errors))
@@ -153,7 +147,7 @@ def passes_of(model: PreTrainedModel) -> list[tuple[int, ...]]:
 
 
 @pytest.mark.parametrize("kind", exhaustive_but(MODELS, "qwen4_text", "gpt_oss", "mamba"))
-def test_each_family_generates_and_is_replayed_and_learnt_as_in_a_plain_pass(kind: str) -> None:
+def test_each_family_generates_and_is_learnt_as_in_a_plain_pass(kind: str) -> None:
     model = model_of(kind)
     engine = opened(deepcopy(model))
     assert (explain_fallback(engine) is not None) == (kind in FALLING_BACK)
@@ -163,8 +157,6 @@ def test_each_family_generates_and_is_replayed_and_learnt_as_in_a_plain_pass(kin
     tokens = uneven_requests()[0].prompt
     with torch.no_grad():
         logits_TV = plain_logits(model, tokens)
-        replayed_TV = torch.cat(list(engine.logits(tokens, range(len(tokens)), 20)))
-    torch.testing.assert_close(replayed_TV, logits_TV, atol=1e-4, rtol=0)
     tokens_BT = torch.tensor([tokens, tokens[:30] + (0,) * 20])
     mask_BT = torch.tensor([[0.0] * 20 + [1.0] * 30, [0.0] * 20 + [1.0] * 10 + [0.0] * 20])
     learnt_BT = generated_logprobs(model, tokens_BT, mask_BT, 1.0)

@@ -22,9 +22,9 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.rollout import fused_llama
 from p2pdiloco.rollout.fused_llama import lean_pass
+from p2pdiloco.rollout.model_check import plain_logits
 from p2pdiloco.rollout.packed import Segment, forward, in_pass_order, prepare
 from p2pdiloco.rollout.rows import Rows
-from p2pdiloco.rollout.verify import plain_logits
 from p2pdiloco.spec import AdapterSpec
 
 SHAPE = {
@@ -87,7 +87,6 @@ def test_an_engine_follows_an_adapter_through_a_swap(targets: tuple[str, ...]) -
     wanted = requests(2, num_tokens=8)
     expected = {r.id: [c.token for c in tokens_by_the_rule(learnt.eval(), r)] for r in wanted}
     assert tokens_of(generate(engine, wanted)) == expected
-    assert engine.referee.margin < 1e-3
 
 
 def test_other_architectures_have_no_lean_pass() -> None:

@@ -9,9 +9,9 @@ from rollout_builders import SAMPLINGS, VOCABULARY, generate, requests, small_en
 from torch import Tensor
 
 from p2pdiloco.rollout.engine import Engine
+from p2pdiloco.rollout.model_check import plain_logits
 from p2pdiloco.rollout.request import Finish, Progress, Request, Token
 from p2pdiloco.rollout.suffix import SuffixDrafter
-from p2pdiloco.rollout.verify import plain_logits
 
 
 @torch.no_grad()
@@ -122,7 +122,7 @@ class Pairs:
         return torch.arange(VOCABULARY) // 2 == len(answer)
 
 
-def test_a_constraint_holds_and_changes_neither_other_answers_nor_the_margin() -> None:
+def test_a_constraint_holds_and_changes_no_other_answer() -> None:
     free = requests(len(SAMPLINGS), num_tokens=8)
     held = [replace(r, id=f"c{r.id}", constraint=Pairs(), num_alternatives=5) for r in free]
     held.append(replace(held[0], id="after one token", prompt=(3,)))
@@ -134,11 +134,3 @@ def test_a_constraint_holds_and_changes_neither_other_answers_nor_the_margin() -
     for request in held:
         assert [token.token // 2 for token in answers[request.id]] == list(range(8))
         assert {len(token.alternatives) for token in answers[request.id]} == {2}
-    assert engine.referee.margin < 1e-2
-
-
-def test_a_request_can_do_without_the_float64_pass() -> None:
-    engine = small_engine()
-    engine.referee.margin = 1.0
-    generate(engine, [replace(each, breaks_ties=False) for each in requests(2, num_tokens=6)])
-    assert engine.referee.num_verdicts == 0

@@ -16,10 +16,10 @@ from p2pdiloco.models.presets import cast
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.rollout import attention, model_check
 from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.model_check import plain_logits
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
-from p2pdiloco.rollout.verify import canonical_logits, plain_logits
 from p2pdiloco.spec import AdapterSpec
 
 SIZES = {
@@ -109,11 +109,6 @@ def assert_generates_as_the_unmodified(model: PreTrainedModel) -> None:
         best = logits_TV[-len(answer) :].log_softmax(dim=1).max(dim=1)
         assert [token.token for token in answer] == best.indices.tolist()
         assert [token.logprob for token in answer] == pytest.approx(best.values.tolist(), abs=1e-4)
-    exact_TV = canonical_logits(model, tokens)
-    torch.testing.assert_close(exact_TV, logits_TV.double(), atol=1e-4, rtol=0)
-    [replayed_TV] = engine.logits(tokens, range(len(tokens)), len(tokens))
-    torch.testing.assert_close(replayed_TV, logits_TV, atol=1e-4, rtol=0)
-    assert engine.referee.margin < 1e-3
 
 
 @pytest.mark.parametrize("model_type", RIGHT)
@@ -153,9 +148,9 @@ def test_a_model_whose_context_would_be_lost_is_refused(model_type: str, spread:
         small_engine(model)
 
 
-def tolerant_engine(model: PreTrainedModel, dtype: torch.dtype) -> Engine:
+def engine_in(model: PreTrainedModel, dtype: torch.dtype) -> Engine:
     cast(model, dtype)
-    return Engine(model, Limits(), lambda: 0.0, drafter=SuffixDrafter(), is_exact=False)
+    return Engine(model, Limits(), lambda: 0.0, drafter=SuffixDrafter())
 
 
 @torch.no_grad()
@@ -171,14 +166,14 @@ def assert_nearly_as(engine: Engine, unmodified: PreTrainedModel, nats: float) -
 @pytest.mark.parametrize("model_type", RIGHT)
 def test_the_same_models_generate_in_bf16(model_type: str) -> None:
     model, unmodified = (model_of(model_type, RIGHT[model_type]) for _ in range(2))
-    assert_nearly_as(tolerant_engine(model, torch.bfloat16), unmodified, 0.1)
+    assert_nearly_as(engine_in(model, torch.bfloat16), unmodified, 0.1)
 
 
 @pytest.mark.parametrize("model_type", REFUSED)
 def test_bf16_does_not_hide_a_lost_context(model_type: str) -> None:
     model = model_of(model_type, REFUSED[model_type] | {"initializer_range": 0.02})
     with pytest.raises(UserError, match="cannot generate with this"):
-        tolerant_engine(model, torch.bfloat16)
+        engine_in(model, torch.bfloat16)
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -188,7 +183,7 @@ def test_a_base_in_4_bits_generates_as_it_is(tmp_path: Path) -> None:
     model_of("llama", sizes).save_pretrained(tmp_path)
     model, unmodified = (load_checkpoint(str(tmp_path), "4bit").eval() for _ in range(2))
     add_adapter(model, AdapterSpec(), seed=0)
-    assert_nearly_as(tolerant_engine(model, torch.float32), unmodified, 0.01)
+    assert_nearly_as(engine_in(model, torch.float32), unmodified, 0.01)
     assert any(each.dtype == torch.uint8 for each in model.parameters())
 
 

@@ -130,7 +130,6 @@ def test_tokens_stay_those_of_the_rule_through_a_swap(
     expected = {r.id: [c.token for c in tokens_by_the_rule(learnt, r)] for r in wanted}
     assert tokens_of(generate(engine, wanted)) == expected
     assert KERNEL in machine.calls
-    assert engine.referee.margin < 1e-3
 
 
 def test_a_prepacked_base_cannot_be_replaced(machine: Machine) -> None:

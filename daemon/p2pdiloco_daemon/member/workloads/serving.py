@@ -15,7 +15,6 @@ from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
-from p2pdiloco_daemon.training.memory.worker_needs import shares_base
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.training.rl.worker.worker import (
@@ -48,8 +47,7 @@ class ServingWorkload(Workload):
     @property
     def _shares_learners_process(self) -> bool:
         compute = self._parts.options.compute
-        spec = self._parts.signed.spec
-        return not compute.attach and shares_base(spec, compute.device, compute.shard)
+        return not (compute.attach or compute.shard)
 
     def add_routes(self, server: web.Application) -> None:
         if self._parts.options.compute.rollouts:

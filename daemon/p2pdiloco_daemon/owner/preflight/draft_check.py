@@ -209,7 +209,7 @@ def _try_model(spec: RunSpec, built: Built, inputs: Inputs, request: CheckReques
     machine = inputs.machine
     device = machine.options.device
     warnings = machine.require_fit(spec)
-    wanted = _usable_precision(spec, built, request.hardware.precision)
+    wanted = _usable_precision(built, request.hardware.precision)
     try:
         tried = _try_on_best_device(spec, built, inputs, request, wanted)
     except NotFiniteError as error:
@@ -264,10 +264,10 @@ def _try_on_best_device(
     return try_with(placement, wanted)
 
 
-def _usable_precision(spec: RunSpec, built: Built, wanted: Precision | None) -> Precision | None:
+def _usable_precision(built: Built, wanted: Precision | None) -> Precision | None:
     """Returns the precision that the owner asked for, or None if a node would not use it."""
     can_quantize = built.original_logits is None and find_spec("bitsandbytes")
-    if spec.rolls_out_exactly or (wanted == "4bit" and not can_quantize):
+    if wanted == "4bit" and not can_quantize:
         return None
     return wanted
 
@@ -299,7 +299,7 @@ def _try_with_placement(
                 activate(placement.device, is_exact=True)
                 model = task.fitted_model(placement.fit or Fit(precision, 1), placement.device)
             else:
-                model, precision = load_model(task, placement, may_round=not spec.rolls_out_exactly)
+                model, precision = load_model(task, placement)
             with without_adapter(model):
                 expected = task.probe(model)
     load_s = time.perf_counter() - began_at

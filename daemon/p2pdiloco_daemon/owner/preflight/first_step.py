@@ -82,7 +82,7 @@ def take_first_step(
     `num_threads` is None on a GPU. Without data, as in RL, dummy tokens take its place.
     """
     began_at = time.perf_counter()
-    activate(device, is_exact=spec.rolls_out_exactly)
+    activate(device)
     unit = 1 if spec.traits.has_sequences else min(spec.inner.batch_size, FIRST_IMAGES)
     inner = spec.inner.model_copy(update={"batch_size": unit, "batch_divisor": 1})
     task = open_task(spec.model_copy(update={"inner": inner}), files)

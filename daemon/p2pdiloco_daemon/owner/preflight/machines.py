@@ -15,7 +15,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
 from p2pdiloco_daemon.training.memory.estimates import estimate_memory
-from p2pdiloco_daemon.training.memory.worker_needs import num_rows_of, plan_learner, shares_base
+from p2pdiloco_daemon.training.memory.worker_needs import num_rows_of, plan_learner
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 
@@ -122,9 +122,8 @@ def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes
             free -= needs.other_bytes
         device = Device(free, traits.precision if is_large else "float32", traits=traits)
         if workload_needs(spec).has_worker:
-            has_own_base = not shares_base(spec, kind)
-            fit = plan_learner(spec, device, wanted, TORCH, has_own_base=has_own_base)
-            num_rows = num_rows_of(spec, device, fit, has_own_base)
+            fit = plan_learner(spec, device, wanted, TORCH)
+            num_rows = num_rows_of(spec, device, fit)
         else:
             fit = plan_fit(spec, device, wanted)
         wanted = Preferences(precision=fit.precision)

@@ -63,8 +63,8 @@ def place_on_cpu(spec: RunSpec, wanted: Precision | None) -> ModelPlacement:
     precisions = descending[descending.index(stored) :]
     if not find_spec("bitsandbytes"):
         precisions.remove("4bit")
-    if wanted or spec.rolls_out_exactly:
-        precisions = [_fp16_as_bf16(wanted or stored)]
+    if wanted:
+        precisions = [_fp16_as_bf16(wanted)]
 
     def needed_bytes(placement: ModelPlacement) -> int:
         smallest_fit = Fit(wanted or placement.precision, 1, gradient_checkpointing=True)

@@ -297,9 +297,7 @@ def _survey_rl(request: SurveyRequest) -> Survey:
             "--max-length chooses another"
         )
     reason = None
-    # The request does not show whether the owner has set a key to its default, but `fixed` does.
-    is_exact = "rl.verification" in request.fixed and request.draft.rolls_out_exactly
-    if draft.adapter and not is_exact and "rl.load_in_4bit" not in request.fixed:
+    if draft.adapter and "rl.load_in_4bit" not in request.fixed:
         longer = Inputs(with_length(draft, length), request.base)
         reason = "as it is stored" if is_4bit(config) else _reason_to_quantize(longer)
     if reason:

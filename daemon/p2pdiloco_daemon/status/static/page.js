@@ -303,7 +303,6 @@ function dispatchedWords(worker) {
   const words = [`${plural(worker.turns, "turn")}, ${plural(worker.tokens, "token")}`];
   if (typeof worker.token_share === "number") words.unshift(`${share(worker.token_share, 1)} of all tokens`);
   if (worker.cached_share !== null) words.push(`${share(worker.cached_share, 1)} of prompts cached`);
-  if (worker.lies) words.push(plural(worker.lies, "invalid turn"));
   if (worker.last_problem) words.push(clean(worker.last_problem));
   return words.join(" · ");
 }

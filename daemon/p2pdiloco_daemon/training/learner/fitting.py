@@ -38,7 +38,7 @@ from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, t
 from p2pdiloco_daemon.training.learner.fit_reason import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory.estimates import bytes_saved_by_sharding, daemon_bytes
-from p2pdiloco_daemon.training.memory.worker_needs import plan_learner, shares_base, shares_memory
+from p2pdiloco_daemon.training.memory.worker_needs import plan_learner
 
 KERNEL_BYTES = 500_000_000
 """The memory that a learner on a Mac may always use beyond its plan, for Metal's own buffers."""
@@ -191,8 +191,8 @@ def _plan(spec: RunSpec, device: Device, wanted: Preferences, start: Start) -> F
     # A learner repeats a step in smaller passes, unless the kernel kills it or it holds a shard.
     failures = set(range(start.num_oom_kills))
     have_shrunk = set() if start.is_sharded else failures.difference(start.system_kills)
-    if start.worker and shares_memory(spec, start.device):
-        has_own_base = not shares_base(spec, start.device, start.is_sharded)
+    if start.worker:
+        has_own_base = start.is_sharded
         history = start.num_oom_kills, have_shrunk
         return plan_learner(spec, device, wanted, start.worker, *history, has_own_base=has_own_base)
     return plan_fit(spec, device, wanted, start.num_oom_kills, have_shrunk)

@@ -556,6 +556,8 @@ class ShareProcessed:
     num_groups_alike: int = 0
     scores: str = ""
     """Each reward function's score, separated by spaces, with "None" for a missing score."""
+    mismatch: float = 0.0
+    """0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from p2pdiloco.compress.codec import expected_bytes
-from p2pdiloco.models.hardware.devices import CPU, DeviceTraits, hopeful_traits
+from p2pdiloco.models.hardware.devices import DeviceTraits, hopeful_traits
 from p2pdiloco.models.memory.capacity import MemoryEstimate
 from p2pdiloco.models.memory.fit import (
     USABLE_SHARE,
@@ -42,8 +42,6 @@ from p2pdiloco_daemon.storage.audit_files import RECENT_BYTES_MAX
 from p2pdiloco_daemon.storage.write_budget import LINEAGE_SHARE, seconds_to_earn
 from p2pdiloco_daemon.training.memory.worker_needs import (
     beside_worker,
-    shares_base,
-    shares_memory,
     worker_bytes,
 )
 from p2pdiloco_daemon.training.rollout_backends import TORCH
@@ -178,12 +176,8 @@ def estimate_memory(
         other += _gathered_on_host_bytes(spec, fit)
     if worker or (workload_needs(spec).has_worker and worker is not None):
         preferences = beside_worker(preferences)
-        has_own_base = not shares_base(spec, devices[0], is_sharded)
-        other += _worker_host_bytes(spec) + (LEARNER_FIXED_BYTES if has_own_base else 0)
-        if shares_memory(spec, devices[0]):
-            beside = worker_bytes(spec, fit.precision, traits, worker or TORCH, has_own_base)
-        else:
-            other += worker_bytes(spec, fit.precision, CPU, worker or TORCH, has_own_base)
+        other += _worker_host_bytes(spec) + (LEARNER_FIXED_BYTES if is_sharded else 0)
+        beside = worker_bytes(spec, fit.precision, traits, worker or TORCH, has_own_base=is_sharded)
     num_on_host = len(devices) if traits.shares_host_memory else 0
     # If the smallest fit relies on 4 bits, the estimate without them is attached for `given`.
     plain = preferences.model_copy(update={"may_quantize": False})

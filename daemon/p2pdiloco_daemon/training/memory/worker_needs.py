@@ -11,7 +11,7 @@ import sys
 from collections.abc import Container
 from dataclasses import dataclass, replace
 
-from p2pdiloco.models.hardware.devices import CPU, HALVES, DeviceTraits, best_traits
+from p2pdiloco.models.hardware.devices import CPU, HALVES, DeviceTraits
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import (
     USABLE_SHARE,
@@ -43,7 +43,7 @@ need some too."""
 _SPARE_TOKENS = 64
 """Rows are rounded up to multiples of this."""
 _LOGIT_ROWS = 256
-"""The positions whose logits a replay, a step with drafts or a scored chunk holds at once."""
+"""The positions whose logits a step with drafts or a scored chunk holds at once."""
 _LOGIT_BYTES = 8
 """The memory for each of those logits: the value and its log-probability, in float32."""
 _SAMPLING_BYTES = 270_000_000
@@ -69,24 +69,6 @@ class WorkerPlan:
     """The most memory that the worker may take beside the learner's passes, with its cache."""
     prepacked_bytes: int = 0
     """The part of it in which the built-in engine may prepack the base."""
-
-
-def rollout_device(spec: RunSpec, device: str) -> str:
-    """Returns the rollout worker's device.
-
-    Exact rollouts need float64, so they run on the CPU if the GPU may lack it.
-    """
-    return "cpu" if spec.rolls_out_exactly and not best_traits(device).has_float64 else device
-
-
-def shares_memory(spec: RunSpec, device: str) -> bool:
-    """Returns whether the worker uses the same memory as a learner on this device."""
-    return best_traits(device).shares_host_memory or rollout_device(spec, device) == device
-
-
-def shares_base(spec: RunSpec, device: str, is_sharded: bool = False) -> bool:
-    """Returns whether the worker can generate on the base of a learner on this device."""
-    return rollout_device(spec, device) == device and not is_sharded
 
 
 def plan_worker(
@@ -215,9 +197,6 @@ def worker_bytes(
     if precision == "4bit" and traits.precision == "float32":
         # The worker holds the embedding and the head in float32.
         weights += (2 if has_own_base else 4) * sizes.num_end_values
-    if spec.rolls_out_exactly:
-        # The tie-breaker has a copy of the head in float64, at 8 bytes for each value.
-        weights += 8 * sizes.vocabulary_size * sizes.width
     num_logits = _LOGIT_ROWS * sizes.vocabulary_size
     logits = _LOGIT_BYTES * num_logits
     if traits.kind != "cpu":

@@ -51,7 +51,7 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
         rules = held_out_rules(files.localized(spec), task, num_tasks)
         least = CACHED_TRAJECTORIES * trajectory_bytes(spec, "float32", CPU)
         limits = Limits(cache_bytes=max(Limits().cache_bytes, least), num_waiting_max=num_tasks)
-        engine = open_engine(model.eval(), limits, time.monotonic, is_exact=False)
+        engine = open_engine(model.eval(), limits, time.monotonic)
         rollout = LocalRollout(engine, rules)
         rollout.finish()
     return result_of(rollout)

@@ -18,12 +18,12 @@ from p2pdiloco.models.memory.fit import Fit, Precision, learner_bytes
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.rollout.engine import Engine, Limits
+from p2pdiloco.rollout.model_check import plain_logprobs
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.loop import RlLoop
-from p2pdiloco.tasks.rl.replay import replay
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.system.processes.allocator import trim_heap
 from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
@@ -38,13 +38,13 @@ LIMITS = {
     "merge": 1e-6,
     "evaluation": 0.05,
     "other episodes": 0,
-    "refused replays": 0,
+    "log-probability": 0.1,
 }
 """The largest acceptable difference from the CPU, for each quantity that is compared.
 
-Losses differ in nats. The error of an update is relative to the update's norm, in the worst
-fragment. It is large in 16 bits, because AdamW's first steps follow the signs of the gradient,
-which rounding can flip.
+Losses differ in nats, and so do the log-probabilities of generated tokens, on average.
+The error of an update is relative to the update's norm, in the worst fragment. It is large in 16
+bits, because AdamW's first steps follow the signs of the gradient, which rounding can flip.
 """
 RESNET_HALF_LIMITS = {"update": 0.7}
 """A ResNet in 16 bits gets a higher limit, because rounding also switches ReLUs on and off.
@@ -109,21 +109,20 @@ def compare_training(run: SampleRun, device: str, precision: Precision) -> Devia
 
 
 def compare_rollouts(run: SampleRun, device: str, precision: Precision) -> Deviations:
-    """Generates a step's episodes on the device and on the CPU, and has each verify the other's.
+    """Generates a step's episodes on the device, and compares their log-probabilities on the CPU.
 
-    In float32, both must also generate the same episodes.
+    In float32, the CPU must also generate the same episodes.
     """
     rules = _rules(run)
-    engines = [_engine(run, device, precision), _engine(run, "cpu")]
-    own, wanted = (play_step(engine, rules) for engine in engines)
-    refusals = [
-        replay(episode, rules, {0: engine.model}, engine.referee.margin)
-        for engine, episodes in zip(engines, (wanted, own), strict=True)
-        for episode in episodes
-    ]
-    found: Deviations = {"refused replays": sum(each is not None for each in refusals)}
+    reference = _engine(run, "cpu")
+    own = play_step(_engine(run, device, precision), rules)
+    errors = []
+    for episode in own:
+        wanted = plain_logprobs(reference.model, episode.tokens, rules.policy.temperature)
+        errors += [abs(logprob - wanted[place - 1]) for place, logprob, _ in episode.chosen()]
+    found: Deviations = {"log-probability": float(np.mean(errors))}
     if precision == "float32":
-        pairs = zip(own, wanted, strict=True)
+        pairs = zip(own, play_step(reference, rules), strict=True)
         found["other episodes"] = sum(a.tokens != b.tokens for a, b in pairs)
     return found
 
@@ -188,9 +187,8 @@ def _rules(run: SampleRun) -> RolloutConfig:
 def _engine(run: SampleRun, device: str, precision: Precision = "float32") -> Engine:
     activate(device, is_exact=True)
     model = run.task().policy(precision, device)
-    is_exact = run.spec.rolls_out_exactly
     set_weights(model, run.spec, run.first_weights())
-    return Engine(model, Limits(), time.perf_counter, drafter=SuffixDrafter(), is_exact=is_exact)
+    return Engine(model, Limits(), time.perf_counter, drafter=SuffixDrafter())
 
 
 @contextmanager

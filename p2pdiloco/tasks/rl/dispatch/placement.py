@@ -6,7 +6,6 @@ stages:
     WAITING --Place--> GENERATING --TurnFinished--> ACTING --TurnReady--> WAITING (next turn)
                                                        \\--TrajectoryEnded--> ENDED
     GENERATING, ACTING --failed, lost, too late--> WAITING (same turn); GIVEN_UP after `TRIES_MAX`
-    any of them but GIVEN_UP --TurnRevoked--> WAITING (that turn)
     any of them --beyond a limit, the step's time is up--> GIVEN_UP
 
 Each worker's engine is a `Replica`, and a trajectory moves to another one only between two turns.
@@ -62,7 +61,6 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TurnFinished,
     TurnId,
     TurnReady,
-    TurnRevoked,
     Withdraw,
     WorkerInstalling,
     WorkerLost,
@@ -208,8 +206,6 @@ class Placement:
                 yield from self._on_progress(Held(turn, Holding.READY, num_tokens), None, now)
             case TrajectoryEnded(turn):
                 yield from self._on_progress(Held(turn, Holding.ENDED, 0), None, now)
-            case TurnRevoked():
-                yield from self._turn_revoked(event, now)
             case WorkerLost(worker, reason):
                 yield from self._worker_lost(worker, reason, now)
             case TimePassed():
@@ -275,25 +271,6 @@ class Placement:
             return
         if trajectory.worker == event.worker:
             yield from self._requeue(trajectory, event.reason, now)
-
-    def _turn_revoked(self, event: TurnRevoked, now: float) -> Iterator[Action]:
-        """Takes the trajectory back to a turn that has failed verification, and requeues that."""
-        trajectory = self._trajectory(event.turn)
-        turn = event.turn.turn
-        if (
-            trajectory is None
-            or trajectory.stage is TrajectoryStage.GIVEN_UP
-            or trajectory.turn < turn
-        ):
-            return
-        if trajectory.worker is not None:
-            present = turn_id(self.step, trajectory)
-            yield Withdraw(trajectory.worker, present, "an earlier turn failed verification")
-        self._forget(trajectory)
-        trajectory.turn = turn
-        trajectory.tries = 0
-        trajectory.prompt_tokens = event.num_tokens
-        yield from self._requeue(trajectory, "it failed verification", now)
 
     def _on_progress(self, held: Held, worker: PeerId | None, now: float) -> Iterator[Action]:
         """Advances the trajectory to a reported turn, or withdraws that turn if it is stale.

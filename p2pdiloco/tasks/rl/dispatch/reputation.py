@@ -1,23 +1,21 @@
 """Keeps statistics on each worker, and suspends workers that misbehave.
 
-A failed request causes a short, growing backoff. An invalid turn or a timeout causes a long
-suspension. So do turns that each pass a tolerant replay, but together deviate too much
-(tolerance.py).
+A failed request causes a short, growing backoff. A malformed turn or a timeout causes a long
+suspension.
 """
 
 from dataclasses import dataclass, field
 
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.tasks.rl.tolerance import EVIDENCE_MAX
 
 FAILED_S = 1.0
 FAILED_MAX_S = 120.0
 """The first and the longest backoff after a failed request. A worker needs a few seconds to
 restart."""
-LIED_S = 600.0
-LIED_MAX_S = 4 * 3600.0
-"""The first and longest suspension for an invalid turn or a timeout."""
+SUSPENDED_S = 600.0
+SUSPENDED_MAX_S = 4 * 3600.0
+"""The first and longest suspension for a malformed turn or a timeout."""
 WORKERS_MAX = 1024
 """Beyond this many records, the one with the fewest turns is evicted."""
 
@@ -33,11 +31,7 @@ class WorkerRecord:
     reused: int = 0
     """Prompt tokens that came from the cache."""
     failures: int = 0
-    lies: int = 0
-    """The number of times that the worker was rejected for an invalid turn."""
     last_problem: str | None = None
-    evidence: float = 0.0
-    """The CUSUM of its replayed turns (tolerance.py), since its last invalid turn."""
 
 
 @dataclass
@@ -46,10 +40,10 @@ class WorkerReputation:
 
     records: dict[PeerId, WorkerRecord] = field(default_factory=dict)
     _failed: Backoff = field(default_factory=lambda: Backoff(FAILED_S, FAILED_MAX_S))
-    _left_alone: Backoff = field(default_factory=lambda: Backoff(LIED_S, LIED_MAX_S))
+    _suspended: Backoff = field(default_factory=lambda: Backoff(SUSPENDED_S, SUSPENDED_MAX_S))
 
     def may_ask(self, worker: PeerId, now: float) -> bool:
-        return self._failed.over(worker, now) and self._left_alone.over(worker, now)
+        return self._failed.over(worker, now) and self._suspended.over(worker, now)
 
     def reported(self, worker: PeerId) -> None:
         """Records that the worker is available, so that it is listed even if it gets no turn."""
@@ -64,12 +58,6 @@ class WorkerReputation:
         record.reused += min(reused, prompt_tokens)
         self._failed.forgive(worker)
 
-    def is_convicted_by(self, worker: PeerId, evidence: float) -> bool:
-        """Adds a turn's evidence, and returns whether the sum is now beyond the limit."""
-        record = self._of(worker)
-        record.evidence = max(0.0, record.evidence + evidence)
-        return record.evidence > EVIDENCE_MAX
-
     def failed(self, worker: PeerId, reason: str, now: float) -> float:
         """Records a failed request, and returns the backoff in seconds."""
         record = self._of(worker)
@@ -77,20 +65,12 @@ class WorkerReputation:
         record.last_problem = sentence(reason)
         return self._failed.begin(worker, now)
 
-    def timed_out(self, worker: PeerId, reason: str, now: float) -> float:
-        """Records a missed deadline, and returns the suspension in seconds."""
+    def suspend(self, worker: PeerId, reason: str, now: float) -> float:
+        """Records a malformed turn or a missed deadline, and returns the suspension in seconds."""
         record = self._of(worker)
         record.failures += 1
         record.last_problem = sentence(reason)
-        return self._left_alone.begin(worker, now)
-
-    def lied(self, worker: PeerId, reason: str, now: float) -> float:
-        """Records an invalid turn, and returns the suspension in seconds."""
-        record = self._of(worker)
-        record.lies += 1
-        record.evidence = 0.0
-        record.last_problem = sentence(reason)
-        return self._left_alone.begin(worker, now)
+        return self._suspended.begin(worker, now)
 
     def _of(self, worker: PeerId) -> WorkerRecord:
         if worker not in self.records and len(self.records) >= WORKERS_MAX:

@@ -165,15 +165,6 @@ class TrajectoryEnded:
 
 
 @dataclass(frozen=True, slots=True)
-class TurnRevoked:
-    """This turn and all later ones proved invalid. It is regenerated from the `num_tokens` before
-    it, even if the trajectory has ended."""
-
-    turn: TurnId
-    num_tokens: int
-
-
-@dataclass(frozen=True, slots=True)
 class WorkerLost:
     """The worker left, timed out or was suspended. Its turns in progress are lost."""
 
@@ -193,7 +184,6 @@ Event = (
     | TurnFailed
     | TurnReady
     | TrajectoryEnded
-    | TurnRevoked
     | WorkerLost
     | TimePassed
 )

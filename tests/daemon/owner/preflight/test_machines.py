@@ -73,7 +73,7 @@ def test_a_machine_that_is_too_small_is_named_with_what_it_lacks() -> None:
     [
         (DRAFT, Preferences(may_quantize=False)),
         (DRAFT, Preferences(precision="bf16")),
-        (for_rl(DRAFT, verification="tolerant"), Preferences()),
+        (for_rl(DRAFT), Preferences()),
     ],
 )
 def test_a_node_that_must_not_quantize_is_told_what_16_bits_take(

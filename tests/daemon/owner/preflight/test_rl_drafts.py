@@ -102,7 +102,6 @@ def test_a_large_model_is_held_in_4_bits_unless_the_owner_objects(
     said = capsys.readouterr().out
     assert "in 4 bits, so that GPUs of" in said and "--set rl.load_in_4bit=false" in said
     assert not new(tmp_path / "b", *options, "--set=rl.load_in_4bit=false").loads_in_4bit
-    assert not new(tmp_path / "c", *options, "--set=rl.verification=exact").loads_in_4bit
 
 
 @pytest.mark.parametrize(
@@ -168,11 +167,6 @@ def test_the_key_is_advised_where_a_large_run_lacks_it(has_key: bool) -> None:
     assert bool(machines_in_4bit(run)) != has_key
 
 
-@pytest.mark.parametrize(
-    ("tables", "problem"),
-    [("[rl]", "under an adapter"), ('[adapter]\n[rl]\nverification = "exact"', "tolerant")],
-)
-def test_the_key_needs_an_adapter_and_tolerance(tables: str, problem: str) -> None:
-    top = 'name = "a"\nmodel.checkpoint = "base"'
-    with pytest.raises(UserError, match=problem):
-        parse_spec(f"{top}\n{tables}\nload_in_4bit = true", "run.toml")
+def test_the_key_needs_an_adapter() -> None:
+    with pytest.raises(UserError, match="under an adapter"):
+        parse_spec('name = "a"\nmodel.checkpoint = "base"\n[rl]\nload_in_4bit = true', "run.toml")

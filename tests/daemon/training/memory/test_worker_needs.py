@@ -42,7 +42,6 @@ from p2pdiloco_daemon.training.memory.worker_needs import (
     num_rows_of,
     plan_learner,
     plan_worker,
-    rollout_device,
 )
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM
 
@@ -53,9 +52,8 @@ AUTO = Preferences()
 
 
 def run(
-    verification: str | None, model_type: str = "llama", length: int = 1024, is_4bit: bool = False
+    is_rl: bool, model_type: str = "llama", length: int = 1024, is_4bit: bool = False
 ) -> RunSpec:
-    """Without `verification` it is a run on text."""
     config = AutoConfig.for_model(model_type, vocab_size=49152, **SHAPE)
     footprint = Footprint(
         num_frozen_parameters=BASE,
@@ -66,7 +64,7 @@ def run(
         base_is_4bit=is_4bit,
     )
     manifest = Manifest.model_construct(
-        task="rl" if verification else "text",
+        task="rl" if is_rl else "text",
         footprint=footprint,
         files=[SimpleNamespace(name="base/model.safetensors", num_bytes=2 * BASE)],
     )
@@ -82,7 +80,7 @@ def run(
         adapter=AdapterSpec(),
         data=DataSpec(sequence_length=length),
         sync=SyncSpec(num_fragments=1, overlap_steps=1),
-        rl=verification and RlSpec(verification=verification),
+        rl=RlSpec() if is_rl else None,
         genesis=genesis,
     )
 
@@ -95,26 +93,19 @@ def planned(spec: RunSpec, device: Device, wanted: Preferences = AUTO) -> Worker
     return plan_worker(spec, device, plan_learner(spec, device, wanted, TORCH), TORCH)
 
 
-def test_only_an_exact_worker_avoids_a_device_without_float64() -> None:
-    devices = ["mps", "cuda:1", "cpu"]
-    assert [rollout_device(run("exact"), each) for each in devices] == ["cpu", "cuda:1", "cpu"]
-    for spec in (run("tolerant"), run(None)):
-        assert [rollout_device(spec, each) for each in devices] == devices
-
-
 @pytest.mark.parametrize("model_type", ["llama", "gpt2", "qwen3"])
 def test_the_least_cache_holds_two_of_the_longest_trajectories(model_type: str) -> None:
-    spec = run("exact", model_type, 8000)
-    plan = planned(spec, card(0))
+    spec = run(True, model_type, 8000)
+    plan = planned(spec, card(0), Preferences(precision="float32"))
     with torch.device("meta"):
         config = AutoConfig.for_model(model_type, **SHAPE)
         cache = Cache(AutoModelForCausalLM.from_config(config), plan.cache_bytes)
     assert cache.num_rows_of(8000) == 2
 
 
-@pytest.mark.parametrize("verification", ["tolerant", None])
-def test_the_cache_grows_with_the_card_and_both_fit(verification: str | None) -> None:
-    spec, caches = run(verification), []
+@pytest.mark.parametrize("is_rl", [True, False])
+def test_the_cache_grows_with_the_card_and_both_fit(is_rl: bool) -> None:
+    spec, caches = run(is_rl), []
     for device in map(card, (12, 80, 800, 8000)):
         fit = plan_learner(spec, device, AUTO, TORCH)
         plan = planned(spec, device)
@@ -133,13 +124,13 @@ def test_only_a_learner_that_rests_lends_its_memory_and_only_to_the_built_in_eng
         plan = plan_worker(spec, card(12), plan_learner(spec, card(12), AUTO, backend), backend)
         return plan.cache_bytes - plan.learning_cache_bytes
 
-    assert lent_bytes(run("tolerant"), TORCH) > GB
-    assert lent_bytes(run("tolerant"), VLLM) == lent_bytes(run(None), TORCH) == 0
+    assert lent_bytes(run(True), TORCH) > GB
+    assert lent_bytes(run(True), VLLM) == lent_bytes(run(False), TORCH) == 0
 
 
 @pytest.mark.parametrize("is_4bit", [False, True])
 def test_a_larger_card_never_gets_fewer_rows(is_4bit: bool) -> None:
-    spec = run("tolerant", is_4bit=is_4bit)
+    spec = run(True, is_4bit=is_4bit)
     cards = [card(gb) for gb in range(6, 25)]
     fits = [plan_learner(spec, each, AUTO, TORCH) for each in cards]
     rows = [num_rows_of(spec, each, fit) for each, fit in zip(cards, fits, strict=True)]
@@ -148,7 +139,7 @@ def test_a_larger_card_never_gets_fewer_rows(is_4bit: bool) -> None:
 
 
 def test_spare_memory_holds_the_models_context_although_the_examples_are_short() -> None:
-    spec = run(None, "qwen3", length=128)
+    spec = run(False, "qwen3", length=128)
     with torch.device("meta"):
         model = AutoModelForCausalLM.from_config(AutoConfig.for_model("qwen3", **SHAPE)).bfloat16()
     lengths = [
@@ -157,21 +148,19 @@ def test_spare_memory_holds_the_models_context_although_the_examples_are_short()
     assert lengths[0] < model.config.max_position_embeddings <= lengths[1]
 
 
-def test_precision_holds_for_both_unless_the_run_is_exact() -> None:
-    for verification, expected in (("tolerant", "fp16"), ("exact", "float32")):
-        arguments = run(verification), card(80), Preferences(precision="fp16"), TORCH
-        assert planned(*arguments[:3]).precision == expected
-        assert plan_learner(*arguments).precision == expected
+def test_the_precision_holds_for_both() -> None:
+    arguments = run(True), card(80), Preferences(precision="fp16"), TORCH
+    assert planned(*arguments[:3]).precision == plan_learner(*arguments).precision == "fp16"
 
 
 def test_a_cpu_takes_the_stored_base_where_float32_does_not_fit() -> None:
     devices = [Device(gb * GB, "float32", 1, CPU) for gb in (8, 12)]
-    plans = [planned(run("tolerant"), each) for each in devices]
+    plans = [planned(run(True), each) for each in devices]
     assert [plan.precision for plan in plans] == ["bf16", "float32"]
 
 
 def test_only_a_cpu_in_float32_prepacks_and_only_in_spare_memory() -> None:
-    spec = run("tolerant")
+    spec = run(True)
     allowed = []
     for gb in (8, 24, 64):
         device = Device(gb * GB, "float32", 1, CPU)
@@ -180,45 +169,43 @@ def test_only_a_cpu_in_float32_prepacks_and_only_in_spare_memory() -> None:
         assert learner + plan.total_bytes <= USABLE_SHARE * device.free_bytes
         allowed.append(plan.prepacked_bytes)
     assert 0 == allowed[0] < allowed[1] < 2 * BASE < allowed[2]
-    assert planned(run("exact"), card(80)).prepacked_bytes == 0
+    assert planned(spec, card(80), Preferences(precision="float32")).prepacked_bytes == 0
 
 
 def test_estimates_count_the_worker_where_it_runs() -> None:
-    def needs(verification: str | None, device: str, worker: str = TORCH) -> tuple[int, int]:
+    def needs(is_rl: bool, device: str, worker: str = TORCH) -> tuple[int, int]:
         wanted = Preferences(may_quantize=False)
-        found = estimate_memory(run(verification), [device], wanted, False, worker)
+        found = estimate_memory(run(is_rl), [device], wanted, False, worker)
         return found.host_bytes, found.gpu_bytes
 
-    assert 4 * BASE < needs("exact", "cuda")[1] < 2 * 4 * BASE
-    assert min(needs("exact", "xpu")) > 4 * BASE, "the worker is on the CPU, with its own base"
-    assert 2 * BASE < needs("tolerant", "cuda")[1] < 2 * 2 * BASE
-    assert needs("tolerant", "cuda")[0] < 2 * GB
-    assert needs("tolerant", "cpu")[0] < 7 * GB
+    assert 2 * BASE < needs(True, "cuda")[1] < 2 * 2 * BASE
+    assert needs(True, "cuda")[0] < 2 * GB
+    assert needs(True, "cpu")[0] < 7 * GB
     for device, where in (("cpu", 0), ("cuda", 1)):
-        for verification in ("tolerant", None):
-            built_in = needs(verification, device)[where]
-            assert needs(verification, device, VLLM)[where] == built_in + 2 * BASE
-    assert needs(None, "cuda")[1] < needs(None, "cuda", "")[1] + GB
+        for is_rl in (True, False):
+            built_in = needs(is_rl, device)[where]
+            assert needs(is_rl, device, VLLM)[where] == built_in + 2 * BASE
+    assert needs(False, "cuda")[1] < needs(False, "cuda", "")[1] + GB
 
 
-def test_a_member_may_not_quantize_a_base_whose_rollouts_are_verified() -> None:
+def test_a_member_may_not_quantize_the_base_of_an_rl_run_alone() -> None:
     wanted = Preferences(precision="4bit")
     options = ComputeOptions(preferences=wanted, rollouts=True)
     node = NodeOptions(flags=JoinOptions(), compute=options)
-    require_suitable(node, run(None))
-    with pytest.raises(UserError, match="other members would refuse this node's rollouts"):
-        require_suitable(node, run("tolerant"))
+    require_suitable(node, run(False))
+    with pytest.raises(UserError, match="must generate with the same one"):
+        require_suitable(node, run(True))
 
 
-@pytest.mark.parametrize("verification", ["exact", None])
+@pytest.mark.parametrize("is_rl", [True, False])
 def test_a_member_is_admitted_only_if_its_worker_fits_as_well(
-    verification: str | None,
+    is_rl: bool,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     wanted = Preferences(precision="float32")
     options = ComputeOptions(preferences=wanted, rollouts=True)
-    spec = run(verification)
+    spec = run(is_rl)
     free_bytes = resources.memory_to_join(spec, options).host_bytes - DAEMON_FIXED_BYTES - 1
     monkeypatch.setattr(resources, "free_host_bytes", lambda: free_bytes)
     monkeypatch.setattr(resources, "_require_disk", lambda *_: None)

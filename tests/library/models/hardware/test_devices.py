@@ -35,16 +35,16 @@ CARDS = {
 }
 ALL = "float32 bf16 fp16"
 ROWS = [
-    ("CPU", "float32", ALL, ALL, "float64 adamw host compile"),
-    ("GTX 1080", "float32", "float32 fp16", "", "float64 adamw pins"),
-    ("T4", "fp16", "float32 fp16", "", "float64 adamw pins compile"),
-    ("RTX 3090", "bf16", ALL, "bf16 fp16", "tf32 float64 adamw pins compile"),
-    ("RTX 5090", "bf16", ALL, "bf16 fp16", "tf32 float64 adamw pins compile"),
-    ("MI100", "fp16", "", "", "float64 adamw pins"),
-    ("MI250", "bf16", ALL, "bf16 fp16", "float64 adamw pins compile"),
-    ("MI300", "bf16", ALL, "bf16 fp16", "float64 adamw pins compile"),
-    ("RX 6800", "fp16", "", "", "float64 adamw pins"),
-    ("RX 7900", "bf16", "", "", "float64 adamw pins compile"),
+    ("CPU", "float32", ALL, ALL, "adamw host compile"),
+    ("GTX 1080", "float32", "float32 fp16", "", "adamw pins"),
+    ("T4", "fp16", "float32 fp16", "", "adamw pins compile"),
+    ("RTX 3090", "bf16", ALL, "bf16 fp16", "tf32 adamw pins compile"),
+    ("RTX 5090", "bf16", ALL, "bf16 fp16", "tf32 adamw pins compile"),
+    ("MI100", "fp16", "", "", "adamw pins"),
+    ("MI250", "bf16", ALL, "bf16 fp16", "adamw pins compile"),
+    ("MI300", "bf16", ALL, "bf16 fp16", "adamw pins compile"),
+    ("RX 6800", "fp16", "", "", "adamw pins"),
+    ("RX 7900", "bf16", "", "", "adamw pins compile"),
     ("Arc", "bf16", "", "", "adamw pins compile"),
     ("Iris", "float32", "", "", "adamw pins compile"),
     ("M3", "float32", "", "", "adamw host"),
@@ -65,7 +65,6 @@ def plug_in(monkeypatch: pytest.MonkeyPatch, card: str) -> str:
 def features(row: DeviceTraits) -> str:
     has = {
         "tf32": row.has_tf32,
-        "float64": row.has_float64,
         "adamw": row.fuses_adamw,
         "pins": row.pins_memory,
         "host": row.shares_host_memory,

@@ -1,16 +1,14 @@
-"""What a dispatcher has of a step's trajectories: grown turn by turn, taken back when it lies."""
+"""What a dispatcher has of a step's trajectories: grown turn by turn."""
 
 from dataclasses import replace
 
 import pytest
-from rl_builders import RULES, so_far
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.tasks.rl.checks import check_transcript
 from p2pdiloco.tasks.rl.dispatch.turns import Step, TurnId
 from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, grown, until
-from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack, unpack
+from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack
 
 ANNA, BERT = PeerId("anna"), PeerId("bert")
 STEP = Step(number=7, prompt_tokens=(3, 3), group_size=2)
@@ -35,7 +33,7 @@ def grown_to(num_turns: int, trajectory: int = 0, *, is_ended: bool = False) -> 
 def taken(buffer: EpisodeBuffer, *givers: PeerId, trajectory: int = 0, ends: bool = False) -> None:
     for number, giver in enumerate(givers, 1):
         is_last = number == len(givers)
-        assert buffer.take(grown_to(number, trajectory, is_ended=ends and is_last), giver)
+        buffer.take(grown_to(number, trajectory, is_ended=ends and is_last), giver)
 
 
 def test_an_answer_goes_on_from_what_was_before_it() -> None:
@@ -68,12 +66,10 @@ def test_the_history_of_a_turn_is_there_until_it_is_answered() -> None:
     assert buffer.holder(0) == ANNA
 
 
-def test_a_turn_that_is_there_already_is_not_taken_again() -> None:
+def test_an_ended_trajectory_has_no_next_turn() -> None:
     buffer = EpisodeBuffer(STEP)
-    taken(buffer, ANNA, ANNA, ends=True)
-    assert not buffer.take(grown_to(2), BERT)
-    assert not buffer.take(grown_to(3), BERT)
-    assert buffer.holder(0) == ANNA
+    taken(buffer, ANNA, BERT, ends=True)
+    assert buffer.history(turn(1)) is buffer.history(turn(2)) is None
 
 
 def test_ended_episodes_are_kept_by_group() -> None:
@@ -84,36 +80,7 @@ def test_ended_episodes_are_kept_by_group() -> None:
     assert buffer.ended() == {0: [pack(episode(1, 0))], 1: [pack(episode(1, 2))]}
 
 
-def test_what_a_liar_gave_is_forgotten_with_all_that_came_after_it() -> None:
-    buffer = EpisodeBuffer(STEP)
-    taken(buffer, ANNA, BERT, ANNA, ends=True)
-    taken(buffer, BERT, trajectory=1)
-    taken(buffer, ANNA, trajectory=2)
-    assert list(buffer.revoke(BERT)) == [(turn(1), 6), (turn(0, 1), 3)]
-    left = buffer.history(turn(1))
-    assert left is not None
-    assert unpack(left) == episode(1)
-    assert buffer.ended() == {}
-    assert buffer.holder(2) == ANNA
-
-
-def test_nobody_answers_for_what_is_found_at_a_worker() -> None:
-    buffer = EpisodeBuffer(STEP)
-    buffer.found(grown_to(2, is_ended=True), BERT)
-    assert buffer.givers(0) == (None, None)
-    assert buffer.holder(0) == BERT
-    assert not list(buffer.revoke(BERT))
-    assert list(buffer.revoke(None)) == [(turn(0), 3)]
-
-
 def test_an_episode_is_cut_to_how_it_was_handed_on() -> None:
     ended = replace(episode(3), reward=0.5)
     assert until(ended, 3) == ended
     assert until(ended, 1) == episode(1)
-
-
-def test_an_episode_ended_as_failed_is_valid_and_so_are_its_first_turns() -> None:
-    begun = so_far("ab.", "c.")
-    failed = Grown(begun, pack(begun), False).as_failed()
-    assert failed.is_ended and check_transcript(unpack(failed.data), RULES) is None
-    assert until(failed.episode, 1) == so_far("ab.")

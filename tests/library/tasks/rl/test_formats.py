@@ -12,17 +12,12 @@ from tiny_checkpoint import END_OF_TURN, TEMPLATE, tiny_model, write_checkpoint
 from transformers import GenerationConfig, LlamaTokenizer, PreTrainedTokenizerBase
 
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
+from p2pdiloco.errors import PeerError
 from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.rollout.prompting import Prompter, end_tokens_of
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import (
-    Reason,
-    Refusal,
-    RolloutConfig,
-    check_history,
-    check_transcript,
-)
+from p2pdiloco.tasks.rl.checks import RolloutConfig, check_shape
 from p2pdiloco.tasks.rl.conversation import Conversation, Limits, Policy
 from p2pdiloco.tasks.rl.environments import Completion, Ended, Failed, Observed, Replied
 from p2pdiloco.tasks.rl.episodes import pack, unpack
@@ -92,9 +87,6 @@ def test_a_trajectory_reads_as_the_template_writes_it(folder: str, first: str) -
         f"<turn>user\nHi<end>\n<turn>assistant\n{said}<end>\n"
         "<turn>tool\n42<end>\n<turn>assistant\nc<end>"
     )
-    assert check_transcript(unpack(pack(episode)), rules) is None
-    refusal = check_transcript(replace(episode, reward=1.0), rules)
-    assert refusal and refusal.reason is Reason.WRONG_REWARD
 
 
 def test_a_template_that_rewrites_earlier_turns_or_prints_the_date_changes_nothing(
@@ -115,14 +107,10 @@ def test_the_task_scores_a_trajectory_that_a_limit_ends(folder: str) -> None:
     assert episode and (episode.reward, episode.is_cut) == (-7.0, True)
 
 
-def test_a_failure_costs_one_trajectory_and_nobody_is_blamed(folder: str) -> None:
+def test_a_failure_costs_one_trajectory(folder: str) -> None:
     works, fails = (rules_of(folder, Scripted([r])) for r in (Ended(-1.0), Failed("too slow")))
     good, failed = (unpack(pack(played(each, "a<end>").episode)) for each in (works, fails))
     assert failed.has_failed and not good.has_failed
-    assert check_transcript(failed, works) is check_transcript(failed, fails) is None
-    unchecked = Refusal(Reason.UNCHECKED, 0)
-    assert check_transcript(good, fails) == check_history(good, fails) == unchecked
-    assert check_transcript(replace(failed, reward=5.0), works)
     selection = select([[good, failed, replace(good, reward=-3.0)]], 0, 1, "dapo")
     assert [each.advantage for each in selection.chosen] == [1.0, -1.0]
 
@@ -132,8 +120,9 @@ def test_a_model_may_choose_a_padding_row_of_its_vocabulary(folder: str) -> None
     size, conversation = rules.tokenizer.vocabulary_size, rules.conversation(0)
     conversation.answered([Token(size, -1.0, 0), Token(END_OF_TURN, -1.0, 0)])
     assert conversation.episode
-    assert check_transcript(conversation.episode, replace(rules, num_logits=size + 1)) is None
-    assert check_transcript(conversation.episode, replace(rules, num_logits=size))
+    check_shape(conversation.episode, replace(rules, num_logits=size + 1))
+    with pytest.raises(PeerError):
+        check_shape(conversation.episode, replace(rules, num_logits=size))
 
 
 def test_end_tokens_come_from_tokenizer_template_and_generation_settings(folder: str) -> None:

@@ -3,7 +3,7 @@
 from rl_builders import RULES, TASKS, generated
 from rollout_builders import small_engine, small_model
 
-from p2pdiloco.tasks.rl.checks import check_transcript
+from p2pdiloco.tasks.rl.checks import check_shape
 from p2pdiloco.tasks.rl.local_rollout import play_step
 
 
@@ -11,5 +11,6 @@ def test_a_step_is_played_to_its_end() -> None:
     model = small_model()
     episodes = play_step(small_engine(model), RULES)
     assert [episode.trajectory for episode in episodes] == list(range(TASKS.num_trajectories))
-    assert all(check_transcript(episode, RULES) is None for episode in episodes)
+    for episode in episodes:
+        check_shape(episode, RULES)
     assert episodes[1].tokens == generated(small_model(), trajectory=1).tokens

@@ -106,8 +106,8 @@ def test_all_turns_can_be_withdrawn_at_once() -> None:
         (TURNS[1], pack(so_far("ab.", trajectory=2)), "is of trajectory 2"),
         (TURNS[1], b"\x80", "a malformed episode"),
         (TURNS[1], b"garbage", "a malformed episode"),
-        (TURNS[1], pack(with_token(so_far("ab."), 0, 9)), "does not begin with the prompt"),
-        (TURNS[1], pack(with_token(so_far("ab."), 9, 9)), "would not have said that"),
+        (TURNS[1], pack(with_token(so_far("ab."), 0, 9)), "replies otherwise"),
+        (TURNS[1], pack(with_token(so_far("ab."), 9, 9)), "replies otherwise"),
     ],
 )
 def test_a_turn_with_a_wrong_history_is_refused(turn: TurnId, history: bytes, reason: str) -> None:

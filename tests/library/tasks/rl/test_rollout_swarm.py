@@ -11,7 +11,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.request import Token
-from p2pdiloco.tasks.rl.checks import check_transcript
+from p2pdiloco.tasks.rl.checks import check_shape
 from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
 from p2pdiloco.tasks.rl.dispatch.turns import (
     Event,
@@ -101,7 +101,8 @@ def test_one_and_three_replicas_make_the_same_episodes() -> None:
     assert_same(swarm.run(), alone)
     assert len(alone) == TASKS.num_trajectories
     assert all(swarm.turns_at.values())
-    assert all(check_transcript(episode, RULES) is None for episode in alone)
+    for episode in alone:
+        check_shape(episode, RULES)
 
 
 def test_a_worker_lost_in_the_middle_changes_no_episode() -> None:

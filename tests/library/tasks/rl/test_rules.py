@@ -3,7 +3,7 @@
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.assignment import SHARED
-from p2pdiloco.tasks.rl.checks import check_transcript
+from p2pdiloco.tasks.rl.checks import check_shape
 from p2pdiloco.tasks.rl.environments.calculator import sums_with_calculator
 from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.environments.sums import Sums
@@ -69,7 +69,7 @@ def test_a_tool_of_the_spec_answers_within_a_trajectory_that_checks_out() -> Non
     conversation.answered(written(told))
     assert conversation.episode is not None
     assert conversation.episode.reward == 1.0
-    assert check_transcript(conversation.episode, book) is None
+    check_shape(conversation.episode, book)
 
 
 def written(answer: str) -> list[Token]:

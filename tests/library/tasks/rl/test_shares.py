@@ -177,3 +177,20 @@ def test_a_result_counts_what_the_owner_sees_without_the_failed_episodes() -> No
     [result] = some.take_ended()
     assert (result.num_cut, result.num_tokens, result.scores) == (2, 24, (0.5, None))
     assert (result.num_groups, result.num_groups_alike) == (2, 1)
+
+
+def test_only_a_first_step_on_the_weights_of_the_rollout_shows_a_mismatch() -> None:
+    """Later steps, and those on a newer version, drift because the policy has learnt."""
+
+    def mismatch(step: int, version: int | None) -> float:
+        shares.add(step, [replace(each, step=step) for each in group(step, (0.0, 1.0) * 2)])
+        if version is not None:
+            shares.set_version(version)
+        for drift in (0.25, 9.0):
+            shares.record_step(shares.take(), Gradient(0.0, 1, drift))
+        return shares.take_ended()[0].mismatch
+
+    shares = Shares(2, GROUP, 8, "dapo")
+    assert mismatch(0, version=0) == 0.25
+    assert mismatch(1, version=2) == mismatch(2, version=None) == 0
+    assert mismatch(3, version=3) == 0.25

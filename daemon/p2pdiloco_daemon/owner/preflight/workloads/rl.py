@@ -16,7 +16,6 @@ from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, step_of
 from p2pdiloco_daemon.owner.preflight.workloads.interface import DraftInputs, WorkloadChecks
 from p2pdiloco_daemon.owner.preflight.workloads.rl_code import try_task, write_task
 from p2pdiloco_daemon.training.code_facts import CodeFacts
-from p2pdiloco_daemon.training.memory.worker_needs import rollout_device
 
 
 class RlChecks(WorkloadChecks):
@@ -56,7 +55,7 @@ class RlChecks(WorkloadChecks):
         return None
 
     def try_generating(self, spec: RunSpec, model: PreTrainedModel, device: str) -> None:
-        if explanation := require_decodable(model.to(rollout_device(spec, device)), spec):
+        if explanation := require_decodable(model.to(device), spec):
             self._inputs.warnings.append(explanation)
 
     def _rolls_out_chats(self, tokenizer: PreTrainedTokenizerBase) -> bool:
@@ -69,7 +68,7 @@ def require_decodable(model: PreTrainedModel, spec: RunSpec) -> str | None:
     Returns the explanation if it would use the fallback engine. The model is modified, and cannot
     be trained afterwards.
     """
-    engine = open_engine(model, Limits(), time.monotonic, is_exact=spec.rolls_out_exactly)
+    engine = open_engine(model, Limits(), time.monotonic)
     if spec.data.sequence_length > num_positions(model):
         raise UserError(
             f"data.sequence_length is {spec.data.sequence_length}, but the rollout engine can give "

@@ -79,7 +79,6 @@ from p2pdiloco_daemon.training.learner.example_results import (
 from p2pdiloco_daemon.training.learner.fitting import Choice, choose_fit
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE, running_ranks
-from p2pdiloco_daemon.training.memory.worker_needs import shares_base
 
 CHECKPOINT_NAME = "inner.safetensors"
 """The inner checkpoint in the node's directory. It holds Adam's moments, the position in the data
@@ -315,7 +314,7 @@ def open_run(start: Start) -> tuple[RunSpec, Task]:
 def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, choice: Choice) -> _Rank:
     """Shares the model with a rollout worker, reseeds torch, compiles the layers if that is wanted,
     and loads the inner checkpoint."""
-    is_shared = start.worker and shares_base(spec, start.device, start.is_sharded)
+    is_shared = start.worker and not start.is_sharded
     shared = SharedModel.of(trainer.model, choice) if is_shared else None
     # Forked ranks, and GPUs that were seeded while the model was built, would otherwise all use the
     # same dropout masks.

@@ -33,6 +33,9 @@ longer. The watchdog, which restarts it, has its own limits."""
 SHARES_KEPT = 32
 """The number of recent results kept for the bootstrap peer, which fetches them after one or several
 merges."""
+MISMATCH_MAX = 0.05
+"""Beyond this many nats per token, the workers' probabilities are too far from the learner's for
+rounding to explain it. 16 bits cause about a fiftieth of that."""
 REWARD = "reward/training"
 _EVALUATING = "Evaluating the model"
 
@@ -48,6 +51,7 @@ class ShareReport(view.Learning):
         default_factory=partial(deque, maxlen=SHARES_KEPT)
     )
     _curves: defaultdict[str, Curve] = field(default_factory=partial(defaultdict, Curve))
+    _has_warned: bool = False
 
     def take(self, *shares: messages.ShareProcessed) -> dict[str, float]:
         """Adds the shares of one step, and returns the step's figures by TensorBoard tag."""
@@ -81,6 +85,18 @@ class ShareReport(view.Learning):
         self.cut_share = total("cut") / num_scored if num_scored else None
         self.alike_share = total("groups_alike") / num_groups if num_groups else None
         return self._add_to_curves(step)
+
+    def warn_of_mismatch(self, share: messages.ShareProcessed) -> None:
+        """Warns, once, if a worker's probabilities are far from those of this node's learner."""
+        if share.mismatch > MISMATCH_MAX and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "in step %d, the probabilities that the workers report differ from this learner's "
+                "by %.2f nats per token, so the run may learn badly. A member's device may compute "
+                "the model wrongly; each member can test theirs with `p2pdiloco doctor --device`",
+                share.step,
+                share.mismatch,
+            )
 
     def status(self) -> view.Learning:
         curves = {tag: curve.points() for tag, curve in self._curves.items()}
@@ -264,6 +280,7 @@ class LearnerReport(view.Learner):
                 logger.warning("%s", event.text)
             case messages.ShareProcessed():
                 self.shares.take(event)
+                self.shares.warn_of_mismatch(event)
             case _:
                 pass
 

@@ -5,7 +5,6 @@ one turn at a time. It then sends each learner its share of them, and the merge 
 makes the next version.
 
     wait --elected--> roll out --all have ended--> share --next version--> wait
-                           ^----a forged turn-----|
 
 A step in which no episode has a reward is not shared, so nothing is merged or counted. It is rolled
 out again with other tasks, and `RewardWatch` pauses a node on which the reward keeps failing.
@@ -15,17 +14,14 @@ all state here is dropped: the successor asks workers what they hold and members
 Two nodes that both believe they are elected only duplicate work, since members accept shares by
 their own view of the election (`SwarmView.may_dispatch`).
 
-A member that finds an invalid token in its share disputes it. The dispatcher then replays that
-share, and redoes the step once if a worker has indeed forged a turn. A node that is not elected
-watches the dispatcher instead, and has the core elect another if it stays idle.
+A node that is not elected watches the dispatcher instead, and has the core elect another if it
+stays idle.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 
-from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
@@ -33,7 +29,7 @@ from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
 from p2pdiloco.tasks.rl.dispatch.turns import Step
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.share_sender import ShareSender
@@ -45,10 +41,6 @@ from p2pdiloco_daemon.training.rl.worker.interface import (
 )
 from p2pdiloco_daemon.training.shell.interface import Expected
 
-FALSE_ALARM_S = 600.0
-FALSE_ALARM_MAX_S = 4 * 3600.0
-"""The first and the longest time for which a peer's disputes are ignored after it has disputed a
-valid share. A recheck is expensive."""
 PING_S = 15.0
 """Every member is pinged this often, several times within its dispatcher timeout."""
 POLL_S = 0.25
@@ -69,7 +61,7 @@ class Dispatcher:
         step_of: Callable[[int, int], Step],
         rules: Rules,
         inner_steps: int,
-        checker: Checker,
+        intake: Intake,
         watch: RewardWatch,
     ) -> None:
         """Creates an idle dispatcher.
@@ -84,14 +76,11 @@ class Dispatcher:
         self._step_of = step_of
         self._rules = rules
         self._inner_steps = inner_steps
-        self._checker = checker
+        self._intake = intake
         self._watch = watch
         self._reputation = WorkerReputation()
         self._rollout: StepRollout | None = None
         self._sender: ShareSender | None = None
-        self._false_alarms = Backoff(FALSE_ALARM_S, FALSE_ALARM_MAX_S)
-        self._redone_version = -1
-        """The last version whose step was restarted because of a forged turn."""
         self._timeout = DispatcherTimeout()
         self._num_requests = 0
 
@@ -151,15 +140,11 @@ class Dispatcher:
         return (swarm.version, swarm.head) if is_mine else None
 
     async def _run_while_elected(self, version: int, head: str | None) -> None:
-        """Runs a step until this node is no longer elected for it, or the step must be redone."""
+        """Runs a step until this node is no longer elected for it."""
         task = asyncio.create_task(self._step(version), name=f"dispatch step {version}")
         try:
-            is_redo = self._redone_version == version
             while self._own_step() == (version, head) and not task.done():
                 await asyncio.wait((task,), timeout=POLL_S)
-                # `_recheck` has found a forged turn, so this try ends, and `run` starts another.
-                if not is_redo and self._redone_version == version:
-                    break
         finally:
             if not task.done():
                 task.cancel()
@@ -186,20 +171,16 @@ class Dispatcher:
             rollout = await self._roll_out(version)
         self._watch.rewarded()
         groups = rollout.buffer.ended()
-        recheck = partial(self._recheck, rollout)
         self._sender = ShareSender(
-            version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange, recheck
+            version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange
         )
         await self._sender.run()
 
     async def _roll_out(self, version: int) -> StepRollout:
         """Draws tasks for the step, and returns their finished rollout."""
         step = await asyncio.to_thread(self._step_of, version, self._watch.next_draw(version))
-        checker = (
-            self._checker.replaying_all() if self._redone_version == version else self._checker
-        )
         rollout = StepRollout(
-            step, self._rules, self._swarm, self._worker_of, self._reputation, checker
+            step, self._rules, self._swarm, self._worker_of, self._reputation, self._intake
         )
         self._rollout = rollout
         now = asyncio.get_running_loop().time
@@ -222,25 +203,6 @@ class Dispatcher:
         with suppress(*Expected):
             await request_load(self._worker_of(worker))
 
-    async def _recheck(self, rollout: StepRollout, peer: PeerId, episodes: Sequence[bytes]) -> None:
-        """Replays a whole share in which the peer reported an invalid token.
-
-        If an episode is invalid, the step is marked to be redone. Otherwise the peer has raised a
-        false alarm, and its disputes are ignored for a while.
-        """
-        version = rollout.step.number
-        now = asyncio.get_running_loop().time()
-        if self._redone_version == version or not self._false_alarms.over(peer, now):
-            return
-        verdicts = await self._checker.verdicts(version, episodes, range(len(episodes)), ended=True)
-        for data, verdict in zip(episodes, verdicts, strict=True):
-            if verdict.is_invalid:
-                rollout.reject_episode(data, verdict)
-        if any(verdict.is_invalid for verdict in verdicts):
-            self._redone_version = version
-        else:
-            self._false_alarms.begin(peer, now)
-
 
 def _worker(peer: PeerId, record: WorkerRecord, total_tokens: int) -> view.DispatchedWorker:
     prompts = record.prompt_tokens
@@ -251,6 +213,5 @@ def _worker(peer: PeerId, record: WorkerRecord, total_tokens: int) -> view.Dispa
         token_share=record.tokens / total_tokens if total_tokens else None,
         cached_share=record.reused / prompts if prompts else None,
         failures=record.failures,
-        lies=record.lies,
         last_problem=record.last_problem,
     )

@@ -1,6 +1,5 @@
 """Assembles a node's part in an RL run: turns, shares and dispatching."""
 
-import random
 from functools import partial
 
 from aiohttp import ClientSession, web
@@ -9,7 +8,6 @@ from aiohttp.typedefs import Handler
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco.tasks.rl.dispatch.disputes import ASIDE_S
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.environments import Task
 from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, task_key
@@ -17,10 +15,9 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, sender
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
-from p2pdiloco_daemon.training.rl.dispatch.arbiter import Arbiter
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.client import RemoteWorker, WorkerClient, worker_client
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
@@ -49,16 +46,8 @@ class RlService:
         rl = rl_of(signed.spec)
         self.watch = RewardWatch(self._swarm, rl.num_groups, rl.group_size)
         rules_of = partial(rulebook_of, self._spec, task_key(self._spec), task=task)
-        self._checker = Checker(
-            own=lambda: self.rollouts,
-            rulebook_of=rules_of,
-            replayed_share=rl.replayed_share,
-            rng=random.SystemRandom(),
-            arbiter=Arbiter(rules_of, self._step_aside) if rl.code else None,
-        )
-        self._shares = ShareReceiver(
-            self._swarm, rl.group_size, self._checker, lambda: self.learner
-        )
+        self._intake = Intake(rules_of, self._draft_from)
+        self._shares = ShareReceiver(self._swarm, rl.group_size, self._intake, lambda: self.learner)
         self._routes = RolloutRoutes(self._player, traffic, lambda: self._swarm.dispatcher)
         self._dispatcher: Dispatcher | None = None
 
@@ -80,14 +69,14 @@ class RlService:
                 partial(self._worker, client),
                 self._shares,
                 exchange,
-                lambda version, draw: step_of(self._checker.rulebook_of(version), draw),
+                lambda version, draw: step_of(self._intake.rulebook_of(version), draw),
                 Rules(
                     turns_max=limits.turns_max,
                     tokens_max=limits.tokens_max,
                     answer_tokens_max=limits.answer_tokens_max,
                 ),
                 self._spec.sync.inner_steps,
-                self._checker,
+                self._intake,
                 self.watch,
             )
             await self._dispatcher.run()
@@ -95,10 +84,9 @@ class RlService:
     def status(self) -> view.Dispatching:
         return self._dispatcher.status() if self._dispatcher else view.Dispatching()
 
-    def _step_aside(self, reason: str) -> None:
-        self._swarm.step_aside(reason, ASIDE_S)
+    def _draft_from(self, episode: bytes) -> None:
         if self.rollouts:
-            self.rollouts.rest(reason, ASIDE_S)
+            self.rollouts.draft_from(episode)
 
     def _player(self) -> Rollouts | None:
         """Returns this node's worker, unless it is to get no turns now."""

@@ -1,28 +1,21 @@
-"""Receives and verifies this node's share of a step, for the learner.
+"""Receives this node's share of a step, for the learner.
 
-The step's dispatcher sends the share in whole groups. Each episode's transcript is checked without
-the model, and a replay recomputes its tokens with the model.
+The step's dispatcher sends the share in whole groups.
 
     POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 accepted, now or before;
-                                     409 refused; 422 invalid token: recheck; 503 retry; 413
+                                     409 refused; 503 retry; 413
     GET  /v1/rollouts/share/{step}   {"groups": [...]} in msgpack: the accepted groups; 404
 
 A share is accepted only for our version, and from a peer that may dispatch it. Each index of a
 trajectory counts once, whoever sends it and of whichever draw it is. A restarted learner gets its
 share again.
 
-The sender checks every transcript, so it is blamed for an invalid transcript at once. It replays
-only a sample of the tokens, so the first invalid token is reported to it, and only the second is
-blamed on it.
-
-Nobody is blamed for an episode that the environment does not confirm here (but see `arbiter.py`).
-The same holds for an episode that only just fails a tolerant replay, since it may have passed with
-the sender's rounding. The learner gets placeholders for these episodes, which count as failed. If a
-peer is blamed, the core avoids it for a while, and elects another dispatcher.
+The sender of a malformed share is blamed: the core avoids it for a while, and elects another
+dispatcher.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -30,16 +23,13 @@ import msgpack
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError, PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.tasks.rl.assignment import index_of
-from p2pdiloco.tasks.rl.checks import Verdict, placeholder
-from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, pack, unpack
+from p2pdiloco.tasks.rl.episodes import EPISODE_BYTES_MAX, unpack
 from p2pdiloco_bootstrap.libp2p.transport.serving import sender
-from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 
 SHARE_PATH = r"/v1/rollouts/share/{step:\d{1,16}}"
@@ -51,10 +41,6 @@ GROUPS_BYTES_MAX = 16 * EPISODES_MAX
 """The largest list of accepted groups."""
 BODY_S = 120.0
 """The timeout for receiving a share."""
-DOUBTED = 422
-"""The HTTP status with which a share is refused for an invalid token."""
-CHECK_S = 60.0
-"""The timeout for verifying a share. The sender retries after it."""
 
 
 class NotYet(P2PDilocoError):
@@ -63,10 +49,6 @@ class NotYet(P2PDilocoError):
 
 class ShareRefused(P2PDilocoError):
     """The share will not be accepted."""
-
-
-class ShareDoubted(ShareRefused):
-    """The share has an invalid token that its sender may have missed."""
 
 
 @dataclass(slots=True)
@@ -79,10 +61,6 @@ class Share:
     """The packed episodes of each accepted upload, since a share may arrive in several."""
     indexes: set[int] = field(default_factory=set)
     """The indexes of the accepted trajectories."""
-
-
-_Judged = tuple[bytes, Verdict]
-"""A packed episode and the verdict on it."""
 
 
 class _WireShare(BaseModel):
@@ -110,21 +88,17 @@ class ShareReceiver:
         self,
         swarm: SwarmView,
         group_size: int,
-        checker: Checker,
+        intake: Intake,
         learner: Callable[[], Learner | None],
     ) -> None:
         self._swarm = swarm
         self._group_size = group_size
-        self._checker = checker
+        self._intake = intake
         self._learner = learner
         self._share: Share | None = None
         self._lock = asyncio.Lock()
         self._uploading: set[PeerId] = set()
         """Peers with a share in progress. Each may have one, because shares are large."""
-        self._doubted: tuple[PeerId, int] | None = None
-        """The sender and step of the last disputed share."""
-        self._verified: tuple[tuple[int, str | None] | None, dict[int, _Judged]] = (None, {})
-        """A step and state, and its episodes that are judged but not yet accepted."""
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         router.add_post(SHARE_PATH, self._post)
@@ -151,22 +125,16 @@ class ShareReceiver:
             new = await asyncio.to_thread(_new, step, episodes, share.indexes)
             if share is self._share and not new:
                 return
-            unusable: Mapping[int, Verdict] = {}
-            if peer != self._swarm.me:  # Our own dispatcher has checked its episodes already.
-                unusable = await self._verify(peer, share, new)
-                # The version or the election may have changed during the checks.
-                self._require_dispatcher(peer, step)
-            if unusable:
-                self._swarm.note(
-                    f"step {step}: {len(unusable)} of {len(new)} episodes are not learnt from;"
-                    f" the first: {private(next(iter(unusable.values())).refusal)}"
-                )
-            placeholders = {each: pack(placeholder(step, each)) for each in unusable}
-            part = tuple((new | placeholders).values())
+            part = tuple(new.values())
+            if peer != self._swarm.me:  # Our own dispatcher has taken its episodes in already.
+                await self._intake.take(step, part)
+            # The version, the election or the lineage may have changed meanwhile.
+            self._require_dispatcher(peer, step)
+            if self._swarm.head != share.head:
+                raise NotYet("this node has come to another lineage while it read a share")
             share.parts.append(part)
             share.indexes.update(map(index_of, new))
             self._share = share
-            self._verified = (None, {})
             self._send_to_learner(step, part)
 
     def _of(self, step: int) -> Share | None:
@@ -189,63 +157,6 @@ class ShareReceiver:
         if not self._swarm.may_dispatch(peer):
             raise ShareRefused(f"step {step} is dispatched by {dispatcher} as seen from here")
 
-    async def _verify(
-        self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]
-    ) -> dict[int, Verdict]:
-        """Returns the episodes that are refused without blame. Raises for any other defect."""
-        step = share.step
-        try:
-            async with asyncio.timeout(CHECK_S):
-                refused, is_token = await self._refused(peer, share, episodes)
-        except TimeoutError as error:
-            raise NotYet(f"the checks of a share took more than {CHECK_S:.0f} s") from error
-        if self._swarm.version == step and self._swarm.head != share.head:
-            raise NotYet("this node has come to another lineage while it looked through a share")
-        defect = next(filter(_is_proven, refused.values()), None)
-        if defect is None:
-            return refused
-        text = f"an episode in the share of {short_id(peer)} is not true: {defect.refusal}"
-        # The sender replays only a sample, so its first invalid token in a step is not blamed.
-        if not is_token or self._doubted == (peer, step):
-            raise PeerError(text)
-        self._doubted = (peer, step)
-        raise ShareDoubted(text)
-
-    async def _refused(
-        self, peer: PeerId, share: Share, episodes: Mapping[int, bytes]
-    ) -> tuple[dict[int, Verdict], bool]:
-        """Returns the refused episodes, and whether the defect is a token that failed its replay.
-
-        At the first proven defect, only that episode is returned. Verdicts are remembered, so a
-        call after a timeout continues where the last one stopped.
-        """
-        step = share.step
-        checker = self._checker
-        if self._verified[0] != (step, share.head):
-            self._verified = ((step, share.head), {})
-        judged = self._verified[1]
-        refused = {}
-        for trajectory, data in episodes.items():
-            # A placeholder stands for a lost episode, and has nothing to check.
-            if data == pack(placeholder(step, trajectory)):
-                continue
-            known, verdict = judged.get(trajectory, (None, Verdict()))
-            if known != data:  # These bytes have not been judged yet.
-                self._require_dispatcher(peer, step)
-                verdict = await checker.judge(
-                    peer, step, data, replays=False, ended=True, is_generator=False
-                )
-                if _is_proven(verdict):
-                    return {trajectory: verdict}, False
-                if not verdict.refusal and checker.should_replay():
-                    [verdict] = await checker.verdicts(step, [data], (0,), ended=True)
-                if _is_proven(verdict):
-                    return {trajectory: verdict}, True
-                judged[trajectory] = data, verdict
-            if verdict.refusal:
-                refused[trajectory] = verdict
-        return refused, False
-
     def _send_to_learner(self, step: int, part: Sequence[bytes]) -> None:
         if learner := self._learner():
             learner.learn(step, part)  # If it is starting, `learner_started` resends.
@@ -260,8 +171,6 @@ class ShareReceiver:
             await self._receive(peer, step, request)
         except NotYet as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from error
-        except ShareDoubted as error:
-            raise web.HTTPUnprocessableEntity(text=str(error)) from error
         except ShareRefused as error:
             raise web.HTTPConflict(text=str(error)) from error
         except PeerError as error:
@@ -305,11 +214,6 @@ def pack_groups(groups: Collection[int]) -> bytes:
 def unpack_groups(body: bytes | bytearray) -> list[int]:
     """Returns the numbers of the accepted groups. Raises PeerError for a malformed body."""
     return _unpacked(_WireGroups, body).groups
-
-
-def _is_proven(verdict: Verdict) -> bool:
-    """Returns whether the defect is certain, so that an honest dispatcher would find it too."""
-    return verdict.is_invalid and not verdict.is_borderline
 
 
 def _new(step: int, episodes: Sequence[bytes], known: Collection[int]) -> dict[int, bytes]:

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from p2pdiloco.display import short_id
@@ -15,7 +15,7 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     ShareFailed,
     ShareTaken,
 )
-from p2pdiloco_daemon.network.client import Exchange, Refused, Unreachable
+from p2pdiloco_daemon.network.client import Exchange, Unreachable
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.shell.interface import Expected
@@ -39,8 +39,6 @@ class ShareSender:
     _swarm: SwarmView
     _receiver: shares.ShareReceiver
     _exchange: Exchange
-    _recheck: Callable[[PeerId, Sequence[bytes]], Awaitable[None]]
-    """Called when a member reports an invalid token in its share."""
     assignment: ShareAssignment | None = None
     _inbox: asyncio.Queue[Event] = field(default_factory=asyncio.Queue)
     """Bounded by the shares in flight: one per member."""
@@ -85,14 +83,7 @@ class ShareSender:
         if peer == self._swarm.me:
             await self._receiver.take(peer, self._step, episodes)
             return
-        try:
-            await self._exchange.hand(
-                peer, shares.share_path(self._step), shares.pack_share(episodes)
-            )
-        except Refused as error:
-            if error.status == shares.DOUBTED:
-                await self._recheck(peer, episodes)
-            raise
+        await self._exchange.hand(peer, shares.share_path(self._step), shares.pack_share(episodes))
 
     async def _taken_by(self, peer: PeerId) -> Collection[int] | None:
         """Returns the groups that the member has accepted; None without a share or an answer."""

@@ -7,20 +7,15 @@ The step begins with what the workers already hold (`takeover.py`). One task the
 placement, and each placed turn runs as a task that ends by posting an event.
 
 A peer's result counts only if it answers the request, extends `history` (the packed episode so far)
-and has a valid transcript: the environment must give the same prompt, replies and reward here. A
-random sample is also replayed on our own model. A worker that fails these checks is suspended, and
-its turns of this step are regenerated. A turn whose transcript cannot be confirmed here ends its
-episode as failed.
+and keeps to the run's limits. A worker whose result does not is suspended.
 
-Unless `rl.verification` is "exact", rounding may change a turn that is generated twice. The first
-result counts.
+Rounding may change a turn that is generated twice. The first result counts.
 """
 
 import asyncio
 import logging
-from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -29,7 +24,6 @@ from typing import Any, assert_never
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.dispatch.placement import Placement, Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerReputation
 from p2pdiloco.tasks.rl.dispatch.trajectories import TrajectoryStage
@@ -46,15 +40,13 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TurnFinished,
     TurnId,
     TurnReady,
-    TurnRevoked,
     Withdraw,
     WorkerLost,
 )
 from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown, OtherHistory
-from p2pdiloco.tasks.rl.episodes import Episode, unpack
 from p2pdiloco_daemon.network.client import Refused
 from p2pdiloco_daemon.system.private_text import private
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.rl.dispatch.takeover import FirstReport, Takeover
 from p2pdiloco_daemon.training.rl.dispatch.worker_replies import (
@@ -73,15 +65,13 @@ from p2pdiloco_daemon.training.rl.worker.interface import (
 from p2pdiloco_daemon.training.shell.interface import Expected
 
 WORKERS_MAX = 64
-"""One dispatcher's link and checks can keep up with this many workers."""
+"""One dispatcher's link can keep up with this many workers."""
 POLL_S = 0.5
 """The interval between load requests to a worker."""
 INSTALL_POLL_S = 0.1
 """The interval while a worker installs the step's weights, since turns are waiting for it."""
 MISSED_POLLS_MAX = 2
 """A worker is lost after this many unanswered load requests in a row."""
-CHECKS_AT_ONCE = 16
-"""The most results that are verified concurrently."""
 BUSY_S = 0.5
 """The retry delay for a busy worker. The load requests detect one that is gone."""
 _TOO_LATE = "the trajectory has moved on to another turn"
@@ -99,7 +89,7 @@ class StepRollout:
         swarm: SwarmView,
         worker_of: Callable[[PeerId], Worker],
         reputation: WorkerReputation,
-        checker: Checker,
+        intake: Intake,
     ) -> None:
         self.step = step
         self.buffer = EpisodeBuffer(step)
@@ -107,7 +97,7 @@ class StepRollout:
         self._swarm = swarm
         self._worker_of = worker_of
         self._reputation = reputation
-        self._checker = checker
+        self._intake = intake
         self._placement: Placement | None = None
         self._inbox: asyncio.Queue[Event] = asyncio.Queue()
         """The placement's events, whose number is bounded by the requests in flight."""
@@ -116,13 +106,10 @@ class StepRollout:
         self._polling: set[PeerId] = set()
         self._missed_polls: Counter[PeerId] = Counter()
         self._turns: dict[tuple[PeerId, TurnId], asyncio.Task[None]] = {}
-        self._verifying: set[tuple[PeerId, TurnId]] = set()
-        """Turns whose result has arrived and is being verified."""
         self._answered_at: dict[PeerId, float] = {}
         self._refused: defaultdict[PeerId, set[int]] = defaultdict(set)
         """The trajectories that each worker has refused since its last result."""
         self._children: set[asyncio.Task[None]] = set()
-        self._checks = asyncio.Semaphore(CHECKS_AT_ONCE)
         self._given_up: list[GiveUp] = []
 
     async def run(self) -> None:
@@ -145,14 +132,6 @@ class StepRollout:
                 f" trajectories given up; the last: {private(self._given_up[-1].reason)}"
             )
 
-    def reject_episode(self, data: bytes, verdict: Verdict) -> None:
-        """Rejects the worker responsible for a finished episode that proved invalid."""
-        episode = unpack(data)
-        givers = self.buffer.givers(episode.trajectory)
-        # The buffer names the worker that sent each turn, its *giver*.
-        if len(givers) == len(episode.answers):  # Otherwise it is revoked already.
-            self._reject(_at_fault(episode, givers, verdict), verdict.refusal)
-
     def stage_counts(self) -> dict[str, int]:
         """Returns the number of trajectories in each stage, for the status page."""
         counts = Counter({TrajectoryStage.WAITING: self.step.num_trajectories})
@@ -164,7 +143,7 @@ class StepRollout:
         """Finds the step's workers, and fills the buffer with the turns that they already hold."""
         known = self._swarm.workers()[:WORKERS_MAX]
         workers = [worker for worker in known if self._reputation.may_ask(worker, self._now())]
-        takeover = Takeover(self.step, self.buffer, self._worker_of, self._judge, self._swarm.note)
+        takeover = Takeover(self.step, self.buffer, self._worker_of, self._intake)
         reports = await takeover.run(workers)
         for report in reports:
             self._reputation.reported(report.worker)
@@ -200,13 +179,12 @@ class StepRollout:
                 self._turns[worker, turn] = play
                 play.add_done_callback(partial(self._forget, (worker, turn)))
             case Withdraw(worker, turn, reason, is_overdue):
-                # The worker is not to blame if the turn waits for our checks or the owner's code.
-                if is_overdue and ((worker, turn) in self._verifying or self._is_at_work(worker)):
+                if is_overdue and self._is_at_work(worker):
                     return
                 if pending := self._turns.get((worker, turn)):
                     pending.cancel()
                 if is_overdue:
-                    self._timed_out(worker, reason)
+                    self._suspend(worker, "timed out on a turn", reason)
             case GiveUp():
                 self._given_up.append(action)
             case _:
@@ -217,13 +195,12 @@ class StepRollout:
             del self._turns[key]
 
     def _is_at_work(self, worker: PeerId) -> bool:
-        """Returns whether the worker runs the owner's code, and has answered recently.
+        """Returns whether the worker has answered recently.
 
-        That code takes one answer at a time, so an overdue turn may merely be waiting for it.
+        Its environment takes one answer at a time, so an overdue turn may merely be waiting for it.
         """
         silent_s = self._now() - self._answered_at.get(worker, float("-inf"))
-        # The checker has an arbiter only in a run with the owner's code.
-        return self._checker.arbiter is not None and silent_s < self._rules.turn_s_min
+        return silent_s < self._rules.turn_s_min
 
     def _start(
         self, tasks: asyncio.TaskGroup, work: Coroutine[Any, Any, None], name: str
@@ -305,42 +282,22 @@ class StepRollout:
         logger.info("%s gets no turns for %.0f s: %s", short_id(worker), pause_s, reason)
         self._lost(worker, reason)
 
-    def _timed_out(self, worker: PeerId, reason: str) -> None:
-        pause_s = self._reputation.timed_out(worker, reason, self._now())
+    def _suspend(self, worker: PeerId, fault: str, reason: str) -> None:
+        """Gives a worker no turns for long, and moves those that it has to others."""
+        pause_s = self._reputation.suspend(worker, reason, self._now())
         self._swarm.note(
-            f"{short_id(worker)} timed out on a turn: {reason}; it gets no turns for"
-            f" {pause_s / 60:.0f} minutes"
+            f"{short_id(worker)} {fault}: {reason}; it gets no turns for {pause_s / 60:.0f} minutes"
         )
         self._lost(worker, reason)
-
-    def _reject(self, worker: PeerId | None, reason: str) -> None:
-        """Suspends a worker for an invalid turn, and regenerates its turns and all after them.
-
-        A `worker` of None stands for the turns that were taken over from a previous dispatcher.
-        """
-        if worker is None:
-            self._swarm.note(
-                "turns from the previous dispatcher failed verification, and are generated again:"
-                f" {reason}"
-            )
-        else:
-            pause_s = self._reputation.lied(worker, reason, self._now())
-            self._swarm.note(
-                f"{short_id(worker)} sent a turn that failed verification: {reason}; it gets no"
-                f" turns for {pause_s / 60:.0f} minutes, and its turns are generated again"
-            )
-            self._lost(worker, reason)
-        for turn, num_tokens in self.buffer.revoke(worker):
-            self._inbox.put_nowait(TurnRevoked(turn, num_tokens))
 
     # ---------------------------------------------------------------- turns
 
     async def _run_turn(self, worker: PeerId, turn: TurnId, history: bytes) -> None:
-        """Requests and verifies one turn. The outcome reaches the placement as events."""
+        """Requests one turn. The outcome reaches the placement as events."""
         try:
             result, num_reused = await self._request_with_retries(worker, turn, history)
         except PeerError as error:  # The reply breaks the protocol.
-            self._reject(worker, str(error))
+            self._suspend(worker, "sent a malformed turn", str(error))
         except TurnRefused as error:
             self._on_refusal(worker, turn, str(error))
         except Expected as error:  # The request has failed, as on a lost connection.
@@ -348,9 +305,7 @@ class StepRollout:
         else:
             self._answered_at[worker] = self._now()
             self._refused.pop(worker, None)
-            await self._verify(worker, turn, history, result, num_reused)
-        finally:
-            self._verifying.discard((worker, turn))
+            self._store(worker, turn, history, result, num_reused)
 
     def _on_refusal(self, worker: PeerId, turn: TurnId, reason: str) -> None:
         """Fails a refused turn, and backs off from a worker that refuses a second trajectory.
@@ -384,7 +339,6 @@ class StepRollout:
             try:
                 return await self._play(worker, turn, history, sent=b"")
             except (TurnRefused, OtherHistory) as error:
-                self._verifying.discard((worker, turn))
                 logger.debug("%s: %s", short_id(worker), error)
         return await self._play(worker, turn, history, sent=history)
 
@@ -393,65 +347,23 @@ class StepRollout:
     ) -> tuple[Grown, int]:
         """Sends one request with the history `sent`, and checks its result against `history`."""
         played = await self._worker_of(worker).play(turn, sent)
-        self._verifying.add((worker, turn))
-        return await asyncio.to_thread(parse_result, history, played, turn), played.num_reused
+        result = await asyncio.to_thread(parse_result, history, played, turn)
+        if worker != self._swarm.me:
+            await self._intake.take(turn.step, [result.data], are_ended=result.is_ended)
+        return result, played.num_reused
 
-    async def _verify(
+    def _store(
         self, worker: PeerId, turn: TurnId, history: bytes, result: Grown, num_reused: int
     ) -> None:
-        """Verifies a turn's result, stores it if it is valid, and tells the placement."""
-        givers = [*self.buffer.givers(turn.trajectory), worker]
-        verdict = Verdict()  # An empty verdict accepts. Our own worker's turns are not judged.
+        """Stores a turn's result unless another came first, and tells the placement."""
         if self.buffer.history(turn) != history:
             self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
             return
-        if worker != self._swarm.me:
-            result, verdict = await self._judge(worker, result)
-        if not verdict.refusal and self._reputation.is_convicted_by(worker, verdict.evidence):
-            verdict = Verdict("its turns together are further off than rounding explains")
-        if verdict.refusal:
-            self._inbox.put_nowait(TurnFailed(worker, turn, verdict.refusal))
-            if verdict.is_invalid:
-                self._reject(_at_fault(result.episode, givers, verdict), verdict.refusal)
-        # The trajectory may have moved on while the result was being judged.
-        elif self.buffer.history(turn) == history and self.buffer.take(result, worker):
-            answer = result.episode.answers[-1]
-            new_tokens = answer.end - answer.start
-            self._reputation.gave(worker, new_tokens, answer.start, num_reused)
-            self._inbox.put_nowait(TurnFinished(worker, turn, answer.end, num_reused))
-            self._inbox.put_nowait(_next(turn, result))
-        else:
-            self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
-
-    async def _judge(self, worker: PeerId, result: Grown) -> tuple[Grown, Verdict]:
-        """Verifies a result, and returns it with its verdict.
-
-        A result that the environment does not confirm is turned into a failed episode, and checked
-        as such.
-        """
-        checker = self._checker
-        step = self.step.number
-        replays = self._checker.should_replay()
-        async with self._checks:
-            verdict = await checker.judge(
-                worker, step, result.data, replays=replays, ended=result.is_ended, is_generator=True
-            )
-            if verdict.is_unchecked:
-                result = await asyncio.to_thread(result.as_failed)
-                # The third argument lists the episodes to replay: this one, or none.
-                [verdict] = await checker.verdicts(step, [result.data], [0] * replays, ended=True)
-        return result, verdict
-
-
-def _at_fault(episode: Episode, givers: Sequence[PeerId | None], verdict: Verdict) -> PeerId | None:
-    """Returns the sender of the turn with the defect.
-
-    That is None for a turn that was taken over, because its holder may have received it from
-    another worker.
-    """
-    if verdict.position < 0:  # The verdict names no token, so the newest turn is blamed.
-        return givers[-1]
-    return givers[bisect_right([answer.start for answer in episode.answers[1:]], verdict.position)]
+        self.buffer.take(result, worker)
+        answer = result.episode.answers[-1]
+        self._reputation.gave(worker, answer.end - answer.start, answer.start, num_reused)
+        self._inbox.put_nowait(TurnFinished(worker, turn, answer.end, num_reused))
+        self._inbox.put_nowait(_next(turn, result))
 
 
 def _next(turn: TurnId, result: Grown) -> Event:

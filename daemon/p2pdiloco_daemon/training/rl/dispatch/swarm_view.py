@@ -44,10 +44,7 @@ class SwarmView:
         return peer if peer and _may_share_lineage(self._read.member(peer), chain) else None
 
     def may_dispatch(self, peer: PeerId) -> bool:
-        """Returns whether the peer is elected in our current attempt, or in a nearby one.
-
-        A share from any of these dispatchers is acceptable, since it is verified.
-        """
+        """Returns whether the peer is elected in our current attempt, or in a nearby one."""
         chain = self._read.fragment(0).chain
         if not (chain and _may_share_lineage(self._read.member(peer), chain)):
             return False
@@ -99,7 +96,7 @@ class SwarmView:
 def _may_share_lineage(member: MemberView | None, chain: Chain | None) -> bool:
     """Returns False if the member has a different state at our version.
 
-    Even its honest turns would then fail our checks.
+    Its turns would then be those of another policy.
     """
     head = member.heartbeat.heads[0] if member and member.heartbeat else None
     if head is None or chain is None or head.version != chain.version:

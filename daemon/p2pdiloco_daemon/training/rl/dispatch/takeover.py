@@ -1,19 +1,18 @@
 """Begins a step: finds its workers, and collects the turns that they already hold.
 
 A dispatcher keeps no state for its successor. Instead, each worker holds its last result for each
-trajectory, and a new dispatcher fetches and verifies those results. Every step begins this way.
-Unless a previous dispatcher has left in mid-step, the workers hold nothing.
+trajectory, and a new dispatcher fetches those results. Every step begins this way. Unless a
+previous dispatcher has left in mid-step, the workers hold nothing.
 """
 
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.dispatch.turns import (
     Held,
     Holding,
@@ -23,6 +22,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     WorkerInstalling,
 )
 from p2pdiloco.tasks.rl.episode_buffer import EpisodeBuffer, Grown
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.worker_replies import (
     checked_load,
     describe_error,
@@ -36,48 +36,39 @@ from p2pdiloco_daemon.training.shell.interface import Expected
 COLLECT_S = 10.0
 """A new dispatcher collects held turns for this long, and regenerates the rest."""
 FETCHES_AT_ONCE = 8
-"""The most held trajectories that are fetched and verified concurrently."""
+"""The most held trajectories that are fetched concurrently."""
 
 FirstReport = LoadReported | WorkerInstalling
 """The event that introduces a worker to the step's placement."""
-Judge = Callable[[PeerId, Grown], Awaitable[tuple[Grown, Verdict]]]
-"""Verifies a worker's result, and returns the result to keep with its verdict."""
 _Claim = tuple[PeerId, Held]
 
 logger = logging.getLogger(__name__)
 
 
 class Takeover:
-    """The takeover of one step, which adds the verified turns to `buffer`. Call `run` once.
-
-    `note` shows a message among the node's events.
-    """
+    """The takeover of one step, which adds the held turns to `buffer`. Call `run` once."""
 
     def __init__(
         self,
         step: Step,
         buffer: EpisodeBuffer,
         worker_of: Callable[[PeerId], Worker],
-        judge: Judge,
-        note: Callable[[str], None],
+        intake: Intake,
     ) -> None:
         self._step = step
         self._buffer = buffer
         self._worker_of = worker_of
-        self._judge = judge
-        self._note = note
+        self._intake = intake
         self._fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
         self._loads: dict[PeerId, WorkerLoad] = {}
         """The load of each worker that has the step's weights, or is installing them."""
-        self._verified: defaultdict[PeerId, list[Held]] = defaultdict(list)
+        self._fetched: defaultdict[PeerId, list[Held]] = defaultdict(list)
         """For each worker, the held turns that were added to the buffer."""
         self._unfetched: defaultdict[PeerId, list[str]] = defaultdict(list)
         """For each worker, why trajectories that it claims to hold could not be fetched."""
-        self._invalid: defaultdict[PeerId, list[str]] = defaultdict(list)
-        """For each worker, why its fetched trajectories are invalid."""
 
     async def run(self, workers: Sequence[PeerId]) -> list[FirstReport]:
-        """Polls these workers, and then fetches and verifies what they hold of the step.
+        """Polls these workers, and then fetches what they hold of the step.
 
         Returns one report for each worker that has the step's weights, or is installing them.
         """
@@ -117,7 +108,7 @@ class Takeover:
         return claims
 
     async def _fetch(self, trajectory: int, claims: Sequence[_Claim]) -> None:
-        """Tries the claims in order, and keeps the first result that passes verification."""
+        """Tries the claims in order, and keeps the first result that arrives whole."""
         for worker, held in claims:
             num_turns = _num_completed_turns(held)
             if num_turns < 1:
@@ -127,36 +118,27 @@ class Takeover:
                 async with self._fetches:
                     played = await self._worker_of(worker).held(self._step.number, trajectory)
                     result = await asyncio.to_thread(parse_result, b"", played, last)
-                    result, verdict = await self._judge(worker, result)
+                    await self._intake.take(last.step, [result.data], are_ended=result.is_ended)
             except Expected as error:
                 self._unfetched[worker].append(describe_error(error))
                 continue
-            if not verdict.refusal:
-                self._buffer.found(result, worker)
-                self._verified[worker].append(_held(last, result))
-                return
-            if verdict.is_invalid:
-                self._invalid[worker].append(verdict.refusal)
+            self._buffer.take(result, worker)
+            self._fetched[worker].append(_held(last, result))
+            return
 
     def _report(self, worker: PeerId, status: WorkerLoad) -> FirstReport:
         if is_installing(status, self._step):
             return WorkerInstalling(worker, status.load, status.rtt_s)
-        return LoadReported(worker, checked_load(status.load, self._verified[worker]), status.rtt_s)
+        return LoadReported(worker, checked_load(status.load, self._fetched[worker]), status.rtt_s)
 
     def _log_problems(self) -> None:
-        """Logs each kind of problem once per worker, however many trajectories it affects."""
+        """Logs failed fetches once per worker, however many trajectories they affect."""
         for worker, reasons in self._unfetched.items():
             logger.info(
                 "%s did not send %d of the trajectories that it claims to hold; the last: %s",
                 short_id(worker),
                 len(reasons),
                 reasons[-1],
-            )
-        for worker, reasons in self._invalid.items():
-            # Nobody is blamed: only the previous dispatcher knew who sent which turn.
-            self._note(
-                f"{short_id(worker)} holds {len(reasons)} trajectories that failed verification;"
-                f" the last: {reasons[-1]}"
             )
 
 

@@ -30,7 +30,7 @@ def is_installing(status: WorkerLoad, step: Step) -> bool:
 
 
 def checked_load(load: Load, held: Sequence[Held] = ()) -> Load:
-    """Caps the rows that a worker claims, and replaces its held turns by the verified `held`."""
+    """Caps the rows that a worker claims, and replaces its held turns by the fetched `held`."""
     return replace(load, num_rows=min(load.num_rows, ROWS_MAX), held=tuple(held))
 
 

@@ -94,7 +94,6 @@ class Answers:
         self._detokenizer = detokenizer
         self._post = post
         self._waiting = waiting
-        self._trained_length = trained_length
         self._length_max = context_length(engine, trained_length, has_turns=has_turns)
         self._grammars: Grammars | None = None
         self._open: dict[str, _Answer] = {}
@@ -224,7 +223,6 @@ class Answers:
             num_alternatives=command.num_alternatives,
             scores_prompt=command.echoes,
             constraint=constraint,
-            breaks_ties=len(prompt) + num_tokens_max <= self._trained_length,
             slice_tokens=SLICE_TOKENS,
         )
 

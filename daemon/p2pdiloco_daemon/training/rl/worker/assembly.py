@@ -49,7 +49,7 @@ from p2pdiloco_daemon.training.rl.worker.messages import Noted, Ready, Start
 from p2pdiloco_daemon.training.rl.worker.transcripts import Transcriber
 from p2pdiloco_daemon.training.rl.worker.turns import Turns
 from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine
-from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_verifiable
+from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_same_policy
 from p2pdiloco_daemon.training.rl.worker.vllm.server import VllmFailed
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM, vllm_program, why_not_vllm
 
@@ -193,7 +193,7 @@ class _Assembly:
                 num_rows_max=self._start.rows_max,
                 num_waiting_max=num_tasks,
             )
-            return open_engine(policy, limits, time.perf_counter, is_exact=False)
+            return open_engine(policy, limits, time.perf_counter)
 
         rules_of = partial(held_out_rules, self._spec, self._own_task(held_out=True))
         return Evaluations(new_engine, rules_of, plan.precision, self._control.post)
@@ -216,7 +216,6 @@ class _Assembly:
             time.process_time if self._start.device == "cpu" else time.perf_counter,
             drafter=SuffixDrafter(),
             version=NO_VERSION,
-            is_exact=spec.rolls_out_exactly,
             # New weights make running requests compute their caches again, except with an adapter
             # outside RL. That may change faster than a CPU prefills, and no answer would then end.
             recomputes=spec.rl is not None or spec.adapter is None,
@@ -226,8 +225,8 @@ class _Assembly:
     def _vllm_backend(self, resources: Resources) -> tuple[Backend, WorkerPlan]:
         """Starts and tests vLLM.
 
-        Only an RL run needs the model on the device, to recompute the tokens of peers. In other
-        runs, it stays mapped from its file.
+        The test needs the model. In an RL run, it shares the learner's base. In other runs, it
+        stays mapped from its file.
         """
         spec = self._spec
         start = self._start
@@ -256,7 +255,7 @@ class _Assembly:
         )
         with ExitStack() as on_failure:
             on_failure.callback(engine.close)
-            require_verifiable(engine, spec.data.sequence_length)
+            require_same_policy(engine, spec.data.sequence_length)
             self._stack.push(on_failure.pop_all())
         engine.version = NO_VERSION  # The engine still has the test's random adapter.
         return engine, plan

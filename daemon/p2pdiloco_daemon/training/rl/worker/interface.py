@@ -40,7 +40,7 @@ class Played:
     num_reused: int
     """Prompt tokens that came from the cache."""
     episode: bytes
-    """The packed episode so far, with the environment's last reply. It has not been verified."""
+    """The packed episode so far, with the environment's last reply. It has not been checked."""
 
 
 class Worker(Protocol):

@@ -2,8 +2,7 @@
 
 The policy's weights arrive in shared memory. The engine generates with them in batches, a few
 tokens per step. `Answers` feeds it the API's requests. In an RL run, `Turns` also feeds it the
-model's turns in the run's tasks, and checks the episodes of peers. On the owner's node,
-`Evaluations` plays the held-out tasks.
+model's turns in the run's tasks. On the owner's node, `Evaluations` plays the held-out tasks.
 
 The loop handles commands between engine steps, and blocks on them when idle. It ends on `Stop`, or
 when the control socket closes.
@@ -30,8 +29,8 @@ from p2pdiloco_daemon.training.rl.worker.detokenizer import Detokenizer
 from p2pdiloco_daemon.training.rl.worker.evaluations import Evaluations
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
-    Check,
     Command,
+    DraftFrom,
     EngineLoad,
     Evaluate,
     Installed,
@@ -148,8 +147,7 @@ class RolloutLoop:
         self._report_load()
         if self._has_capacity_changed and self._engine.version != NO_VERSION:
             self._report_speeds()
-        has_checks = self._turns is not None and self._turns.has_checks
-        is_idle = not (self._engine.has_work or has_checks or self._may_evaluate())
+        is_idle = not (self._engine.has_work or self._may_evaluate())
         commands = self._receive(is_idle)
         for command in commands:
             self._handle(command)
@@ -158,8 +156,6 @@ class RolloutLoop:
         self._divide_memory()
         if self._engine.has_work:
             self._step()
-        if self._turns is not None and self._turns.has_checks:
-            self._with_room(self._turns.check_next)
         if self._evaluations is not None:
             self._evaluations.report()
             if self._may_evaluate():
@@ -207,12 +203,15 @@ class RolloutLoop:
         match command:
             case Submit():
                 self._submit(command)
-            case Play() | Check() if self._turns is not None:
+            case Play() if self._turns is not None:
                 self._turns.submit(command)
             case Evaluate() if self._evaluations is not None:
                 vectors = self._memory.outgoing
                 self._evaluations.submit(command, self._weights_in(vectors), digest_of(vectors))
-            case Play() | Check() | Evaluate():
+            case DraftFrom():
+                assert self._turns is not None, "only RL runs have episodes"
+                self._turns.draft_from(command.episode)
+            case Play() | Evaluate():
                 reason = "the run learns from text; it has no trajectories"
                 self._control.post(RequestRefused(command.id, reason, is_busy=False))
             case Cancel():

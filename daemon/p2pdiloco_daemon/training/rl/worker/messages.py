@@ -1,8 +1,8 @@
 """Messages between the daemon (`worker`) and its rollout worker (`loop`).
 
 `Submit` asks for a completion for the OpenAI API. In an RL run, `Play` generates one turn of a
-trajectory, `Check` verifies episodes, and `Evaluate` plays the held-out tasks. The version of a
-policy is the number of merges in its weights. A reply carries the `id` of its command.
+trajectory, and `Evaluate` plays the held-out tasks. The version of a policy is the number of merges
+in its weights. A reply carries the `id` of its command.
 
 Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes.
 """
@@ -85,7 +85,7 @@ class Play:
     """A turn of a trajectory; answered by `TurnPlayed` or `RequestRefused`."""
 
     id: int
-    """Shares one sequence with the ids of `Submit` and `Check`."""
+    """Shares one sequence with the ids of `Submit` and `Evaluate`."""
     step: int
     trajectory: int
     turn: int
@@ -94,16 +94,11 @@ class Play:
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
-    """Requests verification of a packed episode; answered by `Checked`."""
+class DraftFrom:
+    """Offers the answers of a peer's episode to the drafter. It has no reply."""
 
-    id: int
-    step: int
     episode: bytes
-    ended: bool
-    """True if the episode must be complete, and False if it must be partial."""
-    replayed: bool
-    """Whether its tokens are recomputed too."""
+    """A packed episode whose shape has been checked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +130,7 @@ class Stop:
     """Asks the worker to end."""
 
 
-Command = Start | Submit | Play | Check | Evaluate | Cancel | InstallWeights | Stop
+Command = Start | Submit | Play | DraftFrom | Evaluate | Cancel | InstallWeights | Stop
 
 
 # Events, from the worker to the daemon.
@@ -235,19 +230,6 @@ class Noted:
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
-    """Answers `Check` with the fields of a `checks.Verdict`."""
-
-    id: int
-    refusal: str
-    position: int = -1
-    is_unchecked: bool = False
-    is_borderline: bool = False
-    evidence: float = 0.0
-    result: str = ""
-
-
-@dataclass(frozen=True, slots=True)
 class Evaluating:
     """The held-out tasks that have been played so far."""
 
@@ -323,7 +305,6 @@ Message = (
     | TurnPlayed
     | Transcribed
     | Noted
-    | Checked
     | Evaluating
     | Evaluated
     | RequestRefused

@@ -1,8 +1,8 @@
 """Runs the rollout worker as a process with a base of its own, where no learner can share one.
 
-That is so beside an attached script, beside a sharded learner, and where the worker needs another
-device. This process then makes the same plan as a learner would. Whichever starts later sees the
-other's memory as used and also leaves room for it, and so takes less than it could.
+That is so beside an attached script, and beside a sharded learner. This process then makes the same
+plan as a learner would. Whichever starts later sees the other's memory as used and also leaves room
+for it, and so takes less than it could.
 
 `worker` starts the process with the arguments `CONTROL_FD MEMORY_FD`.
 """
@@ -57,7 +57,6 @@ def own_resources(start: Start, task: Task, control: WorkerSocket) -> Resources:
     """Sets up this process for its device, and rules out fp16 if the model overflows that."""
     torch.set_num_threads(start.threads)
     keep_kernels_in(Path(start.directory))
-    # `is_exact` only forbids TF32 here. It applies whether or not the run's verification is exact.
     activate(start.device, is_exact=True)
     wanted = Preferences.model_validate_json(start.preferences)
     plan = partial(_plan, start, task.spec, wanted)

@@ -1,7 +1,7 @@
-"""The daemon's side of the RL work in its rollout worker: playing turns and checking episodes.
+"""The daemon's side of the RL work in its rollout worker.
 
-The dispatcher, which may be this node or a peer, hands out the turns of a step. Each turn or check
-is a numbered command to the worker, whose reply carries the same number.
+The dispatcher, which may be this node or a peer, hands out the turns of a step. Each turn is
+a numbered command to the worker, whose reply carries the same number.
 
 The last result of each trajectory is held until the weights change. The dispatcher then need not
 send the history again, and a dispatcher that takes over can collect the results. Callers that ask
@@ -11,11 +11,9 @@ for the same turn share one request, which is cancelled when the last of them le
 import asyncio
 from abc import abstractmethod
 from array import array
-from collections.abc import Collection, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from itertools import count
 
-from p2pdiloco.tasks.rl.checks import Verdict
 from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
@@ -32,9 +30,8 @@ from p2pdiloco_daemon.training.rl.worker.interface import (
 )
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
-    Check,
-    Checked,
     Command,
+    DraftFrom,
     Evaluate,
     Evaluated,
     Installed,
@@ -49,10 +46,8 @@ HISTORY_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
 """A history, like an episode, travels to the worker in one frame."""
 UNSENT_BYTES_MAX = 8 << 20
 """The limit on commands that the worker has not read, including those of withdrawn turns."""
-CHECKS_AT_ONCE = 16
-"""More checks in flight would only wait in the socket."""
 
-_Reply = messages.TurnPlayed | Checked | Evaluated | RequestRefused
+_Reply = messages.TurnPlayed | Evaluated | RequestRefused
 
 
 @dataclass(eq=False, slots=True)
@@ -69,7 +64,7 @@ class _PendingTurn:
 
 
 class LocalWorker(Worker):
-    """Sends turns and checks to the rollout worker. The subclass `Rollouts` supervises it."""
+    """Sends turns to the rollout worker. The subclass `Rollouts` supervises it."""
 
     def __init__(self) -> None:
         self.version: int | None = None
@@ -141,27 +136,11 @@ class LocalWorker(Worker):
             return _played(turn, reply)
         raise _refusal(reply)
 
-    async def check(
-        self,
-        step: int,
-        episodes: Sequence[bytes],
-        replayed: Collection[int] = (),
-        *,
-        ended: bool = True,
-    ) -> list[Verdict]:
-        """Returns the verdict on each packed episode.
-
-        With `ended` the episodes must be complete, and without it they must be partial. Episodes at
-        the indices `replayed` are also recomputed, as far as the current policy chose their tokens.
-        Raises RolloutsBusy, or TurnRefused outside RL runs.
-        """
-        found: list[Verdict] = []
-        for first in range(0, len(episodes), CHECKS_AT_ONCE):
-            part = episodes[first : first + CHECKS_AT_ONCE]
-            # Indices of other parts fall outside this one, and match nothing.
-            some = [index - first for index in replayed]
-            found += await self._check(step, part, some, ended)
-        return found
+    def draft_from(self, episode: bytes) -> None:
+        """Offers a peer's episode to the drafter, unless the worker is down or behind."""
+        is_behind = self.num_unsent > UNSENT_BYTES_MAX // 2  # The rest is left for turns.
+        if self.is_ready and not is_behind and len(episode) <= HISTORY_BYTES_MAX:
+            self._serving_child().send(DraftFrom(episode))
 
     async def _evaluate(self) -> Evaluated:
         """Has the worker play the held-out tasks. Raises RolloutsBusy or TurnRefused."""
@@ -177,9 +156,9 @@ class LocalWorker(Worker):
         return reply
 
     def _on_message(self, message: messages.Message) -> None:
-        """Handles a message from the worker that concerns turns, checks or the policy version."""
+        """Handles a message from the worker that concerns turns or the policy version."""
         match message:
-            case messages.TurnPlayed() | Checked() | Evaluated() | RequestRefused() if (
+            case messages.TurnPlayed() | Evaluated() | RequestRefused() if (
                 message.id in self._waiting
             ):
                 self._resolve(message)
@@ -233,24 +212,6 @@ class LocalWorker(Worker):
         self._playing.append(playing)
         return playing
 
-    async def _check(
-        self, step: int, episodes: Sequence[bytes], replayed: Collection[int], ended: bool
-    ) -> list[Verdict]:
-        worker = self._serving_child()
-        waiting = []
-        try:
-            for index, episode in enumerate(episodes):
-                number, reply = self._new_request()
-                waiting.append((number, reply))
-                if len(episode) <= HISTORY_BYTES_MAX:
-                    worker.send(Check(number, step, episode, ended, index in replayed))
-                else:  # It cannot be sent to the worker, so it is refused here.
-                    self._resolve(Checked(number, f"it has {len(episode)} bytes"))
-            return [_checked(await reply) for _number, reply in waiting]
-        finally:
-            for number, _reply in waiting:
-                self._cancel(number)
-
     def _new_request(self) -> tuple[int, asyncio.Future[_Reply]]:
         number = next(self._ids)
         future: asyncio.Future[_Reply] = asyncio.get_running_loop().create_future()
@@ -267,13 +228,6 @@ def _played(turn: TurnId, reply: messages.TurnPlayed) -> Played:
     holding = Holding.ENDED if reply.has_ended else Holding.READY
     now = TurnId(turn.step, turn.trajectory, reply.turn)
     return Played(Held(now, holding, reply.num_tokens), reply.num_reused, reply.episode)
-
-
-def _checked(reply: _Reply) -> Verdict:
-    if not isinstance(reply, Checked):
-        raise _refusal(reply)
-    # After its id, `Checked` has the fields of `Verdict` in the same order.
-    return Verdict(*astuple(reply)[1:])
 
 
 def _refusal(reply: _Reply) -> RolloutsBusy | TurnRefused:

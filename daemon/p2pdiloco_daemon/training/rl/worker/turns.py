@@ -1,28 +1,18 @@
-"""Plays turns and checks episodes inside the rollout worker.
+"""Plays turns inside the rollout worker.
 
 A policy change aborts the turns in progress, whose tokens would otherwise mix two policies.
-
-Verified episodes feed the drafter: the dispatcher's worker sees all episodes of a step, and every
-other worker its learner's share.
 """
 
-from collections import deque
 from collections.abc import Callable
-from dataclasses import astuple
 
-import torch
-
-from p2pdiloco.errors import P2PDilocoError, PeerError
+from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.request import Progress, QueueFull
-from p2pdiloco.tasks.rl.checks import RolloutConfig, Verdict, check_history, check_transcript
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
-from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
+from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco.tasks.rl.playing import Player, Turned
-from p2pdiloco.tasks.rl.replay import replay, weigh
 from p2pdiloco_daemon.training.rl.worker.messages import (
-    Check,
-    Checked,
     Message,
     Play,
     RequestRefused,
@@ -31,7 +21,7 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
 
 
 class Turns:
-    """Answers `Play` and `Check`. `rollout_config` gives the rules of a step."""
+    """Answers `Play`. `rollout_config` gives the rules of a step."""
 
     def __init__(
         self,
@@ -44,20 +34,9 @@ class Turns:
         self._post = post
         self._player: Player | None = None
         """None before the first policy."""
-        self._checks: deque[Check] = deque()
 
-    @property
-    def has_checks(self) -> bool:
-        return bool(self._checks)
-
-    def submit(self, command: Play | Check) -> None:
-        """Starts a turn, or queues a check.
-
-        One check runs per engine step, so that checks do not stall generation.
-        """
-        if isinstance(command, Check):
-            self._checks.append(command)
-            return
+    def submit(self, command: Play) -> None:
+        """Starts a turn."""
         if self._player is None or command.step > self._engine.version:
             self._post(RequestRefused(command.id, _not_yet(command.step), is_busy=True))
             return
@@ -69,7 +48,6 @@ class Turns:
 
     def cancel(self, number: int) -> None:
         """Cancels a request. Unknown numbers are ignored."""
-        self._checks = deque(check for check in self._checks if check.id != number)
         if self._player is not None:
             self._player.withdraw(number)
 
@@ -88,38 +66,11 @@ class Turns:
         if completed is not None:
             self._post(_played(completed))
 
-    def check_next(self) -> None:
-        """Answers the oldest check. It stays queued if memory runs out."""
-        self._check(self._checks[0])
-        self._checks.popleft()
-
-    def _check(self, command: Check) -> None:
-        if self._player is None or command.step > self._engine.version:
-            self._post(RequestRefused(command.id, _not_yet(command.step), is_busy=True))
-            return
-        try:
-            episode = unpack(command.episode)
-            verdict = self._verdict(command, episode)
-        except (PeerError, ValueError) as error:
-            self._post(Checked(command.id, str(error)))
-            return
-        self._post(Checked(command.id, *astuple(verdict)))
-        if not verdict.refusal and command.ended:
-            for answer in episode.answers:
-                self._engine.learn(episode.tokens[answer.start : answer.end])
-
-    @torch.inference_mode()
-    def _verdict(self, command: Check, episode: Episode) -> Verdict:
-        rules = self._rulebook(command.step)
-        engine = self._engine
-        check = check_transcript if command.ended else check_history
-        refusal = check(episode, rules)
-        if refusal or not command.replayed:
-            return Verdict.of(refusal)
-        if rules.is_tolerant:
-            return Verdict.of(*weigh(episode, rules, engine.version, engine.model, engine.logits))
-        models = {engine.version: engine.model}
-        return Verdict.of(replay(episode, rules, models, engine.referee.margin))
+    def draft_from(self, data: bytes) -> None:
+        """Offers the answers of a packed episode to the engine's drafter."""
+        episode = unpack(data)
+        for answer in episode.answers:
+            self._engine.learn(episode.tokens[answer.start : answer.end])
 
 
 def _not_yet(step: int) -> str:

@@ -29,7 +29,7 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vecto
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner.messages import UNLIMITED
-from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX, rollout_device
+from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsBusy, RolloutsFull
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
@@ -181,25 +181,14 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         """The last installed policy, kept across restarts."""
         self._installed: asyncio.Queue[Installed] = asyncio.Queue()
         self._is_installing = False
-        self._rests_until = 0.0
         self._num_crashes = 0
         self._evaluating = asyncio.Lock()
         self._is_in_crash_loop = False
 
     @property
     def is_failing(self) -> bool:
-        """Whether the worker keeps ending before it serves, or has to `rest`."""
-        return self._is_in_crash_loop or asyncio.get_running_loop().time() < self._rests_until
-
-    def rest(self, reason: str, seconds: float) -> None:
-        """Ends the worker for this reason, and gives its successor no policy for `seconds`.
-
-        A node does this when it steps aside, because the owner's code keeps failing on this
-        machine.
-        """
-        self._rests_until = asyncio.get_running_loop().time() + seconds
-        self._invalidate()
-        self.give_up(reason)
+        """Whether the worker keeps ending before it serves."""
+        return self._is_in_crash_loop
 
     async def evaluate(self, anchors: Sequence[Vector]) -> Evaluated:
         """Returns the held-out reward of these weights. Raises RolloutsBusy or TurnRefused."""
@@ -252,7 +241,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         logger.warning("%s; started again in %.0f s", death.reason, restart_in_s)
         self._on_event(Died(death.reason, restart_in_s, death=death))
         self._is_in_crash_loop = death.num_in_a_row >= CRASH_LOOP_DEATHS
-        # An end that `rest` or the learner has caused is not the worker's crash.
+        # An end that this node or its learner has caused is not the worker's crash.
         if self._kill_reason is None and death.subject in ("", self.name):
             self._num_crashes += 1
         if self._options.backend == VLLM and self._num_crashes >= VLLM_DEATHS_MAX:
@@ -262,7 +251,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
     def _start_command(self) -> Start:
         return Start(
             spec=self._options.spec.model_dump_json(),
-            device=rollout_device(self._options.spec, self._options.device),
+            device=self._options.device,
             threads=self._options.threads,
             rows_max=ROWS_MAX,
             waiting_max=ANSWERS_MAX + TURNS_MAX,
@@ -301,7 +290,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
                 logger.info("%s generates on %s, %s", self.name, message.device, message.plan)
             case _:
                 pass
-        # `LocalWorker` takes what concerns turns, checks and the policy version.
+        # `LocalWorker` takes what concerns turns and the policy version.
         self._on_message(message)
         self._on_event(message)
 
@@ -320,7 +309,6 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
         served: Policy | None = None
         spec = self._options.spec
         loop = asyncio.get_running_loop()
-        await asyncio.sleep(self._rests_until - loop.time())
         while True:
             policy = self._options.newest() if child.is_ready else None
             started = loop.time()

@@ -4,7 +4,7 @@ import pytest
 from tiny_checkpoint import tiny_model
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
+from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco_daemon.owner.preflight.workloads.rl import require_decodable
 
 
@@ -17,12 +17,9 @@ def test_a_model_that_no_engine_would_decode_rightly_is_refused() -> None:
         require_decodable(tiny_model("rwkv"), draft(64))
 
 
-def test_the_fallback_is_explained_and_refused_in_an_exact_run() -> None:
+def test_the_fallback_is_explained() -> None:
     assert require_decodable(tiny_model(), draft(64)) is None
     assert "transformers' own cache" in str(require_decodable(tiny_model("bloom"), draft(64)))
-    exact = draft(64).model_copy(update={"rl": RlSpec(verification="exact")})
-    with pytest.raises(UserError, match=r'this BloomForCausalLM.*verification = "tolerant"'):
-        require_decodable(tiny_model("bloom"), exact)
 
 
 def test_a_trajectory_must_fit_the_positions_of_the_model() -> None:

@@ -1,9 +1,8 @@
-"""Steps that are rolled out and shared while workers lie, die and fall silent, and dispatchers are
-replaced: every trajectory is learnt from once, and the next step comes."""
+"""Steps that are rolled out and shared while workers break, die and fall silent, and dispatchers
+are replaced: every trajectory is learnt from once, and the next step comes."""
 
 import asyncio
 import logging
-import math
 import random
 
 import pytest
@@ -21,7 +20,7 @@ from rollout_swarm import (
 from seeds import seeds
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_daemon.training.rl.dispatch import step_rollout
+from p2pdiloco.tasks.rl.episodes import unpack
 
 ALL = list(range(NUM_TRAJECTORIES))
 
@@ -103,15 +102,9 @@ def test_what_a_worker_shows_counts_and_not_what_it_says_to_hold() -> None:
     run_virtual(script())
 
 
-@pytest.mark.parametrize(
-    ("manner", "words"),
-    [
-        ("rubbish", "that it claims to hold"),
-        ("invented reward", "trajectories that failed verification; the last"),
-    ],
-)
+@pytest.mark.parametrize("manner", ["rubbish", "unknown token"])
 def test_what_a_worker_shows_of_many_trajectories_is_told_of_once(
-    manner: str, words: str, caplog: pytest.LogCaptureFixture
+    manner: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def script() -> list[str]:
         async with swarm(World()) as world:
@@ -128,25 +121,7 @@ def test_what_a_worker_shows_of_many_trajectories_is_told_of_once(
     with caplog.at_level(logging.INFO):
         notes = run_virtual(script())
     told = [*notes, *(record.message for record in caplog.records)]
-    assert sum(words in text for text in told) == 1
-
-
-def test_nobody_is_named_for_what_a_cheater_handed_to_it() -> None:
-    async def script() -> None:
-        async with swarm(World(replayed_shares={CLEO: 1.0})) as world:
-            for node in world.nodes.values():
-                node.worker.turn_s = 1.0 if node.me != ANNA else 60.0
-            await asyncio.sleep(3.5)
-            cleo = world.nodes[CLEO].worker
-            cleo.handed.update(cleo.kept)
-            world.kill(ANNA)
-            await world.until_version(1)
-            notes = world.nodes[BERT].notes
-            assert any("the previous dispatcher failed verification" in note for note in notes)
-            assert not any("sent a turn that failed verification" in note for note in notes)
-            assert not world.nodes[CLEO].blamed
-
-    run_virtual(script())
+    assert sum("that it claims to hold" in text for text in told) == 1
 
 
 def test_two_dispatchers_at_once_count_nothing_twice() -> None:
@@ -164,54 +139,19 @@ def test_two_dispatchers_at_once_count_nothing_twice() -> None:
     run_virtual(script())
 
 
-@pytest.mark.parametrize(
-    ("manner", "replayed_share"),
-    [("invented reward", 0.0), ("rubbish", 0.0), ("other tokens", 1.0)],
-)
-def test_a_worker_that_lies_is_named_and_its_turns_are_run_again(
-    manner: str, replayed_share: float
-) -> None:
+@pytest.mark.parametrize("manner", ["rubbish", "unknown token"])
+def test_a_worker_whose_turns_are_malformed_is_named_and_they_are_run_again(manner: str) -> None:
     async def script() -> None:
-        async with swarm(World(replayed_share=replayed_share)) as world:
+        async with swarm(World()) as world:
             world.nodes[CLEO].worker.manner = manner
             await world.until_version(1)
             notes = world.nodes[ANNA].notes
-            assert any("cleo sent a turn that failed verification" in note for note in notes)
+            assert any("cleo sent a malformed turn" in note for note in notes)
             assert not any("bert" in note for note in notes)
             assert world.learnt(0) == ALL
             assert not [node.blamed for node in world.nodes.values() if node.blamed]
-            [invalid_sender] = [w for w in world.nodes[ANNA].dispatcher_.status().workers if w.lies]
-            assert (invalid_sender.peer, invalid_sender.lies) == (CLEO, 1)
-
-    run_virtual(script())
-
-
-def test_a_lie_that_the_dispatcher_missed_is_found_by_who_gets_it_and_pinned_on_the_cheater() -> (
-    None
-):
-    async def script() -> None:
-        async with swarm(World(replayed_shares={BERT: 1.0})) as world:
-            world.nodes[CLEO].worker.manner = "other tokens"
-            for name in (ANNA, BERT):
-                world.nodes[name].worker.turn_s = 4.0  # so that the cheater gets most of the turns
-            await world.until_version(1)
-            notes = world.nodes[ANNA].notes
-            assert any("cleo sent a turn that failed verification" in note for note in notes)
-            assert not world.nodes[BERT].blamed
-            assert set(world.learnt(0)) == set(ALL)
-            status = world.nodes[ANNA].dispatcher_.status()
-            assert [w.peer for w in status.workers if w.lies] == [CLEO]
-
-    run_virtual(script())
-
-
-def test_a_member_that_raises_a_false_alarm_costs_one_recheck() -> None:
-    async def script() -> None:
-        async with swarm(World(replayed_shares={BERT: 1.0})) as world:
-            world.nodes[BERT].worker.manner = "doubts"
-            await world.until_version(1)
-            assert world.learnt(0)
-            assert not world.nodes[ANNA].notes
+            workers = world.nodes[ANNA].dispatcher_.status().workers
+            assert [worker.peer for worker in workers if worker.failures] == [CLEO]
 
     run_virtual(script())
 
@@ -226,26 +166,6 @@ def test_a_worker_that_is_silent_is_suspended_and_its_turns_are_run_again() -> N
             [cleo] = [worker for worker in workers if worker.peer == CLEO]
             assert cleo.failures
             assert cleo.turns == 0
-
-    run_virtual(script())
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("check_s", [100.0, math.inf], ids=["slow", "hung"])
-def test_nobody_is_suspended_because_the_dispatcher_is_slow_to_check(
-    check_s: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(step_rollout, "CHECKS_AT_ONCE", 2)
-
-    async def script() -> None:
-        async with swarm(World()) as world:
-            for node in world.nodes.values():
-                node.worker.turn_s = 0.1
-            world.nodes[ANNA].worker.check_s = check_s
-            await world.until_version(1, 3600)
-            assert world.learnt(0) == ALL
-            workers = world.nodes[ANNA].dispatcher_.status().workers
-            assert not [worker for worker in workers if worker.failures or worker.lies]
 
     run_virtual(script())
 
@@ -280,10 +200,10 @@ def test_a_worker_that_cannot_be_reached_any_more_is_lost() -> None:
     run_virtual(script())
 
 
-def test_a_share_that_is_not_true_is_refused_and_its_sender_blamed() -> None:
+def test_a_malformed_share_is_refused_and_its_sender_blamed() -> None:
     async def script() -> None:
-        async with swarm(World(replayed_share=0.0)) as world:
-            world.nodes[ANNA].worker.manner = "invented reward"  # nobody checks its own
+        async with swarm(World()) as world:
+            world.nodes[ANNA].worker.manner = "unknown token"  # nobody checks its own
             await asyncio.sleep(30)
             blamed = world.nodes[BERT].blamed + world.nodes[CLEO].blamed
             assert blamed
@@ -373,7 +293,7 @@ def test_no_step_hangs_whatever_dies_and_comes_back(seed: int) -> None:
                 world.claims.pop(name, None)
 
     async def script() -> None:
-        async with swarm(World(replayed_share=0.2)) as world:
+        async with swarm(World()) as world:
             for _ in range(12):
                 await asyncio.sleep(rng.uniform(0, 6))
                 await trouble(world)
@@ -389,7 +309,7 @@ def test_no_step_hangs_whatever_dies_and_comes_back(seed: int) -> None:
 
 def test_a_step_of_another_lineage_is_rolled_out_anew() -> None:
     async def script() -> None:
-        async with swarm(World(replayed_share=1.0)) as world:
+        async with swarm(World()) as world:
             await asyncio.sleep(2.5)
             before = world.turns_played(0)
             assert before
@@ -416,5 +336,19 @@ def test_a_dispatcher_that_is_stopped_cancels_every_request() -> None:
             await asyncio.sleep(0)
             await asyncio.sleep(0.01)
             assert not any(node.worker.num_running for node in world.nodes.values())
+
+    run_virtual(script())
+
+
+def test_the_dispatcher_drafts_from_the_others_episodes_and_they_from_their_shares() -> None:
+    async def script() -> None:
+        async with swarm(World()) as world:
+            await world.until_all_have_shares()
+            anna, *others = world.nodes.values()
+            ended = [t for t in ALL if anna.worker.kept.get(t, (0, False))[1]]
+            drafted = [unpack(data).trajectory for data in anna.worker.drafted_from]
+            assert drafted and sorted(drafted + ended) == ALL
+            for node in others:
+                assert list(map(unpack, node.worker.drafted_from)) == node.episodes
 
     run_virtual(script())

@@ -2,7 +2,6 @@
 have them, workers that play a part."""
 
 import asyncio
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
@@ -35,9 +34,9 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
     serving_on_tcp,
 )
 from p2pdiloco_daemon.network.client import Exchange
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.client import RemoteWorker, worker_client
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
@@ -60,13 +59,8 @@ class Member:
         self.blamed: list[PeerId] = []
         self.notes: list[str] = []
         self.names: list[PeerId] = []
-        self.checker = Checker(
-            own=lambda: self.worker,
-            rulebook_of=rollout_config,
-            replayed_share=0.2,
-            rng=random.Random(name),
-        )
-        self.receiver = ShareReceiver(self, GROUP_SIZE, self.checker, lambda: self)
+        self.intake = Intake(rollout_config, lambda _episode: None)
+        self.receiver = ShareReceiver(self, GROUP_SIZE, self.intake, lambda: self)
 
     def may_dispatch(self, peer: PeerId) -> bool:
         return peer == self.dispatcher
@@ -146,7 +140,7 @@ async def dispatching(apps: Mapping[PeerId, web.Application]) -> AsyncIterator[M
             step_of,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
-            anna.checker,
+            anna.intake,
             RewardWatch(anna, NUM_GROUPS, GROUP_SIZE),
         )
         running = asyncio.create_task(dispatcher.run())
@@ -184,7 +178,7 @@ def test_a_peer_that_answers_with_rubbish_is_named_and_the_step_goes_on() -> Non
         bert = Member(BERT, PeerId(PLAIN_TCP))
         async with dispatching({BERT: served(bert), CLEO: hostile(rubbish)}) as anna:
             await until(lambda: len(anna.learnt) + len(bert.learnt) >= 2 * GROUP_SIZE)
-            assert any("cleo sent a turn that failed verification" in note for note in anna.notes)
+            assert any("cleo sent a malformed turn" in note for note in anna.notes)
 
     asyncio.run(script())
 

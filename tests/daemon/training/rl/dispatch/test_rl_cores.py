@@ -4,7 +4,6 @@ nodes die and come back. Workers and learners play their parts, in virtual time.
 
 import asyncio
 import math
-import random
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from functools import partial
@@ -43,8 +42,8 @@ from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
@@ -93,13 +92,8 @@ class RlNode:
         self.worker = Worker(turn_s=0.5)
         self.view = SwarmView(living.shell)
         self.learner = ShareLearner(me, self._on_learner)
-        self.checker = Checker(
-            own=lambda: self.worker,
-            rulebook_of=rollout_config,
-            replayed_share=0.1,
-            rng=random.Random(me),
-        )
-        self.receiver = ShareReceiver(self.view, GROUP_SIZE, self.checker, lambda: self.learner)
+        self.intake = Intake(rollout_config, lambda _episode: None)
+        self.receiver = ShareReceiver(self.view, GROUP_SIZE, self.intake, lambda: self.learner)
         peers = Peers(me, swarm)
         self.dispatcher = Dispatcher(
             self.view,
@@ -109,7 +103,7 @@ class RlNode:
             step_of,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
-            self.checker,
+            self.intake,
             RewardWatch(self.view, NUM_GROUPS, GROUP_SIZE),
         )
 
@@ -298,21 +292,21 @@ def test_a_joiner_takes_part_within_some_versions(tmp_path: Path) -> None:
     play(tmp_path, scenario)
 
 
-def test_a_node_whose_worker_lies_is_found_out_and_the_run_goes_on(tmp_path: Path) -> None:
+def test_a_node_whose_worker_is_broken_is_found_out_and_the_run_goes_on(tmp_path: Path) -> None:
     async def scenario(swarm: RlSwarm) -> None:
         swarm.start(A, B, C)
         await swarm.until(lambda: C in swarm.nodes)
-        swarm.nodes[C].worker.manner = "other tokens"
+        swarm.nodes[C].worker.manner = "unknown token"
 
         def is_found_out() -> bool:
             return any(
-                f"{C} sent a turn that failed verification" in text
-                or f"share of {C} is not true" in text
+                f"{C} sent a malformed turn" in text
+                or "a token that the model does not know" in text
                 for node in swarm.nodes.values()
                 for _, text in node.living.shell.notes
             )
 
-        await swarm.until(is_found_out, 900)  # only a tenth of the turns is replayed
+        await swarm.until(is_found_out, 900)
         await swarm.until_version(swarm.version() + 3, 900)
 
     play(tmp_path, scenario)

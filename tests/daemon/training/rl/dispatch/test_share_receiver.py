@@ -1,22 +1,21 @@
 """How a share arrives over a real loopback socket, and what is refused."""
 
 import asyncio
-import random
+import threading
 import tracemalloc
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import aiohttp
 import msgpack
 import pytest
-from rollout_swarm import GROUP_SIZE, NUM_TRAJECTORIES, Worker, episode_of, rollout_config
+from rollout_swarm import GROUP_SIZE, NUM_TRAJECTORIES, episode_of, rollout_config
 from yarl import URL
 
-from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.tasks.rl.checks import Verdict
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.episodes import pack
 from p2pdiloco_bootstrap.libp2p.transport.serving import (
     PLAIN_TCP,
@@ -26,9 +25,8 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
 )
 from p2pdiloco_daemon.network.client import Busy, Exchange, Refused
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver
-from p2pdiloco_daemon.training.rl.dispatch.checker import Checker
+from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import (
-    NotYet,
     ShareReceiver,
     pack_share,
     share_path,
@@ -49,14 +47,15 @@ class Member:
         self.blamed: list[tuple[PeerId, str]] = []
         self.learnt: list[tuple[int, int]] = []
         """(step, episodes) of each share."""
-        self.worker = Worker(version=STEP)
-        checker = Checker(
-            own=lambda: self.worker,
-            rulebook_of=rollout_config,
-            replayed_share=1.0,
-            rng=random.Random(0),
-        )
-        self.receiver = ShareReceiver(self, GROUP_SIZE, checker, lambda: self)
+        self.is_checking, self.may_check = threading.Event(), threading.Event()
+        self.may_check.set()
+        intake = Intake(self._rules, lambda _episode: None)
+        self.receiver = ShareReceiver(self, GROUP_SIZE, intake, lambda: self)
+
+    def _rules(self, step: int) -> RolloutConfig:
+        self.is_checking.set()
+        assert self.may_check.wait(300)
+        return rollout_config(step)
 
     def may_dispatch(self, peer: PeerId) -> bool:
         return peer == self.dispatcher
@@ -108,32 +107,6 @@ def test_a_true_share_reaches_the_learner_once() -> None:
     assert not member.blamed
 
 
-def test_a_share_that_takes_long_to_look_through_is_taken_in_the_end() -> None:
-    class Slow(Worker):
-        async def check(
-            self,
-            step: int,
-            episodes: Sequence[bytes],
-            replayed: Collection[int],
-            *,
-            ended: bool = True,
-        ) -> list[Verdict]:
-            await asyncio.sleep(0.4 * share_receiver.CHECK_S * len(replayed))
-            return await super().check(step, episodes, replayed, ended=ended)
-
-    async def script() -> None:
-        member = Member()
-        member.worker = Slow(version=STEP)
-        share = episodes(0, 1, 2, 3, 4)
-        for _ in range(2):
-            with pytest.raises(NotYet):
-                await member.receiver.take(GIVER, STEP, share)
-        await member.receiver.take(GIVER, STEP, share)
-        assert member.learnt == [(STEP, 5)]
-
-    run_virtual(script())
-
-
 def test_an_empty_share_is_one() -> None:
     member = Member()
     hand(member, pack_share([]))
@@ -176,10 +149,8 @@ def test_a_share_of_a_version_gone_by_is_refused() -> None:
         hand(Member(), pack_share([]), step=STEP - 1)
 
 
-FORGED = pack(episode_of(STEP, 0, salt="forged"))
-INVENTED = pack(replace(episode_of(STEP, 0), reward=0.875))
-LIES = {
-    "invented reward": pack_share([INVENTED]),
+MALFORMED = {
+    "unknown token": pack_share([pack(replace(episode_of(STEP, 0), tokens=(1 << 20,) * 96))]),
     "the same twice": pack_share(episodes(1, 1)),
     "another step": pack_share([pack(episode_of(STEP + 1, 0))]),
     "no trajectory of it": pack_share([pack(replace(episode_of(STEP, 0), trajectory=99))]),
@@ -190,24 +161,13 @@ LIES = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
-def test_a_share_that_is_not_true_is_refused_and_its_giver_blamed(lie: str) -> None:
+@pytest.mark.parametrize("defect", MALFORMED)
+def test_a_malformed_share_is_refused_and_its_giver_blamed(defect: str) -> None:
     member = Member()
     with pytest.raises(Refused) as refused:
-        hand(member, LIES[lie])
+        hand(member, MALFORMED[defect])
     assert refused.value.status == 409
     assert [peer for peer, _ in member.blamed] == [GIVER]
-    assert not member.learnt
-
-
-def test_a_wrong_token_is_told_to_its_giver_before_it_is_held_against_it() -> None:
-    member = Member()
-    body = pack_share([*episodes(1), FORGED])
-    for status, num_blamed in ((422, 0), (409, 1)):
-        with pytest.raises(Refused) as refused:
-            hand(member, body)
-        assert refused.value.status == status
-        assert len(member.blamed) == num_blamed
     assert not member.learnt
 
 
@@ -241,32 +201,17 @@ def test_a_share_takes_no_more_memory_than_it_has_bytes(body: bytes) -> None:
     assert num_bytes < 1 << 20
 
 
-class Gated(Worker):
-    """Looks through nothing before it may."""
-
-    def __init__(self) -> None:
-        super().__init__(version=STEP)
-        self.is_asked, self.may_look = asyncio.Event(), asyncio.Event()
-
-    async def check(
-        self, step: int, episodes: Sequence[bytes], replayed: Collection[int], *, ended: bool = True
-    ) -> list[Verdict]:
-        self.is_asked.set()
-        await self.may_look.wait()
-        return await super().check(step, episodes, replayed, ended=ended)
-
-
 def test_a_giver_has_one_share_here_at_a_time() -> None:
     member = Member()
-    member.worker = worker = Gated()
+    member.may_check.clear()
 
     async def script(exchange: Exchange) -> None:
         share = pack_share(episodes(0))
         first = asyncio.create_task(exchange.hand("peer", share_path(STEP), share))
-        await worker.is_asked.wait()
+        await asyncio.to_thread(member.is_checking.wait)
         with pytest.raises(Busy, match="another share of yours"):
             await exchange.hand("peer", share_path(STEP), pack_share(episodes(1)))
-        worker.may_look.set()
+        member.may_check.set()
         await first
 
     run(member, script)
@@ -286,14 +231,14 @@ def test_what_was_taken_on_another_lineage_is_none_of_this_one() -> None:
 
 def test_nobody_is_blamed_where_the_lineage_changes_while_a_share_is_looked_through() -> None:
     member = Member()
-    member.worker = worker = Gated()
+    member.may_check.clear()
 
     async def script(exchange: Exchange) -> None:
-        share = pack_share([INVENTED])
+        share = pack_share(episodes(0))
         handing = asyncio.create_task(exchange.hand("peer", share_path(STEP), share))
-        await worker.is_asked.wait()
+        await asyncio.to_thread(member.is_checking.wait)
         member.head = "theirs"
-        worker.may_look.set()
+        member.may_check.set()
         with pytest.raises(Busy, match="another lineage"):
             await handing
 
@@ -332,12 +277,3 @@ def test_a_learner_that_is_started_again_gets_its_share_again() -> None:
     member.version = STEP + 1
     member.receiver.learner_started()
     assert len(member.learnt) == 2
-
-
-def test_a_share_is_checked_without_a_worker_while_there_is_none() -> None:
-    member = Member()
-    member.worker.is_up = False
-    with pytest.raises(Refused, match="its reward is another"):
-        hand(member, pack_share([INVENTED]))
-    hand(member, pack_share(episodes(0)))
-    assert member.learnt == [(STEP, 1)]

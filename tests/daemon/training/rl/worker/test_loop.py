@@ -434,7 +434,7 @@ class Machine:
         monkeypatch.setattr(f"{WorkerSocket.__module__}.IDLE_S", 0.0)
         monkeypatch.setattr(stage.engine, "_clock", self._tick)
         monkeypatch.setattr(stage._loop, "_clock", lambda: self.wall_s)
-        monkeypatch.setattr(stage._loop, "_turns", Mock(has_checks=False))
+        monkeypatch.setattr(stage._loop, "_turns", Mock())
 
     def _tick(self) -> float:
         self._cpu_s += self.tick_s

@@ -13,9 +13,8 @@ from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsBusy, TurnRefused
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
-    Check,
-    Checked,
     Command,
+    DraftFrom,
     Installed,
     Play,
     RequestRefused,
@@ -23,7 +22,6 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
 )
 from p2pdiloco_daemon.training.rl.worker.messages import TurnPlayed as PlayedThere
 from p2pdiloco_daemon.training.rl.worker.trajectories import (
-    CHECKS_AT_ONCE,
     HISTORY_BYTES_MAX,
     TURNS_MAX,
     UNSENT_BYTES_MAX,
@@ -185,13 +183,11 @@ def test_who_waits_for_a_worker_that_dies_is_told_so_and_what_was_played_stays()
         worker.plays(1)
         await asking
         asking = asyncio.create_task(worker.play(TurnId(5, 3, 0), b""))
-        checking = asyncio.create_task(worker.check(5, [b"one"], (), ended=True))
-        await worker.until_sent(3)
+        await worker.until_sent(2)
         worker.is_there = False
         worker._fail_pending("killed by SIGKILL")
-        for waiting in (asking, checking):
-            with pytest.raises(RolloutsBusy, match="SIGKILL"):
-                await waiting
+        with pytest.raises(RolloutsBusy, match="SIGKILL"):
+            await asking
         assert not worker.is_ready
         worker._on_message(Installed(5, 0.1))
         assert await worker.held(5, 2) is not None
@@ -217,33 +213,13 @@ def test_turns_have_bounds_in_number_and_history() -> None:
     run(scenario)
 
 
-def test_episodes_are_checked_some_at_a_time_in_their_order() -> None:
+def test_the_drafter_gets_episodes_only_if_they_fit_and_the_worker_is_up() -> None:
     async def scenario(worker: Worker) -> None:
-        episodes = [b"%d" % i for i in range(CHECKS_AT_ONCE + 2)]
-        episodes[3] = bytes(HISTORY_BYTES_MAX + 1)
-        checking = asyncio.create_task(worker.check(5, episodes, {1, CHECKS_AT_ONCE}, ended=False))
-        await worker.until_sent(CHECKS_AT_ONCE - 1)
-        assert worker.sent[1] == Check(2, 5, b"1", ended=False, replayed=True)
-        for number in range(1, len(episodes) + 1):
-            await worker.until_sent(CHECKS_AT_ONCE - 1 if number <= CHECKS_AT_ONCE else 17)
-            worker._on_message(Checked(number, "wrong" if number == 2 else ""))
-        found = await checking
-        assert worker.sent[-2] == Check(CHECKS_AT_ONCE + 1, 5, b"16", ended=False, replayed=True)
-        assert [index for index, each in enumerate(found) if each.refusal] == [1, 3]
-        assert found[1].refusal == "wrong"
-
-    run(scenario)
-
-
-def test_a_check_that_nobody_waits_for_any_more_is_cancelled() -> None:
-    async def scenario(worker: Worker) -> None:
-        checking = asyncio.create_task(worker.check(5, [b"1", b"2"], (), ended=True))
-        await worker.until_sent(2)
-        worker._on_message(Checked(1, ""))
-        checking.cancel()
-        await asyncio.wait({checking})
-        assert worker.sent[2:] == [Cancel(2)]
-        worker._on_message(Checked(2, ""))
+        worker.draft_from(b"one")
+        worker.draft_from(bytes(HISTORY_BYTES_MAX + 1))
+        worker._fail_pending("killed by SIGKILL")
+        worker.draft_from(b"two")
+        assert worker.sent == [DraftFrom(b"one")]
 
     run(scenario)
 

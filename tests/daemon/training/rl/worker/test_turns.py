@@ -1,18 +1,14 @@
-"""What the rollout process answers to turns and checks, with a small engine and no socket."""
+"""What the rollout process answers to turns, with a small engine and no socket."""
 
-from collections.abc import Collection
 from dataclasses import replace
 
-import pytest
-from rl_builders import RULES, TASKS, episode, generated, so_far, told, with_token
+from rl_builders import RULES, TASKS, generated
 from rollout_builders import small_engine, small_model
 
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode, pack, unpack
 from p2pdiloco_daemon.training.rl.worker.messages import (
-    Check,
-    Checked,
     Message,
     Play,
     RequestRefused,
@@ -54,16 +50,7 @@ class Worker:
         while self.engine.has_work:
             for progress in self.engine.step():
                 self.turns.take(progress)
-        while self.turns.has_checks:
-            self.turns.check_next()
         return self.told
-
-    def checked(
-        self, *episodes: bytes, ended: bool = True, replayed: Collection[int] = ()
-    ) -> list[str]:
-        for number, data in enumerate(episodes):
-            self.turns.submit(Check(number, STEP, data, ended, number in replayed))
-        return [message.refusal for message in self.work() if isinstance(message, Checked)]
 
 
 def play(number: int = 1, step: int = STEP, turn: int = 0, history: bytes = b"") -> Play:
@@ -80,7 +67,6 @@ def test_a_trajectory_is_played_to_its_end() -> None:
         assert played.num_tokens == len(unpack(history).tokens)
         assert (played.turn, played.has_ended) == [(1, False), (2, False), (2, True)][turn]
     assert unpack(history).tokens == made().tokens
-    assert worker.checked(history, replayed={0}) == [""]
 
 
 def test_a_turn_of_a_later_step_is_for_later_and_of_an_older_one_for_nobody() -> None:
@@ -93,12 +79,11 @@ def test_a_turn_of_a_later_step_is_for_later_and_of_an_older_one_for_nobody() ->
     assert "is none of step 5" in older.reason
 
 
-def test_without_a_policy_nothing_is_played_or_checked() -> None:
+def test_without_a_policy_nothing_is_played() -> None:
     worker = Worker(version=None)
     worker.turns.submit(play())
-    assert worker.checked(pack(made())) == []
     assert all(isinstance(told, RequestRefused) and told.is_busy for told in worker.told)
-    assert len(worker.told) == 2
+    assert len(worker.told) == 1
 
 
 def test_a_new_policy_voids_what_is_being_generated() -> None:
@@ -113,61 +98,20 @@ def test_a_new_policy_voids_what_is_being_generated() -> None:
     assert isinstance(worker.work()[-1], TurnPlayed)
 
 
-def test_a_withdrawn_turn_and_a_withdrawn_check_are_not_answered() -> None:
+def test_a_withdrawn_turn_is_not_answered() -> None:
     worker = Worker()
     worker.turns.submit(play(1))
-    worker.turns.submit(Check(2, STEP, pack(made()), ended=True, replayed=True))
     worker.turns.cancel(1)
-    worker.turns.cancel(2)
     assert worker.work() == []
 
 
-@pytest.mark.parametrize(
-    ("data", "reason"),
-    [
-        (b"garbage", "a malformed episode"),
-        (pack(told("ab.", "c.", "ddd.")), "of policies that the step does not allow"),
-        (pack(replace(made(), reward=0.0)), "its reward is another"),
-    ],
-)
-def test_what_is_wrong_with_an_episode_is_said(data: bytes, reason: str) -> None:
-    [refusal] = Worker().checked(data)
-    assert reason in refusal
-
-
-def test_only_what_is_replayed_is_known_to_be_of_the_policy() -> None:
-    honest = made()
-    place = honest.answers[0].start
-    forged = pack(with_token(honest, place, honest.tokens[place] % 60 + 1))
-    believed, refused = Worker().checked(forged, forged, replayed={1})
-    assert believed == ""
-    assert "would not have chosen" in refused
-
-
-def test_tokens_of_a_policy_that_is_gone_are_not_replayed() -> None:
-    worker, honest = Worker(version=STEP + 1), made()
-    place = honest.answers[0].start
-    forged = with_token(honest, place, honest.tokens[place] % 60 + 1)
-    assert worker.checked(pack(forged), replayed={0}) == [""]
-
-
-def test_an_episode_so_far_is_not_taken_for_one_that_has_ended_nor_the_other_way_round() -> None:
-    begun = so_far("ab.", rules=rollout_config(0))
-    begun = replace(begun, step=STEP, answers=(replace(begun.answers[0], versions=(STEP,) * 3),))
-    assert Worker().checked(pack(begun), ended=False) == [""]
-    assert "ends before or after its end" in Worker().checked(pack(begun))[0]
-    assert "ends before or after its end" in Worker().checked(pack(made()), ended=False)[0]
-    assert Worker().checked(pack(episode(version=STEP)), ended=False) != [""]
-
-
-def test_drafts_are_made_from_the_episodes_of_others_that_are_true() -> None:
+def test_drafts_are_made_from_the_episodes_of_others() -> None:
     """Ten answers like the one that comes now: who has seen them guesses it."""
-    honest = made()
-    lying = pack(replace(honest, reward=0.0))
     held = []
-    for data in (lying, pack(honest)):
+    for num_seen in (0, 10):
         worker = Worker()
-        worker.checked(*[data] * 10)
+        for _ in range(num_seen):
+            worker.turns.draft_from(pack(made()))
         worker.turns.submit(play())
         worker.work()
         held.append(worker.engine.num_held)

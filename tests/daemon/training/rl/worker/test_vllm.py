@@ -33,7 +33,7 @@ from p2pdiloco.rollout.request import Finish, QueueFull, Request, Token
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine
-from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_verifiable
+from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_same_policy
 from p2pdiloco_daemon.training.rl.worker.vllm.server import VllmFailed
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]
@@ -183,7 +183,7 @@ def test_its_pace_is_known_once_it_is_calibrated(engine: VllmEngine) -> None:
 
 
 def test_a_sound_server_passes_the_probe(engine: VllmEngine) -> None:
-    require_verifiable(engine, POSITIONS)
+    require_same_policy(engine, POSITIONS)
     assert not engine.has_work
 
 
@@ -226,9 +226,9 @@ def test_the_probe_finds_a_server_that_ignores(
     monkeypatch.setenv(vllm_stand_in.FAULT, ignored)
     with (
         closing(start(policy(base, 0), base / "vllm", tmp_path / "server")) as engine,
-        pytest.raises(VllmFailed, match="tokens fail verification"),
+        pytest.raises(VllmFailed, match="log-probabilities are wrong"),
     ):
-        require_verifiable(engine, POSITIONS)
+        require_same_policy(engine, POSITIONS)
 
 
 def test_a_server_that_cannot_start_is_quoted(base: Path, tmp_path: Path) -> None:

@@ -42,7 +42,6 @@ from p2pdiloco.tasks.rl.dispatch.turns import (
     TimePassed,
     TurnFailed,
     TurnReady,
-    TurnRevoked,
     Withdraw,
     WorkerInstalling,
     WorkerLost,
@@ -352,29 +351,6 @@ def test_an_overdue_turn_goes_before_one_that_is_cached_better() -> None:
         after(placement, ready(1, 3), now=9.0)
         placed = places(after(placement, finished(ALICE, 2), ended(2, 0), now=9.0))
         assert placed == {chosen: ALICE}
-
-
-def test_a_revoked_turn_is_generated_again_though_the_trajectory_had_ended() -> None:
-    placement, _ = dispatcher()
-    after(placement, finished(ALICE, 0, 0), ready(0, 1))
-    after(placement, finished(ALICE, 0, 1), ended(0, 1))
-    assert placement.is_done
-    assert after(placement, TurnRevoked(turn(0, 1), 130)) == [Place(ALICE, turn(0, 1))]
-    assert not placement.is_done
-
-
-def test_a_turn_built_on_a_revoked_one_is_withdrawn() -> None:
-    placement, _ = dispatcher()
-    after(placement, finished(ALICE, 0, 0), ready(0, 1))
-    withdrawn, placed = after(placement, TurnRevoked(turn(0, 0), PROMPT))
-    assert isinstance(withdrawn, Withdraw)
-    assert withdrawn.turn == turn(0, 1)
-    assert placed == Place(ALICE, turn(0, 0))
-
-
-def test_what_was_never_taken_in_cannot_be_revoked() -> None:
-    placement, _ = dispatcher()
-    assert after(placement, TurnRevoked(turn(0, 1), 130), TurnRevoked(turn(5), PROMPT)) == []
 
 
 def test_a_prompt_that_leaves_no_room_for_an_answer_is_given_up_at_once() -> None:

@@ -1,7 +1,12 @@
 """Which workers are asked, after what."""
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.tasks.rl.dispatch.reputation import FAILED_S, LIED_S, WORKERS_MAX, WorkerReputation
+from p2pdiloco.tasks.rl.dispatch.reputation import (
+    FAILED_S,
+    SUSPENDED_S,
+    WORKERS_MAX,
+    WorkerReputation,
+)
 
 ANNA, BERT = PeerId("anna"), PeerId("bert")
 
@@ -23,14 +28,14 @@ def test_a_burst_of_failures_counts_once() -> None:
     assert reputation.may_ask(ANNA, FAILED_S)
 
 
-def test_a_liar_is_left_alone_for_long_and_named() -> None:
+def test_a_suspended_worker_is_left_alone_for_long_and_named() -> None:
     reputation = WorkerReputation()
-    reputation.lied(ANNA, "its reward is another", 0.0)
-    assert not reputation.may_ask(ANNA, LIED_S - 1)
-    assert reputation.may_ask(ANNA, LIED_S)
+    reputation.suspend(ANNA, "it timed out", 0.0)
+    assert not reputation.may_ask(ANNA, SUSPENDED_S - 1)
+    assert reputation.may_ask(ANNA, SUSPENDED_S)
     assert reputation.may_ask(BERT, 0.0)
-    assert reputation.records[ANNA].last_problem == "its reward is another"
-    assert reputation.records[ANNA].lies == 1
+    assert reputation.records[ANNA].last_problem == "it timed out"
+    assert reputation.records[ANNA].failures == 1
 
 
 def test_a_worker_cannot_claim_more_reuse_than_there_was_to_reuse() -> None:
@@ -46,10 +51,3 @@ def test_no_more_workers_are_remembered_than_that() -> None:
         reputation.failed(PeerId(f"w{number}"), "silent", 0.0)
     assert len(reputation.records) == WORKERS_MAX
     assert ANNA in reputation.records
-
-
-def test_a_worker_that_holds_turns_back_is_left_alone_for_long_though_it_told_no_lie() -> None:
-    reputation = WorkerReputation()
-    assert reputation.timed_out(ANNA, "generating for 120 s", 0.0) == LIED_S
-    assert not reputation.may_ask(ANNA, LIED_S - 1)
-    assert reputation.records[ANNA].lies == 0

@@ -6,9 +6,6 @@ policy is loaded into it as a LoRA adapter.
 vLLM does its own batching, caching and speculative decoding, so a step only collects the tokens
 that have arrived. The backend's event loop runs only during its calls. New weights interrupt the
 completions, which then continue as new completions.
-
-The server does not return full logits. The replay of a peer's tokens therefore uses the worker's
-own model.
 """
 
 import asyncio
@@ -34,7 +31,6 @@ from p2pdiloco.rollout.policy import overwrite, require_answerable
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.scheduler import require_place, too_long
-from p2pdiloco.rollout.verify import NoTieBreaker, logits_in_chunks
 from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.rl.worker.vllm.server import Server, VllmFailed
 
@@ -85,7 +81,6 @@ class VllmEngine:
         before the first request. Each wait for the server takes place within `waiting()`."""
         self.model = model.eval().requires_grad_(False)
         self.dtype = dtype
-        self.referee = NoTieBreaker(model)
         self.version = 0
         self.num_drafted = 0
         self.num_held = 0
@@ -186,11 +181,6 @@ class VllmEngine:
         self._observe(batch, sum(len(each.tokens) for each in progress), self._clock() - started)
         return progress
 
-    def logits(
-        self, tokens: Sequence[int], places: Sequence[int], chunk_size: int
-    ) -> Iterator[Tensor]:
-        return logits_in_chunks(self.model, tokens, places, chunk_size)
-
     def learn(self, tokens: Sequence[int]) -> None:
         """Does nothing: vLLM drafts only from the text of its own requests."""
 
@@ -199,7 +189,7 @@ class VllmEngine:
 
     def shrink(self) -> None:
         raise UserError(
-            "a replay ran out of memory, and vLLM cannot give up part of its cache; close other "
+            "the worker ran out of memory, and vLLM cannot give up part of its cache; close other "
             "programs, or use --rollout-backend torch"
         )
 

@@ -1,22 +1,22 @@
-"""Tests a backend's tokens as a peer would verify them, before any peer does.
+"""Tests that a vLLM server generates with the policy that it is given.
 
 A vLLM installation may compute the model differently from transformers, skip layers of the adapter,
 or ignore our logits processor, as its runner for CPUs without Triton does. Each of these faults
-would get the node banned.
+would spoil the node's answers without an error.
 """
 
 from collections.abc import Sequence
+from statistics import fmean
 
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.models.adapters import without_adapter
-from p2pdiloco.models.experts import expert_modules
 from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.model_check import plain_logprobs
 from p2pdiloco.rollout.request import Request, Token
-from p2pdiloco.rollout.sampling import Sampling, compare, noise_key
-from p2pdiloco.tasks.rl import tolerance
+from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco_daemon.training.rl.worker.vllm.server import VllmFailed
 
 _RULE = Sampling()
@@ -25,12 +25,15 @@ _NUM_TOKENS = 16
 _CHANGE = 0.2
 """The size of the probe's adapter relative to the weights that it changes."""
 _SAMPLED_ROWS = 64
+_ERROR_MAX = 0.5
+"""The allowed mean error of a log-probability. With bf16, only one token in several thousand has a
+larger one."""
 
 
 @torch.inference_mode()
-def require_verifiable(engine: Backend, length_max: int) -> None:
-    """Raises VllmFailed unless the tokens under a random adapter pass tolerant verification, and
-    fit it clearly better than they fit the base. The adapter stays until the next `swap`."""
+def require_same_policy(engine: Backend, length_max: int) -> None:
+    """Raises VllmFailed unless the log-probabilities under a random adapter are those of the
+    worker's own model, and not of the base. The adapter stays until the next `swap`."""
     engine.swap(_random_adapter(engine.model), engine.version)
     size = min(_NUM_TOKENS, length_max // 2)
     vocabulary: int = engine.model.config.get_text_config().vocab_size
@@ -39,29 +42,22 @@ def require_verifiable(engine: Backend, length_max: int) -> None:
     answer: list[Token] = []
     while engine.has_work:
         answer += (token for progress in engine.step() for token in progress.tokens)
-    errors = _errors(engine, prompt, answer)
-    shortfalls = [tolerance.shortfall(*each, _RULE.temperature) for each in errors]
-    factor = tolerance.EXPERTS_FACTOR if expert_modules(engine.model) else 1.0
-    if tolerance.first_excess(each / factor for each in shortfalls) is not None:
+    error = _mean_error(engine.model, prompt, answer)
+    if not error <= _ERROR_MAX:
         raise VllmFailed(
-            f"vLLM's tokens fail verification, by up to {max(shortfalls):.1f} logits: it computes "
-            "this model otherwise than transformers, or ignores logits processors"
+            f"vLLM's log-probabilities are wrong, by {error:.1f} on average: it computes this "
+            "model otherwise than transformers, or ignores logits processors"
         )
     with without_adapter(engine.model):
-        of_base = _errors(engine, prompt, answer)
-    if 2 * sum(error for _, error in errors) > sum(error for _, error in of_base):
-        raise VllmFailed("vLLM's tokens fail verification: it does not apply the whole adapter")
+        error_of_base = _mean_error(engine.model, prompt, answer)
+    if 2 * error > error_of_base:
+        raise VllmFailed("vLLM's log-probabilities are wrong: it does not apply the whole adapter")
 
 
-def _errors(
-    engine: Backend, prompt: Sequence[int], answer: Sequence[Token]
-) -> list[tuple[float, float]]:
-    """Returns each token's gap and log-probability error, according to the worker's own model."""
-    tokens = [token.token for token in answer]
-    places = range(len(prompt) - 1, len(prompt) - 1 + len(tokens))
-    [logits_NV] = engine.logits([*prompt, *tokens], places, len(places))
-    found = compare(logits_NV, _RULE, [noise_key(_RULE.seed, "", p + 1) for p in places], tokens)
-    return [(gap, abs(t.logprob - right)) for t, (gap, right) in zip(answer, found, strict=True)]
+def _mean_error(model: PreTrainedModel, prompt: Sequence[int], answer: Sequence[Token]) -> float:
+    logprobs = plain_logprobs(model, [*prompt, *(token.token for token in answer)])
+    pairs = zip(answer, logprobs[-len(answer) :], strict=True)
+    return fmean(abs(token.logprob - right) for token, right in pairs)
 
 
 def _random_adapter(model: PreTrainedModel) -> dict[str, Tensor]:

@@ -1,4 +1,4 @@
-"""A logits processor that makes vLLM sample by our rule, so that peers can verify its tokens.
+"""A logits processor that makes vLLM sample by our rule, with keyed noise.
 
 It leaves one finite logit in each row: that of the rule's token, set to the token's
 log-probability. vLLM's greedy sampler takes that token, accepts a draft exactly where it agrees,
@@ -49,7 +49,7 @@ class KeyedSampling(LogitsProcessor):  # type: ignore[misc]
             samplings.append(sampling)
             keys.append(noise_key(sampling.seed, trajectory, positions[row] + 1))
         if rows:
-            choices = decide(logits[rows], samplings, keys, margin=0.0)
+            choices = decide(logits[rows], samplings, keys)
             logits[rows] = -math.inf
             logprobs = logits.new_tensor([choice.logprob for choice in choices])
             logits[rows, [choice.token for choice in choices]] = logprobs

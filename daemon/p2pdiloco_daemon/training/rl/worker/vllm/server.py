@@ -1,8 +1,8 @@
 """Starts `vllm serve` on a Unix socket, and speaks its HTTP API.
 
 The server runs in vLLM's own Python environment, as a child of the rollout worker. It gets token
-ids, not text, and leaves the sampling to our logits processor (`processor.py`), so that peers can
-verify its tokens. Each new policy is loaded as a LoRA adapter.
+ids, not text, and leaves the sampling to our logits processor (`processor.py`). Each new policy is
+loaded as a LoRA adapter.
 
 The server is in the group of the worker's process, so the node ends both together. If the node is
 killed, a guard does that, since vLLM's engine outlives its parent and would keep its VRAM.
