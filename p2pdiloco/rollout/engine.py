@@ -113,6 +113,7 @@ class Engine:
         """
         self._trained = frozenset(trained_parameters(model))  # Preparing freezes them all.
         self._passing = prepare_and_check(model)
+        self.is_fused = isinstance(self._passing, FusedLlama)
         self.model = model
         self.dtype: torch.dtype = model.dtype
         self.costs = CostTable()
@@ -306,10 +307,7 @@ class Engine:
             return Prepacking(0.0, "that needs float32 on a CPU")
         if not has_adapter(self.model):
             return Prepacking(0.0, "all of them are trained")
-        if isinstance(self._passing, FusedLlama):
-            matrices = self._passing.matrices
-        else:
-            matrices = wrap_frozen_layers(self.model, self._trained)
+        matrices = wrap_frozen_layers(self.model, self._trained)
         outcome = prepack(matrices, self._limits.prepacked_bytes, clock)
         self._is_prepacked = outcome.share > 0
         return outcome

@@ -6,7 +6,7 @@ unmodified model.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import torch
@@ -40,7 +40,7 @@ _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, Type
 
 @torch.no_grad()
 def prepare_and_check(model: PreTrainedModel) -> Pass:
-    """Prepares the model in place, and returns its forward pass.
+    """Prepares the model in place. Returns the fused pass if it is right, or the ordinary one.
 
     Raises UserError unless the engine's logits match those of the unmodified model.
     """
@@ -50,10 +50,17 @@ def prepare_and_check(model: PreTrainedModel) -> Pass:
         sequences = trial_sequences(model)
         expected = unmodified_logits(model, sequences)
         prepare(model)
-        passing = lean_pass(model) or partial(forward, model)
+
+    def checked(passing: Pass) -> Pass:
         for wanted_TV, got_TV in zip(expected, _decoded(model, passing, sequences), strict=True):
             require_same(model, wanted_TV, got_TV[: len(wanted_TV)])
         return passing
+
+    with suppress(UnsupportedModelError), refusing_errors(model):
+        if fused := lean_pass(model):
+            return checked(fused)
+    with refusing_errors(model):
+        return checked(partial(forward, model))
 
 
 @contextmanager

@@ -10,9 +10,13 @@ the CPU runs wait once. Figures for a report should therefore come from `--no-va
 
 import ctypes
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.harness.null_gpu.cards import DRIVER
 
@@ -52,6 +56,23 @@ def counting() -> Iterator[Counts]:
                 counts.kernels[name.removeprefix(_KERNEL)] = count
             else:
                 setattr(counts, name, count)
+
+
+@torch.no_grad()  # In inference mode, composite operations such as `reshape` would arrive whole.
+def num_operations(step: Callable[[], object]) -> int:
+    """Counts the operations of torch in a step without gradients, except views and allocations."""
+    operations = _Operations()  # type: ignore[no-untyped-call]
+    with operations:
+        step()
+    return operations.count
+
+
+class _Operations(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    count = 0
+
+    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self.count += not (op.is_view or op._opname in ("empty", "_unsafe_view"))
+        return op(*args, **kwargs or {})
 
 
 def _totals() -> Counter[str]:

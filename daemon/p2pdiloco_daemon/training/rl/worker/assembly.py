@@ -157,6 +157,8 @@ class _Assembly:
         dtype = str(engine.dtype).removeprefix("torch.")
         by = "by vLLM " if isinstance(engine, VllmEngine) else ""
         words = f"{by}in {dtype}, with a cache of {engine.cache_tokens:,} tokens"
+        if isinstance(engine, Engine) and not engine.is_fused:
+            words += "; the fused pass does not compute this model, so decoding is slower"
         if isinstance(engine, Engine) and self._start.device == "cpu":
             words += f"; {engine.prepack(time.thread_time)}"
         if explanation := explain_fallback(engine):

@@ -9,10 +9,13 @@ from typing import get_args
 
 import pytest
 import torch
+from fused_models import fused
 from transformers import AutoModelForCausalLM, LlamaConfig
 
 from p2pdiloco.learn.muon import Muon
 from p2pdiloco.models.loader import load_model
+from p2pdiloco.rollout.packed import Segment
+from p2pdiloco.rollout.rows import Rows
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
@@ -88,6 +91,16 @@ def test_a_model_that_generates_reports_after_its_layers(line: Line) -> None:
     model = load_model(AutoModelForCausalLM, CONFIG)
     heartbeat.beat_after_layers(model, line.control.beat)
     model(torch.zeros(1, 2, dtype=torch.long))
+    assert len(line.heard()) == CONFIG.num_hidden_layers
+
+
+def test_so_does_the_fused_pass(line: Line) -> None:
+    model = load_model(AutoModelForCausalLM, CONFIG)
+    passing = fused(model)
+    heartbeat.beat_after_layers(model, line.control.beat)
+    rows = Rows(model)
+    rows.resize(1, 2)
+    passing([Segment(0, 0, [0, 0])], rows, [1])
     assert len(line.heard()) == CONFIG.num_hidden_layers
 
 
