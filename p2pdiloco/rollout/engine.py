@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.models.hardware.accelerators import synchronize
 from p2pdiloco.models.presets import has_adapter, trained_parameters
 from p2pdiloco.rollout.allowance import Allowance
 from p2pdiloco.rollout.cache import Cache
@@ -229,6 +230,7 @@ class Engine:
         self._row_slots += _SMOOTHING * (self.cache.rows.num_slots - self._row_slots)
         progress = self.postprocess(works, self.run(works)) if works else []
         if works:
+            synchronize(self.cache.rows.device)  # An unfinished prompt has no logits to wait for.
             num_committed = sum(len(added.tokens) for added in progress)
             self._observe(works, num_committed, self._clock() - started)
         progress += self._cancelled
@@ -383,6 +385,7 @@ class Engine:
     def _prompt_seconds(self, num_tokens: int) -> float:
         started = self._clock()
         self._forward([Segment(0, 0, [0] * num_tokens)], [num_tokens - 1])
+        synchronize(self.cache.rows.device)
         return self._clock() - started
 
     def _decoding(self, decoding: Sequence[tuple[int, Running]]) -> list[_Work]:

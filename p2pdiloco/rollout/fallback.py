@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.models.hardware.accelerators import synchronize
 from p2pdiloco.rollout.allowance import Allowance
 from p2pdiloco.rollout.cache_check import measure_row, proven_abilities
 from p2pdiloco.rollout.costs import CostTable
@@ -195,6 +196,7 @@ class FallbackEngine:
         is_decoding_due = bool(self._rows) and self._has_just_prefilled
         if self._prefilling is not None and not is_decoding_due:
             num_tokens = self._prefill(self._prefilling)
+            synchronize(self.model.device)  # An unfinished prompt has no logits to wait for.
             self.pace.prefilled(num_tokens, self._clock() - started)
             self._has_just_prefilled = True
         elif self._rows:

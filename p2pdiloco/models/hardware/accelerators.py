@@ -94,6 +94,14 @@ def select(device: torch.device | str) -> None:
         module.set_device(device)
 
 
+def synchronize(device: torch.device) -> None:
+    """Waits until the device has done the work that is queued, so that a clock can measure it."""
+    if device.type == "mps":
+        torch.mps.synchronize()
+    else:
+        torch.get_device_module(device).synchronize(device)
+
+
 def activate(device: torch.device | str, *, is_exact: bool = False) -> None:
     """Makes this the process's current device, so that libraries take no memory on the first GPU.
 

@@ -2,10 +2,16 @@
 
 import itertools
 import random
+from collections.abc import Callable
+from functools import partial
+from types import ModuleType
 
 import pytest
 from rollout_builders import generate, requests, small_model
 
+from p2pdiloco.rollout import engine as engine_module
+from p2pdiloco.rollout import fallback
+from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.costs import CostTable
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.pace import Pace
@@ -68,3 +74,32 @@ def test_an_engine_measures_itself_as_it_works() -> None:
     assert engine.busy_s > 0
     assert engine.pace.prefill_tokens_per_s < 256_000
     assert engine.num_rows_of(512) == 4
+
+
+def test_calibration_times_a_prompt_with_the_work_that_is_queued_on_the_device(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    engine = Engine(small_model(), Limits(num_rows_max=1), slow_device(engine_module, monkeypatch))
+    engine.calibrate()
+    assert engine.pace.prefill_tokens_per_s == pytest.approx(256, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("module", "kind"),
+    [(engine_module, Engine), (fallback, partial(fallback.FallbackEngine, cause="of a test"))],
+)
+def test_so_does_a_step_on_an_unfinished_prompt(
+    module: ModuleType, kind: Callable[..., Backend], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = kind(small_model(), Limits(chunk_tokens=8), slow_device(module, monkeypatch))
+    engine.submit(requests(1)[0])
+    assert not engine.step()
+    assert engine.pace.prefill_tokens_per_s == pytest.approx(8, rel=0.01)
+
+
+def slow_device(module: ModuleType, monkeypatch: pytest.MonkeyPatch) -> Callable[[], float]:
+    """Returns a clock on which each wait for the device takes a second, and all else little."""
+    waits: list[object] = []
+    monkeypatch.setattr(module, "synchronize", waits.append)
+    ticks = itertools.count()
+    return lambda: len(waits) + next(ticks) * 1e-6

@@ -30,11 +30,15 @@ class SharedDevice:
     The methods that wait call `beat` every few seconds meanwhile.
     """
 
-    def __init__(self, clock: Clock = time.perf_counter) -> None:
+    def __init__(
+        self, clock: Clock = time.perf_counter, synchronize: Callable[[], None] = _nothing
+    ) -> None:
+        """`synchronize` waits for the work that is queued on the device."""
         self.is_learning = False
         """Whether the learner needs the memory of its passes."""
         self._on_learning_changed: Callable[[], None] = _nothing
         self._clock = clock
+        self._synchronize = synchronize
         self._handed_over = threading.Condition()
         self._num_handovers = 0
         self._is_held = True
@@ -80,7 +84,11 @@ class SharedDevice:
     def offer(self, beat: Callable[[], None] = _nothing) -> None:
         """Gives the other thread a turn if it is waiting, and has waited for its share."""
         wanted_since = self._wanted_since
-        if wanted_since is not None and self._clock() - wanted_since >= self._credit_s:
+        if wanted_since is None:
+            return
+        # A GPU runs behind the host. Work that is still queued would count as the other's turn.
+        self._synchronize()
+        if self._clock() - wanted_since >= self._credit_s:
             self._release()
             self._acquire(beat)
 
