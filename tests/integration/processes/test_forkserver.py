@@ -89,6 +89,17 @@ with forkserver.running_forkserver(["child_module"]) as server:
     asyncio.run(main(server))
 """
 
+CANCELLING_DAEMON = """
+import os, socket
+from p2pdiloco_daemon.system.processes import forkserver
+
+with forkserver.running_forkserver(["child_module"]) as server:
+    reply, pid_end = socket.socketpair()
+    reply.close()
+    forkserver.ForkRequest("child_module", pid_end.fileno(), 2, ()).send(server._requests)
+    print(os.wait()[1])
+"""
+
 
 class Daemon:
     """The script: told what a new child is told, it says what that said, and how it ended."""
@@ -191,6 +202,14 @@ def test_one_that_hangs_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
                 await server.fork("child_module", 2, ())
 
     asyncio.run(main())
+
+
+def test_a_child_that_is_no_longer_wanted_ends_in_silence(tmp_path: Path) -> None:
+    (tmp_path / "child_module.py").write_text(CHILD)
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
+    command = [sys.executable, "-c", CANCELLING_DAEMON]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=GONE_S)
+    assert (done.stdout, done.stderr) == ("0\n", "")
 
 
 def test_a_child_computes_on_several_threads_after_the_daemon_has(tmp_path: Path) -> None:

@@ -325,7 +325,10 @@ def _run_child(parent: int, middle: int, request: ForkRequest, error: Exception 
     os.close(request.stderr_fd)
     sys.argv = [request.module, *map(str, request.fds)]
     setproctitle(" ".join([sys.executable, "-m", *sys.argv]))
-    os.write(request.pid_fd, str(os.getpid()).encode())
+    try:
+        os.write(request.pid_fd, str(os.getpid()).encode())
+    except ConnectionError:  # The request was cancelled, as by Ctrl-C.
+        return
     os.close(request.pid_fd)
     # The forkserver has imported it, but it must now run as `__main__`.
     sys.modules.pop(request.module, None)
