@@ -92,9 +92,9 @@ def enter_staged_run(directory: Path) -> Path | None:
     staged = directory / _NEXT
     before = None
     with disk_access(directory):
-        if (staged / SPEC_FILE).exists():
+        if _matches(staged, SPEC_FILE):
             before = directory / (staged / _DESTINATION).read_text()
-            if not (before / SPEC_FILE).exists():
+            if not _matches(before, SPEC_FILE):
                 _set_aside(directory, before)
             _move_in(staged, directory)
         if staged.exists():
@@ -125,12 +125,21 @@ def _set_aside(directory: Path, before: Path) -> None:
     before.mkdir(exist_ok=True)
     (before / _MARKER).touch()
     for pattern in _OF_ONE_RUN:
-        for path in sorted(directory.glob(pattern)):
+        for path in _matches(directory, pattern):
             _move(path, before / path.relative_to(directory))
     sync_folder(directory)
     for name in (JOIN_FILE, SPEC_FILE):
-        if (directory / name).exists():
-            write_whole(before / name, (directory / name).read_bytes(), ())
+        for path in _matches(directory, name):
+            write_whole(before / name, path.read_bytes(), ())
+
+
+def _matches(directory: Path, pattern: str) -> list[Path]:
+    """Returns the paths of a pattern. Raises OSError where `glob` and `exists` would find none."""
+    wanted = directory / pattern
+    try:
+        return sorted(path for path in wanted.parent.iterdir() if path.match(wanted.name))
+    except FileNotFoundError, NotADirectoryError:
+        return []
 
 
 def _move_in(staged: Path, directory: Path) -> None:
