@@ -77,6 +77,12 @@ def test_a_model_that_cannot_chat_has_only_held_out_prompts(run: Run, template: 
     assert len(samples) == 3 and general is None
 
 
+def test_no_forgetting_is_said_only_of_the_runs_own_start(run: Run) -> None:
+    responses = responses_of(variant(run), run.model(run.trained), 1.0)
+    words = compare(responses, responses).general.words
+    assert words.startswith("no clear forgetting compared with the model that this run started")
+
+
 def test_a_new_model_has_nothing_to_forget(run: Run) -> None:
     task = variant(run)
     model = task.spec.model.model_copy(update={"checkpoint": None})

@@ -73,11 +73,11 @@ def _general_result(sample: Sample, forgetting: Forgetting | None) -> GeneralRes
         f"{before:.2f} before training and {after:.2f} after"
     )
     rule = f"only a consistent rise of over {FORGOTTEN_NATS:g} counts"
+    # That model may be an earlier run's result, which has forgotten already.
+    none = "no clear forgetting compared with the model that this run started from"
     return GeneralResult(
         sample=sample,
-        words=f"clear forgetting: {losses}"
-        if is_clear
-        else f"no clear forgetting: {losses}; {rule}",
+        words=f"clear forgetting: {losses}" if is_clear else f"{none}: {losses}; {rule}",
         loss_before=before,
         loss=after,
         num_chats=num_chats,
