@@ -52,6 +52,7 @@ from p2pdiloco_daemon.storage.local_runs import (
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.system.disk_space import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.training.result.files import saved_result
 from p2pdiloco_daemon.training.result.signed import NO_RESULT, Result
 from p2pdiloco_daemon.workflows.export import ollama
@@ -209,10 +210,11 @@ def run(arguments: argparse.Namespace) -> int:
     solo_warning = _check_solo_work(source, local, arguments)
     if arguments.ollama is not None:
         arguments.gguf = _type_for_ollama(source, arguments.ollama, arguments.gguf)
-    if arguments.directory:
-        _export_to_folder(source, local, arguments, repository)
-    else:
-        _export_to_ollama(source, local, arguments)
+    with interruptible():  # A closed terminal must not leave gigabytes behind.
+        if arguments.directory:
+            _export_to_folder(source, local, arguments, repository)
+        else:
+            _export_to_ollama(source, local, arguments)
     if solo_warning:
         print(f"warning: {solo_warning}", file=sys.stderr)
     return 0

@@ -1,7 +1,9 @@
 """`export --gguf`. That llama.cpp and Ollama compute the same is for the benchmarks to show."""
 
+import asyncio
 import os
 import shutil
+import signal
 import subprocess
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
+from p2pdiloco_daemon.cli import export
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.owner.preflight.report import GgufFacts
@@ -117,6 +120,32 @@ def test_ollama_is_asked_for_before_anything_is_written(
     for name, words in (("a", "not on the PATH"), ("my model", "takes a name"), ("-h", "a name")):
         assert main(["export", str(out), f"--from={member.directory}", f"--ollama={name}"]) == 2
         assert words in capsys.readouterr().err and not out.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, exhaustive(signal.SIGHUP)])
+def test_an_import_that_is_stopped_leaves_no_file_behind(
+    tmp_path: Path, number: signal.Signals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def nothing(*_arguments: object) -> None:
+        pass
+
+    async def stopped_import(*_arguments: object) -> None:
+        assert list(node.rglob("*.gguf"))
+        signal.raise_signal(number)
+        await asyncio.Event().wait()
+
+    write_checkpoint(tmp_path / "base")
+    node = member_of(tmp_path).directory
+    monkeypatch.setattr(export, "_type_for_ollama", lambda *_: "f16")
+    monkeypatch.setattr(export.ollama, "require_ollama", nothing)
+    monkeypatch.setattr(export.ollama, "import_model", stopped_import)
+    before = signal.signal(number, lambda *_: pytest.fail("the signal would have killed it"))
+    try:
+        assert main(["export", f"--from={node}", "--ollama=hers"]) == 130
+    finally:
+        signal.signal(number, before)
+    assert not list(node.glob("unfinished-*"))
 
 
 @pytest.mark.exhaustive
