@@ -111,7 +111,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         "--follow",
         action="store_true",
         help="when the run is finished, wait for the owner's next run that names you, and join it; "
-        "your limits hold for each run, and --data and --allow-code only for this one",
+        "your limits hold for each run, and --data, --allow-code and --credit only for this one",
     )
     parser.add_argument(
         "--stay",

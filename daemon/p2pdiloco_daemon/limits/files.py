@@ -112,6 +112,8 @@ class ControlState:
     """Whether the node has said that it cannot keep this machine awake."""
     set_aside: dict[str, SetAside] = field(default_factory=dict)
     """The runs that `join --follow` has set aside, by the ids of their memberships."""
+    asked_for_result: tuple[str, ...] = ()
+    """The runs to which it has returned for a missing result, since they were last offline."""
 
 
 def load_kept(directory: Path) -> ControlState:

@@ -29,6 +29,7 @@ from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
 from p2pdiloco_daemon.limits.files import NEW_RECORD, ControlState, Record, load_kept, why_ended
 from p2pdiloco_daemon.limits.requests import record_at_start
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
+from p2pdiloco_daemon.member.following.next_node import is_in_ollama
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import discard_key, require_new_key_admitted
 from p2pdiloco_daemon.member.option_checks import (
@@ -49,7 +50,7 @@ from p2pdiloco_daemon.storage.directories import (
     used_node_directories,
 )
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.followed_runs import FollowedRuns, newest_node
+from p2pdiloco_daemon.storage.followed_runs import newest_node
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use, is_undelivered
@@ -304,7 +305,7 @@ def _is_done(options: JoinOptions, record: Record) -> bool:
     """Returns whether the run is removed, or finished with nothing owed to the owner or Ollama."""
     if LocalPeer.read(options.directory).is_removed:
         return True
-    awaits_ollama = options.ollama and not FollowedRuns.read(options.directory).is_in_ollama
+    awaits_ollama = options.ollama and not is_in_ollama(options.directory)
     return record.ended == "finished" and not (is_undelivered(options.directory) or awaits_ollama)
 
 

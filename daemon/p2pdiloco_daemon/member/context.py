@@ -18,6 +18,7 @@ from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.member.current_spec import SpecSource
+from p2pdiloco_daemon.member.following.history import history_of
 from p2pdiloco_daemon.member.following.run_watch import leave_if_given_up
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.new_key import new_key_advice
@@ -79,6 +80,8 @@ async def node_context(
         await stack.enter_async_context(keeping_membership(gate, node_dir.directory, stop.set))
         name = control.state.record.name
         status = await asyncio.to_thread(StatusBuilder.of_member, node_dir, identity.peer_id, name)
+        if options.flags.follow:
+            status.follows = await asyncio.to_thread(history_of, node_dir.directory, name)
         traffic = status.traffic
         requests = LocalRequests(expects_worker=options.compute.rollouts)
 

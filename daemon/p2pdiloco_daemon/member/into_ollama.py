@@ -6,28 +6,27 @@ with `train`, the request is remembered until the run's result is in Ollama.
 
 import asyncio
 import logging
+import shlex
 from contextlib import suppress
 from dataclasses import replace
 
 from p2pdiloco_daemon.member.following.next_node import note_in_ollama
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.saved_progress import node_progress
+from p2pdiloco_daemon.storage.export_hints import ollama_command
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
-from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, LocalPeer
-from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.system.json_events import print_event
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.training.result.files import saved_result
+from p2pdiloco_daemon.training.result.files import has_result
 
 STOP_S = 5.0
 """How long an export that is stopped gets to remove its files. The next one would remove them."""
 STOPPED_CODE = 130
-TAG_START_CHARS_MAX = 70
-"""Ollama takes 80 characters for a tag, of which the run's id needs the rest."""
 
 logger = logging.getLogger(__name__)
 
@@ -54,10 +53,14 @@ async def put_into_ollama(options: JoinOptions) -> int:
     if not (await asyncio.to_thread(node_progress, directory)).is_final:
         logger.info("Ollama gets the model once this node has the final one", extra=ESSENTIAL)
         return 0
-    name = await asyncio.to_thread(_name_in_ollama, options)
+    run = await asyncio.to_thread(LocalPeer.read, directory)
+    name = options.name_in_ollama(run.name, run.run_id)
     command = cli_command("export", f"--from={directory}", f"--ollama={name}")
     child = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stdout=2 if options.json else None
+        *command,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=2 if options.json else None,
+        start_new_session=True,  # Only `_end` signals it, since a second signal cuts its cleanup.
     )
     try:
         code = await child.wait()
@@ -65,7 +68,10 @@ async def put_into_ollama(options: JoinOptions) -> int:
         await _end(child)
     if code == 0:
         print_event("ollama", name=name)
-        await asyncio.to_thread(_forget_if_done, options)
+        await asyncio.to_thread(_note_delivery, options)
+    else:
+        again = await asyncio.to_thread(ollama_command, directory, run.run_id, name)
+        logger.warning("the export to Ollama has failed; to try again: %s", shlex.join(again))
     return code
 
 
@@ -78,24 +84,10 @@ async def _end(child: asyncio.subprocess.Process) -> None:
     await child.wait()
 
 
-def _name_in_ollama(options: JoinOptions) -> str:
-    """Returns the name of `--ollama`. With `--follow`, the run's name and id join its tag."""
-    assert options.ollama
-    if not options.follow:
-        return options.ollama
-    run = LocalPeer.read(options.directory)
-    folder, slash, last = options.ollama.rpartition("/")
-    model, _, tag = last.partition(":")
-    start = "-".join(filter(None, (tag, run.name)))[:TAG_START_CHARS_MAX]
-    return f"{folder}{slash}{model}:{start}-{run.run_id[:ID_DIGITS]}"
-
-
-def _forget_if_done(options: JoinOptions) -> None:
-    """Forgets the request, unless the owner's result may still bring a better model."""
-    run = open_directory(options.directory, None).spec()
-    if run and saved_result(options.directory, run):
-        with logging_store_errors():
-            if options.follow:  # The request stands for the next runs.
-                note_in_ollama(options.directory)
-            else:
-                remember_options(options.directory, replace(options, ollama=None).to_saved())
+def _note_delivery(options: JoinOptions) -> None:
+    """Forgets the request, unless it stands for the next runs, or the result has yet to come."""
+    with logging_store_errors():
+        if options.follow:
+            note_in_ollama(options.directory)
+        elif has_result(options.directory):
+            remember_options(options.directory, replace(options, ollama=None).to_saved())

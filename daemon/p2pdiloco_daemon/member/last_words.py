@@ -36,7 +36,8 @@ def last_words(ending: str, status: Status, options: JoinOptions, is_final: bool
 def ollama_step(run: SignedSpec, options: JoinOptions) -> OllamaStep | None:
     """Returns what the terminal and the page say about Ollama once the run is finished."""
     if options.ollama:
-        return OllamaStep(command=shlex.join(["ollama", "run", options.ollama]), is_automatic=True)
+        name = options.name_in_ollama(run.spec.name, run.run_id)
+        return OllamaStep(command=shlex.join(["ollama", "run", name]), is_automatic=True)
     if why_no_gguf(run.spec):
         return None
     command = ollama_command(options.directory, run.run_id, run.spec.name)

@@ -13,6 +13,7 @@ from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS_MAX
 from p2pdiloco_daemon.member.own_settings import checked_setting
 from p2pdiloco_daemon.network.ports import announcement, host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
+from p2pdiloco_daemon.storage.local_runs import ID_DIGITS
 from p2pdiloco_daemon.storage.peer_options import NOT_IN_ARGV, PeerOptions, Remembered, one_of
 from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
@@ -23,6 +24,8 @@ from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
 PrecisionChoice = Literal["auto", "float32", "bf16", "fp16", "4bit"]
 PRECISIONS = get_args(PrecisionChoice)
 CHECKPOINTING = ("auto", "on", "off")
+TAG_START_CHARS_MAX = 70
+"""Ollama takes 80 characters for a tag, of which the run's id needs the rest."""
 
 
 def hours_to_serve(text: str) -> float:
@@ -98,6 +101,16 @@ class JoinOptions(PeerOptions):
         """Whether the service has started this node, which it does with `--unless-ended`."""
         return self.unless_ended
 
+    def name_in_ollama(self, run_name: str, run_id: str) -> str:
+        """Returns the name of `--ollama`. With `--follow`, the run's name and id join its tag."""
+        assert self.ollama
+        if not self.follow:
+            return self.ollama
+        folder, slash, last = self.ollama.rpartition("/")
+        model, _, tag = last.partition(":")
+        start = "-".join(filter(None, (tag, run_name)))[:TAG_START_CHARS_MAX]
+        return f"{folder}{slash}{model}:{start}-{run_id[:ID_DIGITS]}"
+
     def merged(self, earlier: Self) -> Self:
         """Also drops the settings for the earlier data, if `--data` is given again."""
         earlier = replace(earlier, follow=False)
@@ -109,7 +122,7 @@ class JoinOptions(PeerOptions):
 
     def for_next_run(self, directory: Path) -> Self:
         """Returns the options for the owner's next run, less those that were given for this one."""
-        of_this_run = ("invite", "wanted_run", "data", "set", "allow_code", "base", "via")
+        of_this_run = ("invite", "wanted_run", "data", "set", "allow_code", "credit", "base", "via")
         defaults = {name: getattr(type(self), name) for name in of_this_run}
         given = self.given.difference(of_this_run)
         return replace(self.for_successor(), dir=directory, given=given, **defaults)

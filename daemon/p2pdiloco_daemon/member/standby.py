@@ -22,6 +22,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.files import Record
 from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 from p2pdiloco_daemon.member.delivery_lease import lease_ended
+from p2pdiloco_daemon.member.following.history import history_of
 from p2pdiloco_daemon.member.following.waiting import Waiting, is_between_runs
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.options import JoinOptions
@@ -75,6 +76,8 @@ class Standby:
     """The deadline in Unix seconds, if the node only serves a final model under a lease."""
     is_unconfirmed: bool = False
     """Whether the node has finished with a model that may not be the final one."""
+    follows: str | None = None
+    """Says whom the machine follows, if it does."""
     waiting: Waiting | None = None
     """The wait for the owner's next run, if the node has nothing to do in its own."""
 
@@ -98,6 +101,7 @@ class Standby:
         name = self.control.state.record.name
         builder = StatusBuilder.of_member(self.node_dir, self.peer_id, name)
         builder.page_url = self.inherited.page.url
+        builder.follows = self.follows
         builder.sentence = "Starting: loading torch."
 
         def read() -> view.Status:
@@ -200,6 +204,7 @@ def build_standby(options: JoinOptions, inherited: InheritedFds, control: Contro
     """Returns the standby of the node in `options.directory`, creating its key if it has none."""
     node_dir = open_directory(options.directory, None)
     identity = Identity.load_or_create(node_dir.identity_path)
+    name = control.state.record.name
     is_waiting = is_between_runs(options, control.state, node_dir.membership_id)
     return Standby(
         inherited=inherited,
@@ -210,6 +215,7 @@ def build_standby(options: JoinOptions, inherited: InheritedFds, control: Contro
         supervisor_fd=options.supervisor_fd,
         serve_until=options.serve_until,
         is_unconfirmed=_is_unconfirmed(options.directory, control.state.record),
+        follows=history_of(options.directory, name) if options.follow else None,
         waiting=Waiting(options, node_dir, control) if is_waiting else None,
     )
 

@@ -370,6 +370,8 @@ class Status:
     """The run's result, once the owner has signed it and this node has it."""
     ollama: whole_run.OllamaStep | None = None
     """A member's last step. It is None on the owner's node, and if Ollama cannot run the model."""
+    follows: Annotated[str | None, Private()] = None
+    """With `join --follow`: whom this machine follows, and which runs it has trained."""
     learning: Learning | None = None
     learner: Learner = field(default_factory=Learner)
     loss_curve: Sequence[CurvePoint] = ()

@@ -24,16 +24,16 @@ class FollowedRuns:
     earlier: tuple[str, ...] = ()
     """The oldest comes first."""
     next: str | None = None
-    is_in_ollama: bool = False
-    """Whether `--ollama` has delivered this run's result."""
+    in_ollama: str | None = None
+    """What `--ollama` has delivered of this run: "final model", or the owner's "result"."""
 
     @classmethod
     def read(cls, directory: Path) -> FollowedRuns:
         """Reads the file. One that is missing or damaged links nothing."""
         with suppress(OSError, ValueError, RecursionError):
             match json.loads((directory / FOLLOW_FILE).read_bytes()):
-                case {"earlier": [*earlier], "next": str() | None as later, "is_in_ollama": done}:
-                    return cls(tuple(map(str, earlier)), later, bool(done))
+                case {"earlier": [*earlier], "next": str() | None as later, "in_ollama": model}:
+                    return cls(tuple(map(str, earlier)), later, str(model) if model else None)
         return cls()
 
     def encoded(self) -> bytes:

@@ -1,11 +1,14 @@
 """What `join --follow` takes along from one run to the next, without a network."""
 
+import asyncio
 import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from costly_cases import exhaustive
+from saved_runs import END_TOKENS, MERGE_TOKENS, SavedRun
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -14,14 +17,27 @@ from p2pdiloco_bootstrap.membership.rendezvous import Answer, Offer, Rendezvous
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.limits.files import ControlState, SetAside, load_record, save_record
 from p2pdiloco_daemon.member.claim import Claim, claim_node
-from p2pdiloco_daemon.member.following.next_node import NextNode, prepare_next_node
-from p2pdiloco_daemon.member.following.offers import OfferedRun, offered_runs, wanted_run
+from p2pdiloco_daemon.member.following.next_node import (
+    NextNode,
+    is_in_ollama,
+    note_in_ollama,
+    prepare_next_node,
+)
+from p2pdiloco_daemon.member.following.offers import OfferedRun, next_run, offered_runs, wanted_run
 from p2pdiloco_daemon.member.following.set_aside import TrafficError, pass_over
 from p2pdiloco_daemon.member.following.waiting import is_between_runs
+from p2pdiloco_daemon.member.into_ollama import put_into_ollama
+from p2pdiloco_daemon.member.last_words import ollama_step
+from p2pdiloco_daemon.status.whole_run import ResultSummary
+from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.node_directory import open_directory
+from p2pdiloco_daemon.storage.removal import remove_run
+from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.shortage import ShortageError
+from p2pdiloco_daemon.training.result.files import write_result
+from p2pdiloco_daemon.training.result.signed import Result, SignedResult
 
 RENDEZVOUS = Rendezvous(Identity.generate().peer_id, 8620)
 FIRST, SECOND, THIRD = (digit * 32 for digit in "123")
@@ -69,12 +85,28 @@ def finish(directory: Path) -> None:
     save_record(directory, replace(load_record(directory), ended="finished"))
 
 
+def give_result(run: SavedRun, node: Path) -> None:
+    end = tuple(head.digest for head in saved_heads(node))
+    summary = ResultSummary()
+    result = Result(run_id=run.signed.run_id, end=end, num_merges=1, tokens=100, summary=summary)
+    write_result(node, SignedResult.of(result, run.owner))
+
+
+def entered(node: Path, state: ControlState, *served: str) -> str | None:
+    """Returns the run that a waiting node enters while the owner serves these, or is offline."""
+    offers = tuple(Offer(invite=invite_to(each), is_open=each == SECOND) for each in served)
+    answer = Answer(is_member=True, offers=offers) if served else None
+    run = next_run(answer, open_directory(node, None), state)
+    return run.membership_id if run else None
+
+
 @pytest.mark.parametrize("has_dir", [False, True])
 def test_the_next_run_gets_her_limits_but_neither_her_data_nor_her_consent(
     tmp_path: Path, has_dir: bool
 ) -> None:
     (tmp_path / "diary.txt").touch()
     words = [invite_to(FIRST), "--follow", "--upload=5mbit", "--device=cpu", "--system=Hi"]
+    words += ["--credit"]
     words += [f"--data={tmp_path}/diary.txt", f"--allow-code={'a' * 12}"]
     words += [f"--dir={tmp_path}/node"] if has_dir else []
     first = join(*words)
@@ -88,7 +120,7 @@ def test_the_next_run_gets_her_limits_but_neither_her_data_nor_her_consent(
     for options in (second, typed_again):
         assert (options.follow, options.device) == (True, "cpu")
         assert (options.invite, options.data, options.set) == (None, (), ())
-        assert options.allow_code is None
+        assert (options.allow_code, options.credit) == (None, False)
 
 
 def test_a_run_that_she_joins_by_hand_has_her_limits_too() -> None:
@@ -113,6 +145,58 @@ def test_a_result_that_is_not_in_ollama_yet_comes_before_the_wait() -> None:
     claim = join("--follow")
 
     assert not is_between_runs(claim.options, claim.state, FIRST)
+
+
+def test_the_final_model_goes_into_ollama_once_and_the_result_once_more() -> None:
+    run = SavedRun.named("chats")
+    node = run.node(ended="finished")
+    assert not is_in_ollama(node)
+    note_in_ollama(node)
+    assert is_in_ollama(node)
+
+    give_result(run, node)
+
+    assert not is_in_ollama(node)
+    note_in_ollama(node)
+    assert is_in_ollama(node)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [["--follow"], exhaustive([])])
+def test_the_page_and_the_hint_after_a_failure_have_the_name_in_ollama(
+    flags: list[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("PATH", "")
+    run = SavedRun.named("chats")
+    node = run.node(num_merges=END_TOKENS // MERGE_TOKENS, ended="finished")
+    options = parse_options([f"--dir={node}", "--ollama=hers", *flags])
+    name = f"hers:chats-{run.signed.run_id[:8]}" if flags else "hers"
+
+    assert asyncio.run(put_into_ollama(options)) == 2
+
+    assert f"to try again: p2pdiloco export --run chats --ollama {name}\n" in caplog.text
+    step = ollama_step(run.signed, options)
+    assert step and step.command == f"ollama run {name}"
+
+
+def test_a_missing_result_is_asked_for_once_each_time_that_its_run_is_served() -> None:
+    run = SavedRun.named("chats")
+    node, own, state = run.node(ended="finished"), run.signed.run_id, ControlState()
+
+    assert entered(node, state, own, SECOND) == SECOND
+    assert [entered(node, state, own) for _ in range(2)] == [own, None]
+    assert entered(node, state) is None
+    assert entered(node, state, own) == own
+
+
+def test_a_run_is_not_entered_again_if_it_has_its_result_or_was_left_or_removed() -> None:
+    runs = [SavedRun.named(name) for name in ("done", "left", "removed")]
+    ends = ("finished", "left", "finished")
+    done, _, removed = (run.node(ended=end) for run, end in zip(runs, ends, strict=True))
+    give_result(runs[0], done)
+    remove_run(LocalPeer.read(removed), ())
+
+    assert entered(done, ControlState(), *(run.signed.run_id for run in runs)) is None
 
 
 def test_follow_refuses_what_cannot_lead_to_another_run(tmp_path: Path) -> None:

@@ -598,3 +598,13 @@ def test_an_accuracy_has_the_name_that_its_task_gives_it(page: Page, node: Serve
     run = replace(status().run, accuracy_name="exact match", scored_on="training-set")
     assert "<dt>Training-set exact match here</dt>" in shows(page, node, replace(status(), run=run))
     expect(page.locator("#accuracy-title")).to_have_text("Training-set exact match")
+
+
+@pytest.mark.exhaustive
+def test_the_page_says_once_whom_the_machine_follows(page: Page, node: Served) -> None:
+    running = replace(Reported().reporter.status(), follows=f"It follows {MARKUP}.")
+    assert MARKUP not in shows(page, node, running)
+    expect(page.locator("#follows")).to_have_text(running.follows)
+
+    shows(page, node, replace(running, sentence=f"Waiting. {running.follows}"))
+    expect(page.locator("#follows")).to_be_hidden()

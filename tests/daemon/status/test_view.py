@@ -19,7 +19,7 @@ from p2pdiloco_daemon.status.workers import Turn
 HOSTILE = '</script><img src=x onerror=alert(1)>"\\\n\u202ename\ud800'
 
 DOCUMENTED_KEYS = """
-ollama
+follows ollama
 app_version attempt
 checkpoint.budget_bytes_per_day checkpoint.bytes_on_disk checkpoint.error
 checkpoint.last_saved_s_ago checkpoint.unsaved_merges checkpoint.why_over_budget

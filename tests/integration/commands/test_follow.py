@@ -52,6 +52,8 @@ def until_in(follower: PagedDaemon, run: str) -> None:
 def test_a_friend_takes_the_next_run_with_her_limits_and_one_base(owner: Home, home: Home) -> None:
     first = train(owner, "sums")
     anna = home.join(invites_of(first)["anna"], "--follow", "--upload=50mbit")
+    until_in(anna, "sums")
+    assert anna.get()["follows"].endswith(", as anna.")
     until_exported(first)
     until_waiting(anna, ["follows the owner of the run sums, as anna"])
     assert not any("libtorch" in each.path for each in anna.daemon().memory_maps())

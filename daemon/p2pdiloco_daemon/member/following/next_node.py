@@ -1,7 +1,8 @@
 """Prepares the directory of the next run, and decides which options it gets. All calls block.
 
 What belongs to the machine goes along: its limits, its traffic count, its name, and its options for
-devices and the network. What the user gave for one run does not: own data, and consent to code.
+devices and the network. What the user gave for one run does not: own data, and consent to code or
+to being named in the model card.
 """
 
 from contextlib import ExitStack
@@ -20,6 +21,7 @@ from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FILE, FollowedRuns
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_revocations
+from p2pdiloco_daemon.training.result.files import has_result
 
 
 class NextNode(NamedTuple):
@@ -68,7 +70,16 @@ def prepare_next_node(run: OfferedRun, options: JoinOptions, state: ControlState
 
 
 def note_in_ollama(directory: Path) -> None:
-    _write(directory, replace(FollowedRuns.read(directory), is_in_ollama=True))
+    _write(directory, replace(FollowedRuns.read(directory), in_ollama=_best_model(directory)))
+
+
+def is_in_ollama(directory: Path) -> bool:
+    """Returns whether Ollama has the best model that this finished node has."""
+    return FollowedRuns.read(directory).in_ollama == _best_model(directory)
+
+
+def _best_model(directory: Path) -> str:
+    return "result" if has_result(directory) else "final model"
 
 
 def _link(own: Path, later: Path) -> None:

@@ -9,12 +9,13 @@ from typing import NamedTuple
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
-from p2pdiloco_daemon.limits.files import SetAside, why_ended
+from p2pdiloco_daemon.limits.files import ControlState, SetAside, why_ended
 from p2pdiloco_daemon.storage.directories import node_directory
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, is_in_use
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.training.result.files import has_result
 
 logger = logging.getLogger(__name__)
 
@@ -44,6 +45,23 @@ def offered_runs(answer: Answer, node_dir: NodeDirectory) -> list[OfferedRun]:
     return runs
 
 
+def next_run(answer: Answer | None, own: NodeDirectory, state: ControlState) -> OfferedRun | None:
+    """Returns the run that a waiting machine enters: one with work, or else one for its result.
+
+    The owner may have no result to give, so it is asked for only once each time that the run is
+    served. `state` keeps track of that.
+    """
+    runs = offered_runs(answer, own) if answer else []
+    asked = tuple(run.membership_id for run in runs if run.membership_id in state.asked_for_result)
+    state.asked_for_result = asked
+    if run := wanted_run(runs, own, state.set_aside):
+        return run
+    run = _run_without_result([each for each in runs if each.membership_id not in asked], own)
+    if run:
+        state.asked_for_result += (run.membership_id,)
+    return run
+
+
 def wanted_run(
     runs: list[OfferedRun], own: NodeDirectory, set_aside: Mapping[str, SetAside]
 ) -> OfferedRun | None:
@@ -54,10 +72,24 @@ def wanted_run(
             continue
         has_joined = (run.directory / JOIN_FILE).exists()
         has_work = not why_ended(run.directory) if has_joined else run.is_open
-        # The user may have joined another run by hand.
-        if has_work and (run.membership_id == own.membership_id or not is_in_use(run.directory)):
+        if has_work and _is_free(run, own):
             return run
     return None
+
+
+def _run_without_result(runs: list[OfferedRun], own: NodeDirectory) -> OfferedRun | None:
+    """Returns the first run that this machine has finished without getting the owner's result."""
+    for run in runs:
+        if why_ended(run.directory) != "finished" or not _is_free(run, own):
+            continue
+        if (run.directory / SPEC_FILE).exists() and not has_result(run.directory):  # not removed
+            return run
+    return None
+
+
+def _is_free(run: OfferedRun, own: NodeDirectory) -> bool:
+    """Returns False for another run that the user has joined by hand, while its node runs."""
+    return run.membership_id == own.membership_id or not is_in_use(run.directory)
 
 
 def _directory_for(membership_id: str, node_dir: NodeDirectory) -> Path:

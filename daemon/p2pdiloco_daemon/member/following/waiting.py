@@ -2,24 +2,20 @@
 
 import asyncio
 import logging
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import ControlState, load_record, why_ended
+from p2pdiloco_daemon.limits.files import ControlState, why_ended
 from p2pdiloco_daemon.limits.obstacles import pause_for_room
 from p2pdiloco_daemon.member.following.next_node import NextNode, prepare_next_node
-from p2pdiloco_daemon.member.following.offers import offered_runs, wanted_run
+from p2pdiloco_daemon.member.following.offers import next_run, offered_runs, wanted_run
 from p2pdiloco_daemon.member.following.set_aside import pass_over
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.view import Status
-from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
-from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.system.disk_space import advice_for_space
@@ -30,8 +26,6 @@ from p2pdiloco_daemon.training.result.files import saved_result
 
 POLL_S = 10.0
 """The pause between two questions, which adds up to this much to the start of a run."""
-RUNS_NAMED = 10
-"""The most finished runs that the page names."""
 
 HEADLINE = "Waiting for the owner's next run."
 ADVICE = "This machine may sleep meanwhile. `p2pdiloco leave` ends the wait."
@@ -64,12 +58,11 @@ class Waiting:
         signed = node_dir.spec()
         result = saved_result(node_dir.directory, signed) if signed else None
         self._result = result.summary if result else None
-        self._history = _history(node_dir.directory, control.state.record.name)
 
     def shown(self, status: Status) -> Status:
         """Returns the last run's status, saying whom we follow and what we have passed over."""
         reasons = (note.reason for note in self._control.state.set_aside.values() if note.reason)
-        detail = " ".join([self._history, *reasons])
+        detail = " ".join(filter(None, [status.follows, *reasons]))
         finding = Finding.of(Cause.AWAITING_RUN, HEADLINE, detail, ADVICE)
         sentence = f"{HEADLINE} {detail}"
         return replace(status, sentence=sentence, findings=[finding], result=self._result)
@@ -106,15 +99,14 @@ class Waiting:
                 self._meter.num_bytes += client.take_traffic()
                 if answer and not answer.is_member:
                     raise UserError(NO_MEMBER)
-                if answer:
-                    await asyncio.to_thread(self._take, answer)
+                await asyncio.to_thread(self._take, answer)
                 if self.next:
                     return
                 await asyncio.sleep(POLL_S)
 
-    def _take(self, answer: Answer) -> None:
+    def _take(self, answer: Answer | None) -> None:
         state = self._control.state
-        run = wanted_run(offered_runs(answer, self._node_dir), self._node_dir, state.set_aside)
+        run = next_run(answer, self._node_dir, state)
         if run is None:
             return
         try:
@@ -169,21 +161,3 @@ class _Meter:
 
     def total_bytes(self) -> int:
         return self.num_bytes
-
-
-def _history(directory: Path, name: str | None) -> str:
-    """Says whom this machine follows, and which of that owner's runs it has finished."""
-    paths = dict.fromkeys([*map(Path, FollowedRuns.read(directory).earlier), directory.absolute()])
-    names = {path: LocalPeer.read(path).name for path in paths}
-    finished = []
-    for path, run_name in names.items():
-        with suppress(UserError):  # The damage of an earlier node is not this one's concern.
-            if run_name and load_record(path).ended == "finished":
-                finished.append(run_name)
-    first = next(filter(None, names.values()), None)
-    who = f"the owner of the run {first}" if first else "the owner who has invited you"
-    words = f"This machine follows {who}{f', as {name}' if name else ''}."
-    if finished:
-        more = f" and {len(finished) - RUNS_NAMED} more" if len(finished) > RUNS_NAMED else ""
-        words += f" It has trained {', '.join(reversed(finished[-RUNS_NAMED:]))}{more}."
-    return words

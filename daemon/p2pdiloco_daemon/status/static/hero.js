@@ -22,6 +22,8 @@ export function drawHero(status) {
   const [first = plain, ...others] = status.findings;
   announce(first);
   document.title = `${first.label} · ${clean(status.run.name) || "p2pdiloco"}`;
+  byId("follows").hidden = !status.follows || status.sentence.includes(status.follows);
+  setText("follows", status.follows ?? "");
   drawOllama(status);
   drawModel(status);
   fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",

@@ -130,6 +130,7 @@ class StatusBuilder:
     general: Callable[[], whole_run.GeneralResult | None] = lambda: None
     result: Callable[[], whole_run.ResultSummary | None] = lambda: None
     ollama: whole_run.OllamaStep | None = None
+    follows: str | None = None
     final_report: Callable[[], StageReport] = lambda: StageReport(stage=MemberStage.FINISHED)
     """Returns what a member tells the owner once the run is finished."""
     remaining: Callable[[], view.Remaining | None] = lambda: None
@@ -239,6 +240,7 @@ class StatusBuilder:
             general=self.general() or (result.general if result else None),
             result=result,
             ollama=self.ollama,
+            follows=self.follows,
             overview=whole_run.Overview() if self.is_owner else None,
             tokens=self._tokens(),
             uptime_s=self.now() - self._started,

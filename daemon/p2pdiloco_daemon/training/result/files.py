@@ -25,6 +25,7 @@ from p2pdiloco_daemon.storage.files import (
     write_whole,
 )
 from p2pdiloco_daemon.storage.lock_probe import RESULT_FILE as RESULT_FILE
+from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.training.result.signed import Result, SignedResult
 
@@ -35,6 +36,12 @@ def saved_result(directory: Path, run: SignedSpec) -> Result | None:
     result = signed.verified(run.owner, run.run_id) if signed else None
     digests = (head.digest for head in saved_heads(directory))
     return result if result and result.is_of(digests) else None
+
+
+def has_result(directory: Path) -> bool:
+    """Returns whether the member in this directory has the result of its saved model."""
+    run = open_directory(directory, None).spec()
+    return bool(run and saved_result(directory, run))
 
 
 def read_result(directory: Path, run: SignedSpec) -> SignedResult | None:
