@@ -43,6 +43,13 @@ _RESERVED_VARIABLES = frozenset(
 )
 """transformers takes a template's variables beside its own arguments, and lets them replace the
 special tokens and the functions that it gives to every template."""
+_PIECE_CHARACTERS = 1 << 14
+_SEAM_TOKENS = 128
+"""A long text is first counted in pieces of this size, and a cut adds at most this many tokens."""
+
+
+class PromptTooLong(ValueError):
+    """A prompt has more tokens than its caller allows, and was not tokenized to its end."""
 
 
 def end_tokens_of(
@@ -95,8 +102,12 @@ class Prompter:
         text = self.marks.rendered_prompt(messages)
         return self.chat_prompt(messages, tools) if text is None else self._encode(text)
 
-    def text_prompt(self, text: str) -> list[int]:
-        """Encodes plain text, with the start token in front if the tokenizer uses one."""
+    def text_prompt(self, text: str, tokens_max: int | None = None) -> list[int]:
+        """Encodes plain text, with the start token in front if the tokenizer uses one.
+
+        Raises PromptTooLong if the text is far beyond `tokens_max`.
+        """
+        self._require_room(text, tokens_max)
         tokens = self._encode(text)
         return tokens if tokens[:1] == self._start else self._start + tokens
 
@@ -105,13 +116,17 @@ class Prompter:
         messages: Sequence[Message],
         tools: Sequence[JsonValue] = (),
         arguments: Mapping[str, JsonValue] | None = None,
+        tokens_max: int | None = None,
     ) -> list[int]:
         """Encodes a chat up to the start of the assistant's turn.
 
-        `arguments` are variables of the template, such as `enable_thinking`.
+        `arguments` are variables of the template, such as `enable_thinking`. Raises PromptTooLong
+        if the chat is far beyond `tokens_max`.
         """
         require_template_variables(arguments or (), self.tokenizer)
-        return self._encode(self._render(messages, tools, opens_turn=True, arguments=arguments))
+        text = self._render(messages, tools, opens_turn=True, arguments=arguments)
+        self._require_room(text, tokens_max)
+        return self._encode(text)
 
     def chat_continuation(
         self,
@@ -156,6 +171,16 @@ class Prompter:
         """Returns all tokens whose text contains a line break."""
         texts = self.tokenizer.batch_decode([[token] for token in range(len(self.tokenizer))])
         return frozenset(token for token, text in enumerate(texts) if "\n" in text)
+
+    def _require_room(self, text: str, tokens_max: int | None) -> None:
+        """Counts a long text piece by piece, so that a refusal costs no more than a full prompt."""
+        if tokens_max is None or len(text) <= max(_PIECE_CHARACTERS, tokens_max):
+            return
+        num_tokens = 0
+        for start in range(0, len(text), _PIECE_CHARACTERS):
+            num_tokens += len(self._encode(text[start : start + _PIECE_CHARACTERS])) - _SEAM_TOKENS
+            if num_tokens > tokens_max:
+                raise PromptTooLong(f"the prompt has more than {tokens_max} tokens")
 
     def _encode(self, text: str) -> list[int]:
         return list(self.tokenizer.encode(text, add_special_tokens=False, verbose=False))

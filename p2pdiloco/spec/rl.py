@@ -41,7 +41,10 @@ class RlSpec(Section):
     """The tasks for that code: a file of rows, each with a `prompt` or another question that SFT
     reads, and any other columns. It is sent to every member."""
     code_timeout_s: float = Field(default=10.0, ge=0.1, le=60)
-    """The time in which that code must handle one answer, or else the trajectory is lost."""
+    """The time in which its tools or its environment must reply to one answer, or else the
+    trajectory is lost."""
+    reward_timeout_s: float = Field(default=300.0, ge=0.1, le=3600)
+    """The time in which its reward functions must score one group, or else the group is lost."""
     code_memory_mb: int = Field(default=1024, ge=64, le=1 << 20)
     """The memory that its process may take."""
     format: Literal["line", "text", "chat"] | None = None

@@ -387,7 +387,7 @@ class Status:
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share, or on the bootstrap peer of all)."""
     recent_episodes: Annotated[Sequence[Episode], Private()] = ()
-    """A sample of episodes, newest first. It comes from this node's rollout worker, or on the
+    """A sample of episodes, newest first. It comes from this node's share, or on the
     bootstrap peer from a member's."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None

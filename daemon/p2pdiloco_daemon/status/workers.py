@@ -193,7 +193,7 @@ class Dispatching:
     step: int | None = None
     """None while another node dispatches."""
     phase: str = "waiting"
-    """One of "waiting", "rolling out" and "sharing"."""
+    """One of "waiting", "rolling out", "scoring" and "sharing"."""
     trajectories: Mapping[str, int] = field(default_factory=dict)
     """Trajectories by stage: "waiting", "generating", "acting", "ended", "given up"."""
     groups_waiting: int = 0

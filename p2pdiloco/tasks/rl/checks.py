@@ -49,26 +49,37 @@ def check_shape(episode: Episode, rules: RolloutConfig) -> None:
 
 
 def resume(episode: Episode, rules: RolloutConfig) -> Conversation:
-    """Returns the conversation that continues a partial episode.
-
-    The environment gets the recorded answers again, which restores its state. Raises PeerError if
-    it then replies otherwise, and ValueError if it fails.
-    """
+    """Returns the conversation that continues a partial episode. Raises as `replay` does."""
     check_shape(episode, rules)
+    conversation = replay(episode, rules)
+    if conversation.episode is not None or conversation.so_far() != episode:
+        raise _differs(episode)
+    return conversation
+
+
+def replay(episode: Episode, rules: RolloutConfig) -> Conversation:
+    """Gives the recorded answers to a new environment, which restores its state.
+
+    Raises PeerError if it then replies otherwise, and ValueError if it fails.
+    """
     conversation = rules.conversation(episode.trajectory)
     for answer in episode.answers:
+        if conversation.episode is not None:
+            raise _differs(episode)
         chosen = episode.tokens[answer.start : answer.end]
         tokens = zip(chosen, answer.logprobs, answer.versions, strict=True)
         conversation.answered([Token(*token) for token in tokens])
         if conversation.failure:
             raise EnvironmentFailed(conversation.failure)
-        if conversation.episode is not None:
-            break
-    if conversation.episode is not None or conversation.so_far() != episode:
-        raise PeerError(
-            f"the environment replies otherwise here than in trajectory {episode.trajectory}"
-        )
+    if tuple(conversation.tokens) != episode.tokens:
+        raise _differs(episode)
     return conversation
+
+
+def _differs(episode: Episode) -> PeerError:
+    return PeerError(
+        f"the environment replies otherwise here than in trajectory {episode.trajectory}"
+    )
 
 
 def _defect(episode: Episode, rules: RolloutConfig) -> str | None:

@@ -1,8 +1,9 @@
 """Limits the time that is spent on calls of an owner's code that hangs or fails slowly.
 
-The code takes one answer at a time, so every trajectory would otherwise wait out a timeout of its
-own. The breaker adds up the time of the failed calls since the last reward, in all and for each
-task. Beyond a limit, calls fail at once. After a pause they are let through until one fails again.
+The code takes one call at a time, so every trajectory or group would otherwise wait out a timeout
+of its own. The breaker adds up the time of the calls that have failed since one was completed, in
+all and for each task. Beyond a limit, calls fail at once. After a pause they are let through until
+one fails again.
 """
 
 from collections.abc import Hashable

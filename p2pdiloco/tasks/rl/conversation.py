@@ -81,13 +81,13 @@ class Conversation:
         self.failure: str | None = None
         """Why the episode has failed."""
         self._tasks = tasks
-        self._trajectory = trajectory
-        self._dialogue = dialogue_of(task.begin(tasks.environment_seed(trajectory)))
+        self.trajectory = trajectory
+        self.dialogue = dialogue_of(task.begin(tasks.environment_seed(trajectory)))
         self._format = text_format or BareFormat(tokenizer)
         self._policy = policy
         self._limits = limits
         self._answers: list[Answer] = []
-        self.tokens = self._format.opening(self._dialogue)
+        self.tokens = self._format.opening(self.dialogue)
         if not self.tokens:
             raise ValueError("the prompt is empty")
         if self._num_left < 1:
@@ -104,7 +104,7 @@ class Conversation:
     def request(self) -> Request:
         """Returns the engine request for the next turn."""
         assert self.episode is None, "the trajectory has ended"
-        name = self._tasks.noise_name(self._trajectory)
+        name = self._tasks.noise_name(self.trajectory)
         return Request(
             id=f"{name}/{self.turn}",
             trajectory=name,
@@ -122,8 +122,8 @@ class Conversation:
         chosen = self._append(answer)
         is_whole = chosen[-1] in self._policy.stop_tokens
         is_cut = not is_whole and len(chosen) < self._limits.answer_tokens_max
-        completion = Completion(*self._format.completion(self._dialogue, chosen), chosen, is_cut)
-        outcome = self._dialogue.step(completion)
+        completion = Completion(*self._format.completion(self.dialogue, chosen), chosen, is_cut)
+        outcome = self.dialogue.step(completion)
         if isinstance(outcome, Ended | Failed):
             self._end(outcome, is_cut=self._limits.marks_answers and not is_whole)
         else:
@@ -148,12 +148,12 @@ class Conversation:
 
     def _go_on(self, completion: Completion, reply: Observed | Replied) -> None:
         try:
-            words = self._format.reply(self._dialogue, completion, reply)
+            words = self._format.reply(self.dialogue, completion, reply)
         except ValueError as error:
             self._end(Failed(str(error)), is_cut=False)
             return
         if self.turn == self._limits.turns_max or len(words) >= self._num_left:
-            self._end(self._dialogue.truncate(), is_cut=True)
+            self._end(self.dialogue.truncate(), is_cut=True)
         else:
             self.tokens += words
 
@@ -168,7 +168,7 @@ class Conversation:
     def _episode(self, reward: float, *, is_cut: bool) -> Episode:
         return Episode(
             step=self._tasks.step,
-            trajectory=self._trajectory,
+            trajectory=self.trajectory,
             tokens=tuple(self.tokens),
             answers=tuple(self._answers),
             reward=reward,

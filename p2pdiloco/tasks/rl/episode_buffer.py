@@ -42,7 +42,6 @@ class _TrajectoryProgress:
     num_turns: int = 0
     holder: PeerId | None = None
     is_ended: bool = False
-    has_reward: bool = False
 
 
 class EpisodeBuffer:
@@ -51,11 +50,6 @@ class EpisodeBuffer:
     def __init__(self, step: Step) -> None:
         self._step = step
         self._progress = [_TrajectoryProgress() for _ in range(step.num_trajectories)]
-
-    @property
-    def has_reward(self) -> bool:
-        """Whether any episode has ended with a reward."""
-        return any(progress.is_ended and progress.has_reward for progress in self._progress)
 
     def history(self, turn: TurnId) -> bytes | None:
         """Returns the packed episode before this turn, or None if another turn is next."""
@@ -70,7 +64,7 @@ class EpisodeBuffer:
     def take(self, grown: Grown, holder: PeerId) -> None:
         """Stores a trajectory's newest turn with all before it. `holder` has sent it."""
         self._progress[index_of(grown.episode.trajectory)] = _TrajectoryProgress(
-            grown.data, grown.num_turns, holder, grown.is_ended, not grown.episode.has_failed
+            grown.data, grown.num_turns, holder, grown.is_ended
         )
 
     def ended(self) -> dict[int, list[bytes]]:

@@ -26,6 +26,9 @@ class Format(Protocol):
     ) -> list[int]:
         """Returns the tokens between this answer and the next."""
 
+    def decode(self, tokens: Sequence[int]) -> str:
+        """Returns the text of any tokens, for people to read."""
+
 
 @dataclass(frozen=True, slots=True)
 class BareFormat:
@@ -43,6 +46,9 @@ class BareFormat:
         self, dialogue: Dialogue, completion: Completion, reply: Observed | Replied
     ) -> list[int]:
         return self._encode(text_of(words_of(reply)))
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        return self.tokenizer.decode(tokens)
 
     def _encode(self, text: str) -> list[int]:
         return [int(token) for token in self.tokenizer.encode(text.encode())]

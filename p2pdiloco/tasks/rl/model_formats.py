@@ -34,6 +34,9 @@ class TextFormat:
     ) -> list[int]:
         return self.prompter.continuation(text_of(words_of(reply)))
 
+    def decode(self, tokens: Sequence[int]) -> str:
+        return self.prompter.decode(tokens)
+
 
 @dataclass(frozen=True, slots=True)
 class ChatFormat:
@@ -62,6 +65,9 @@ class ChatFormat:
             dialogue.tools,
             has_end_token=completion.tokens[-1] in self.prompter.end_tokens,
         )
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        return self.prompter.decode(tokens)
 
 
 def format_name(rl: RlSpec, tokenizer: PreTrainedTokenizerBase) -> str:

@@ -28,6 +28,7 @@ from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco.tasks.rl.losses import token_logprobs
 from p2pdiloco.tasks.rl.packing import select
 from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco.tasks.rl.scoring import score_episodes
 from p2pdiloco.tasks.rl.shares import Shares
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
@@ -142,10 +143,10 @@ def trained_by_trl(folder: Path, model: Any, tokenizer: Any, episodes: list[Epis
     return trainer
 
 
-def logged(folder: Path, num_fields: int) -> set[str]:
+def logged(folder: Path) -> set[str]:
     lines = (folder / "log").read_text().splitlines()
     (folder / "log").unlink()
-    return {json.dumps(json.loads(line)[:num_fields], sort_keys=True) for line in lines}
+    return {json.dumps(json.loads(line), sort_keys=True) for line in lines}
 
 
 def flat(model: Any) -> torch.Tensor:
@@ -175,7 +176,7 @@ def test_arguments_rewards_advantages_and_the_first_update_agree(
         }
     )
     theirs = copy.deepcopy(add_adapter(model, spec.adapter, seed=0))
-    start, num_fields = flat(model), 5 if tools == "None" else 4  # `check` names completion_ids
+    start = flat(model)
 
     with open_rl_task(spec, files) as task:
         rules, episodes = rulebook_of(files.localized(spec), "run", 0, task), []
@@ -183,14 +184,16 @@ def test_arguments_rewards_advantages_and_the_first_update_agree(
             texts = [turn + end for turn in turns]
             tokens = tokenizer(texts, add_special_tokens=False)["input_ids"]
             episodes.append(played(rules, trajectory, tokens, model))
-    given = logged(tmp_path, num_fields)
+        groups = [score_episodes(rules, each) for each in (episodes[:GROUP], episodes[GROUP:])]
+    episodes = [episode for group in groups for episode in group.episodes]
+    given = logged(tmp_path)
     loop = RlLoop(model, Shares(1, GROUP, 0, "dapo"), spec, fragments_of(spec))
     loop.shares.set_version(0)
     loop.shares.add(0, episodes)
     loop.step()
     trainer = trained_by_trl(tmp_path, theirs, tokenizer, episodes)
 
-    assert given == logged(tmp_path, num_fields)
+    assert given == logged(tmp_path)
     pairs = zip(*trainer._logs["rewards"].values(), strict=True)
     rewards = [2 * correct + (0 if math.isnan(brief) else brief / 2) for correct, brief in pairs]
     assert [episode.reward for episode in episodes] == pytest.approx(rewards)

@@ -3,15 +3,17 @@
 from pathlib import Path
 
 import pytest
-from own_tasks import says, write_sources
+from own_tasks import play, write_sources
 from pydantic import ValidationError
 from tiny_checkpoint import tiny_model, write_checkpoint
 
+from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import Manifest, RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.spec.toml import read_spec_file
+from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.environments import Ended
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.cli.main import main
@@ -28,7 +30,7 @@ FILES = ["--code=rewards.py", "--prompts=prompts.jsonl"]
 ROWS = [{"prompt": f"{n}+1=", "answer": n + 1} for n in range(50)]
 EXACT = """
 def exact(completions, answer, trainer_state):
-    return [trainer_state.global_step + (completions[0] == str(answer[0]))]
+    return [trainer_state.global_step + (c == str(a)) for c, a in zip(completions, answer)]
 """
 
 
@@ -57,8 +59,8 @@ def test_a_checked_run_holds_its_code_and_offers_held_out_tasks() -> None:
 
     files = RunFiles.in_directory(FIRST)
     with open_rl_task(spec, files, held_out=True) as task:
-        dialogue = rulebook_of(files.localized(spec), "run", 7, task).task.begin(0)
-        assert dialogue.step(says(str(int(dialogue.prompt[:-3]) + 1))) == Ended(8.0)
+        at_step = rulebook_of(files.localized(spec), "run", 7, task).task
+        assert play(at_step, str(int(task.begin(0).prompt[:-3]) + 1)) == Ended(8.0)
 
     without_files = spec.genesis.model_copy(update={"manifest": Manifest(task="rl")})
     with pytest.raises(ValidationError, match=r"must list task/code\.py exactly once"):
@@ -81,13 +83,15 @@ def test_the_check_holds_the_base_in_4_bits_if_the_run_does() -> None:
 @pytest.mark.parametrize(
     ("body", "cause"),
     [
-        ("[float(completions[0])]", r"(?s)on the answer ''.*rewards\.py, line 4: ValueError"),
-        ("[time.time() % 1]", "not deterministic"),
-        ("[seen.append(1) or len(seen)]", "not deterministic"),
-        ("[None]", "every reward is None"),
+        (
+            "list(map(float, completions))",
+            r"(?s)on the answers ''.*rewards\.py, line 4: ValueError",
+        ),
+        ("[1]", "one reward for each of its 8 completions"),
+        ("[None] * len(completions)", "every reward is None"),
     ],
 )
-def test_a_reward_that_fails_or_varies_is_refused(body: str, cause: str) -> None:
+def test_a_reward_that_fails_is_refused(body: str, cause: str) -> None:
     with pytest.raises(UserError, match=cause):
         check(f"import time\nseen = []\ndef reward(completions):\n    return {body}")
 
@@ -100,7 +104,9 @@ def test_tools_are_tried_too() -> None:
         check(f"import time\n{EXACT}\n{tool}\ntools = [now]")
 
 
-def test_what_the_code_gets_otherwise_than_from_trl_is_named() -> None:
+def test_random_and_comparing_rewards_pass_and_what_they_get_otherwise_than_from_trl_is_named() -> (
+    None
+):
     source = """
 import random
 
@@ -108,16 +114,37 @@ def rank(completions, log_metric):
     return [sum(len(c) > len(other) for other in completions) for c in completions]
 
 def noisy(completions):
-    return [random.random() for _ in completions]
+    return [random.SystemRandom().random() for _ in completions]
 """
     _, report = check(EXACT + source)
     differences = [each.split(", ", 1)[1] for each in report.warnings if "unlike in TRL" in each]
     assert [each.split(" ")[:2] for each in differences] == [
-        ["rank", "gets"],
         ["trainer_state", "has"],
         ["log_metric", "and"],
         ["a", "prompt"],
     ]
+
+
+SCRIPT = """
+def brief(completions): return [-len(str(each)) for each in completions]
+def main(): GRPOConfig(chat_template_kwargs={"enable_thinking": False})
+"""
+
+
+def test_a_scripts_thinking_switch_reaches_the_rollouts_and_the_export() -> None:
+    template = Path("base/chat_template.jinja")
+    template.write_text(template.read_text() + "{{ 'off' if enable_thinking is false }}")
+    spec, _ = check(SCRIPT, [{"prompt": [{"role": "user", "content": "Hi"}]}])
+    files = RunFiles.in_directory(FIRST)
+    with open_rl_task(spec, files) as task:
+        rules = rulebook_of(files.localized(spec), "run", 0, task)
+        assert rules.tokenizer.decode(rules.conversation(0).tokens).endswith("off")
+    assert defaults_in(open_task(spec, files).asking_tokenizer).thinking.is_off
+
+
+def test_a_script_whose_text_prompts_would_become_messages_is_refused() -> None:
+    with pytest.raises(UserError, match=r'set rl\.format = "text"'):
+        check(SCRIPT)
 
 
 def test_a_missing_column_is_named() -> None:

@@ -27,7 +27,7 @@ with open({trace!r}, "a") as trace:
 def length(completions, completion_ids, **kwargs):
     while len(completion_ids[0]) == 10 and completion_ids[0][0] % 16 == 0:
         pass
-    return [len(completions[0][0]["content"]) / 10]
+    return [len(each[0]["content"]) / 10 for each in completions]
 
 class Twice:
     def reset(self):

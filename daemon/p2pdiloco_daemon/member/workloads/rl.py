@@ -25,7 +25,8 @@ from p2pdiloco_daemon.training.rl.user_code.consent import require_consent
 from p2pdiloco_daemon.training.rl.user_code.contents import reward_names
 from p2pdiloco_daemon.training.rl.user_code.task import code_of, open_rl_task, require_loadable
 from p2pdiloco_daemon.training.rl.worker.evaluator import WorkerEvaluator
-from p2pdiloco_daemon.training.rl.worker.report import RecentEpisodes, RolloutReport
+from p2pdiloco_daemon.training.rl.worker.messages import Installed
+from p2pdiloco_daemon.training.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
@@ -45,7 +46,6 @@ class RlWorkload(ServingWorkload):
 
     def __init__(self, parts: MemberParts, completions: Completions) -> None:
         super().__init__(parts, completions)
-        self._episodes = RecentEpisodes()
         self._evaluator: WorkerEvaluator | None = None
 
     async def prepare(self, fetch: Fetch) -> None:
@@ -82,7 +82,7 @@ class RlWorkload(ServingWorkload):
         """Returns this node's shares from `step` on, and `count` of its newest episodes."""
         return Results(
             shares=[share for share in self._shares.recent if share.step >= step],
-            episodes=list(self._episodes.newest_first)[:count],
+            episodes=list(self._service.episodes.newest_first)[:count],
             outage=self._service.watch.outage,
         )
 
@@ -113,7 +113,7 @@ class RlWorkload(ServingWorkload):
 
     def add_sections(self, status: view.Status, now: float) -> view.Status:
         status = replace(super().add_sections(status, now), dispatching=self._service.status())
-        return with_results(status, self._shares, tuple(self._episodes.newest_first))
+        return with_results(status, self._shares, tuple(self._service.episodes.newest_first))
 
     def add_facts(self, facts: Facts) -> Facts:
         outage = self._service.watch.outage
@@ -121,7 +121,8 @@ class RlWorkload(ServingWorkload):
 
     def _on_worker(self, report: RolloutReport, event: RolloutEvent) -> None:
         super()._on_worker(report, event)
-        self._episodes.take(event)
+        if isinstance(event, Installed):
+            self._service.episodes.on_version(event.version)
         self._service.watch.on_worker(event)
         if self._evaluator:
             self._evaluator.on_worker(event)

@@ -25,6 +25,7 @@ from p2pdiloco.recipes.drafts import (
     with_rl_rate,
 )
 from p2pdiloco.spec import (
+    TRAJECTORY_TOKENS_MAX,
     VISION_PRESETS,
     AdapterSpec,
     DataSpec,
@@ -35,6 +36,7 @@ from p2pdiloco.spec import (
 )
 from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.task import checked_data_task
+from p2pdiloco.spec.toml import with_keys
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
@@ -44,6 +46,8 @@ from p2pdiloco_daemon.owner.preflight.launch import Survey, with_targets
 from p2pdiloco_daemon.system.terminal import Detail
 
 _IN_4BIT = "rl.load_in_4bit"
+_PROMPT_TOKENS = 512
+"""The room for the prompt beside a script's `max_completion_length`."""
 _DEFAULT_END = (
     "the run ends after {}, and its learning rate decays towards that end; --epochs or "
     "--end-tokens chooses another"
@@ -107,6 +111,7 @@ def described_run(
     end = EndSpec(tokens=options.end_tokens, epochs=options.epochs)
     settings = {key: value for key, value in options.settings.items() if key not in COLUMN_KEYS}
     draft = with_settings(draft.model_copy(update={"end": end}), settings)
+    draft = _with_script(draft, options, model, data)
     if not data.is_sampled:
         return draft
     if draft.traits.takes_pictures:
@@ -218,6 +223,27 @@ def _rl_draft(
     adapter = AdapterSpec() if options.adapter == "lora" else None
     pretrained = _pretrained_draft(name, model, DataSpec(), adapter)
     return with_rl_rate(for_rl(pretrained, **data.rl_files), model.width)
+
+
+def _with_script(
+    draft: RunSpec, options: DraftOptions, model: ModelFacts | None, data: DataFacts
+) -> RunSpec:
+    """Returns the draft with the settings of a script for TRL, except where an option has one."""
+    keys = {f"rl.{key}": value for key, value in data.script_settings.items()}
+    keys = {key: value for key, value in keys.items() if key not in options.settings}
+    if not (keys and model):
+        return draft
+    answer_tokens = keys.get("rl.answer_tokens_max")
+    if isinstance(answer_tokens, int):
+        length = draft.data.sequence_length
+        if "data.sequence_length" not in options.settings:
+            positions = model.config.get("max_position_embeddings")
+            limit = positions if isinstance(positions, int) else TRAJECTORY_TOKENS_MAX
+            length = max(length, min(answer_tokens + _PROMPT_TOKENS, limit, TRAJECTORY_TOKENS_MAX))
+            keys["data.sequence_length"] = length
+        if answer_tokens >= length:  # The trajectory's limit comes first.
+            del keys["rl.answer_tokens_max"]
+    return with_keys(draft, keys, f"the arguments for TRL in {options.code}")
 
 
 def _pretrained_draft(

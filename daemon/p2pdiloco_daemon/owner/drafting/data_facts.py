@@ -29,6 +29,7 @@ from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.pictures import require_learnable_pictures
 from p2pdiloco_daemon.owner.drafting.row_check import checked_rows
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
+from p2pdiloco_daemon.owner.trl_arguments import read_script, settings_of
 from p2pdiloco_daemon.storage.run_names import name_from
 from p2pdiloco_daemon.system.import_failures import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
@@ -56,10 +57,12 @@ def inspect_data(
     base = file.parent
     is_new = not os.path.lexists(file)
     cache = SampleCache()
+    code = Path(options.code).expanduser() if options.code and is_new else None
     facts = DataFacts(
         source=data_of(options.data, base, is_own=options.own_data),
         eval_paths=eval_paths_of(options.eval_data, base),
         rl_files=rl_files_of(options.code, options.prompts, base),
+        script_settings=settings_of(read_script(code)),
         is_mostly_images=not options.task and look_like_images(options.data, Path()),
     )
     if options.data:

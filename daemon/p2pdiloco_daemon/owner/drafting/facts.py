@@ -6,6 +6,7 @@ Paths that go into the spec are relative to the folder of its file.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from p2pdiloco.data.tables.columns import ColumnChoice
 from p2pdiloco.recipes.inner import width_in
@@ -79,6 +80,8 @@ class DataFacts:
     eval_paths: tuple[str, ...] = ()
     rl_files: Mapping[str, str] = field(default_factory=dict)
     """The values of `rl.code` and `rl.prompts`, by key."""
+    script_settings: Mapping[str, Any] = field(default_factory=dict)
+    """The keys of [rl] that the code sets for a new run, if it is a script for TRL."""
     is_mostly_images: bool = False
     pictures: ColumnChoice | None = None
     """How the data's pictures would be read with their text, if it has any."""

@@ -1,13 +1,12 @@
 """Loads the model, tokenizer and data that a draft names, on the owner's machine."""
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
+from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
 from p2pdiloco.data.image_chat.processor import PictureProcessor
 from p2pdiloco.data.image_chat.template import with_picture_template
 from p2pdiloco.data.paths import locate
@@ -83,7 +82,8 @@ class Inputs:
             is_named = self.draft.data.chat_template is not None
             tokenizer = with_picture_template(tokenizer, keeps_own=is_named)
         system = self._default_system_message(tokenizer)
-        return with_defaults(tokenizer, replace(defaults_in(tokenizer), system=system))
+        thinking = self.workload.template_thinking(tokenizer)
+        return with_defaults(tokenizer, PromptDefaults(system, thinking))
 
     @cached_property
     def processor(self) -> PictureProcessor:

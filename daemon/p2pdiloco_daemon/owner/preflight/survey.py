@@ -291,7 +291,7 @@ def _survey_rl(request: SurveyRequest) -> Survey:
     length = draft.data.sequence_length
     if "data.sequence_length" not in request.fixed and thinks_by_default(inputs.tokenizer):
         positions = getattr(config.get_text_config(), "max_position_embeddings", None)
-        length = min(THINKING_LENGTH, positions or THINKING_LENGTH)
+        length = max(length, min(THINKING_LENGTH, positions or THINKING_LENGTH))
         notes.append(
             f"the model thinks before it answers, so data.sequence_length is {length:,} tokens; "
             "--max-length chooses another"

@@ -8,7 +8,7 @@ export function drawEpisodes(status) {
   byId("episodes-card").hidden = !status.learning || status.is_redacted;
   if (byId("episodes-hold").checked) return;
   const rows = status.recent_episodes.map(row);
-  fill(byId("episodes"), rows.length ? rows : [el("li", "empty", status.overview ? "No episode has been merged yet." : "This node has ended no episode yet.")]);
+  fill(byId("episodes"), rows.length ? rows : [el("li", "empty", status.overview ? "No episode has been merged yet." : "This node has had no share yet.")]);
 }
 
 function row({ step, trajectory, reward, is_cut: isCut, turns }) {

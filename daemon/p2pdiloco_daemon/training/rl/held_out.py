@@ -1,7 +1,9 @@
 """Evaluates a policy on tasks that its run has not trained on. This module imports torch."""
 
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import batched
 from statistics import fmean
 
 from torch.nn import Module
@@ -14,8 +16,9 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.environments import NO_HELD_OUT_REWARD, Task
-from p2pdiloco.tasks.rl.local_rollout import LocalRollout
-from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco.tasks.rl.local_rollout import LocalRollout, PlayedTasks
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
+from p2pdiloco.tasks.rl.scoring import Scored, score_conversations
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.training.memory.worker_needs import CACHED_TRAJECTORIES, trajectory_bytes
 from p2pdiloco_daemon.training.rl.user_code.task import NO_REWARD, OwnTask, open_rl_task
@@ -54,7 +57,7 @@ def play_unseen(spec: RunSpec, files: RunFiles, model: Module, num_tasks: int) -
         engine = open_engine(model.eval(), limits, time.monotonic)
         rollout = LocalRollout(engine, rules)
         rollout.finish()
-    return result_of(rollout)
+        return result_of(rollout.played, rl_of(spec).group_size)
 
 
 def held_out_rules(spec: RunSpec, task: Task | None, num_tasks: int) -> RolloutConfig:
@@ -69,19 +72,35 @@ def held_out_rules(spec: RunSpec, task: Task | None, num_tasks: int) -> RolloutC
     return replace(rules, tasks=replace(rules.tasks, num_groups=num_tasks, group_size=1))
 
 
-def result_of(rollout: LocalRollout) -> Played:
-    """Returns the result of a finished rollout. Raises UserError if too many tasks have failed.
+def result_of(played: PlayedTasks, group_size: int) -> Played:
+    """Scores the played tasks, which may take long. Raises UserError if too many tasks fail.
 
     A task for which the code returns None does not count as failed, unless all are such.
     """
-    rewarded = [episode for episode in rollout.episodes if not episode.has_failed]
-    errors = [reason for reason in rollout.failures if reason != NO_REWARD.reason]
-    num_tasks = len(rewarded) + len(rollout.failures)
+    batches = list(_scored(played, group_size))
+    rewarded = [each for batch in batches for each in batch.episodes if not each.has_failed]
+    failures = played.failures + [reason for batch in batches for reason in batch.failures]
+    errors = [reason for reason in failures if reason != NO_REWARD.reason]
+    num_tasks = len(rewarded) + len(failures)
     if not num_tasks:
         raise UserError("no held-out prompt leaves room for an answer within data.sequence_length")
     if not rewarded or len(errors) > FAILED_SHARE_MAX * num_tasks:
-        reason = private((errors or rollout.failures)[-1])
-        raise UserError(f"{len(rollout.failures)} of {num_tasks} {NO_HELD_OUT_REWARD}: {reason}")
+        reason = private((errors or failures)[-1])
+        raise UserError(f"{len(failures)} of {num_tasks} {NO_HELD_OUT_REWARD}: {reason}")
     first = min(rewarded, key=lambda episode: episode.trajectory)
     reward = fmean(episode.reward for episode in rewarded)
-    return Played(reward, len(rewarded), rollout.rules.tokenizer.decode(first.tokens))
+    return Played(reward, len(rewarded), played.rules.tokenizer.decode(first.tokens))
+
+
+def _scored(played: PlayedTasks, group_size: int) -> Iterator[Scored]:
+    """Scores the tasks in batches of the size that the reward functions get in training.
+
+    One answer can make a whole batch fail, so such a batch is scored again one by one.
+    """
+    task = played.rules.task
+    for batch in batched(played.conversations, group_size, strict=False):
+        scored = score_conversations(task, batch)
+        if scored.has_reward:
+            yield scored
+        else:
+            yield from (score_conversations(task, [each]) for each in batch)

@@ -3,15 +3,14 @@
 An `Environment` exchanges text. A `Dialogue` also has messages and tools, and may fail.
 
 An environment depends only on its seed and the answers, never on a clock or the network. So any
-node can rerun a lost trajectory or recompute a peer's reward. Answers are untrusted text: they are
-parsed, never evaluated.
+node can continue a trajectory. Answers are untrusted text: they are parsed, never evaluated.
 
 `sums.py` is the plainest environment. `calculator.py` adds a tool to it, by way of `tools.py`.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from pydantic import JsonValue
 
@@ -111,6 +110,22 @@ class Task(Protocol):
 
     def begin(self, seed: int) -> Environment | Dialogue:
         """Returns the environment for this seed. May raise `EnvironmentFailed`."""
+
+
+class Finished(NamedTuple):
+    """A trajectory that has ended, and awaits its reward."""
+
+    dialogue: Dialogue
+    completion_ids: tuple[int, ...]
+    """All its tokens after the prompt."""
+
+
+@runtime_checkable
+class GroupScoredTask(Task, Protocol):
+    """A task whose rewards come from one call for a whole group. Its dialogues end with 0."""
+
+    def score(self, group: Sequence[Finished]) -> Sequence[Ended | Failed]:
+        """Returns the outcome of each trajectory. This may take minutes, and may be random."""
 
 
 class TextTask(Task, Protocol):

@@ -5,6 +5,7 @@ from typing import Protocol
 
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
+from p2pdiloco.data.chat.prompt_defaults import Thinking, defaults_in
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.spec import Manifest, RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -42,6 +43,10 @@ class WorkloadChecks:
         """Returns the owner's system message if the chat template has to add it. The readers of
         data add it themselves."""
         return None
+
+    def template_thinking(self, tokenizer: PreTrainedTokenizerBase) -> Thinking:
+        """Returns the setting for thinking with which the run's chat template begins."""
+        return defaults_in(tokenizer).thinking
 
     def complete_manifest(self, manifest: Manifest, model: PreTrainedModel) -> Manifest:
         """Returns the manifest, with the keys that only this workload needs."""

@@ -4,6 +4,8 @@ import time
 
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
+from p2pdiloco.data.chat.prompt_defaults import Thinking
+from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.engines import explain_fallback, open_engine
@@ -15,6 +17,7 @@ from p2pdiloco.tasks.rl.model_formats import format_name
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, step_of
 from p2pdiloco_daemon.owner.preflight.workloads.interface import DraftInputs, WorkloadChecks
 from p2pdiloco_daemon.owner.preflight.workloads.rl_code import try_task, write_task
+from p2pdiloco_daemon.owner.trl_arguments import read_script, thinking_switches
 from p2pdiloco_daemon.training.code_facts import CodeFacts
 
 
@@ -43,6 +46,13 @@ class RlChecks(WorkloadChecks):
             'template; that needs a model with one, and rl.format = "chat"'
         )
         return None
+
+    def template_thinking(self, tokenizer: PreTrainedTokenizerBase) -> Thinking:
+        """Follows a script's `chat_template_kwargs`, so that rollouts and exports agree."""
+        code = self._inputs.draft.task_code
+        script = read_script(locate(code, self._inputs.base) if code else None)
+        switches = thinking_switches(script, str(tokenizer.chat_template or ""))
+        return Thinking(switches) if switches else super().template_thinking(tokenizer)
 
     def complete_manifest(self, manifest: Manifest, model: PreTrainedModel) -> Manifest:
         end_tokens = end_tokens_of(self._inputs.tokenizer, model.generation_config)

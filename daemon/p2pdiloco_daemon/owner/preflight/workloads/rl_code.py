@@ -1,17 +1,18 @@
 """Packs an owner's RL task before the run is signed, and tests its code on made-up answers.
 
 The owner's code may be a script for TRL's `GRPOTrainer`. The run then takes its rewards and tools
-from the arguments that the script passes to TRL.
+from the arguments that the script passes to TRL. `trl_arguments.py` decides on the others.
 
 An episode begins with a seed. If the task has a file of prompts, the seed selects a row of it.
 """
 
 import ast
 import math
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from itertools import product
+from itertools import batched, cycle, islice, product
 
 from pydantic import JsonValue
 
@@ -25,10 +26,16 @@ from p2pdiloco.export.conventions import SAMPLE_SIZE, conventions_of_prompts
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.checks import RolloutConfig
-from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed
+from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed, Finished
 from p2pdiloco.tasks.rl.model_formats import ChatFormat, format_name
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
 from p2pdiloco_daemon.owner.preflight.workloads.interface import DraftInputs
+from p2pdiloco_daemon.owner.trl_arguments import (
+    CODE_BYTES_MAX,
+    read_script,
+    replaced_arguments,
+    require_followed,
+)
 from p2pdiloco_daemon.training.code_facts import CodeFacts, Contents
 from p2pdiloco_daemon.training.rl.user_code.code_process import LOAD_S, Code, CodeProcess
 from p2pdiloco_daemon.training.rl.user_code.contents import (
@@ -38,16 +45,14 @@ from p2pdiloco_daemon.training.rl.user_code.contents import (
     read_row,
     write_rows,
 )
-from p2pdiloco_daemon.training.rl.user_code.script import FOLLOWED, Argument, Script
 from p2pdiloco_daemon.training.rl.user_code.task import (
     NO_REWARD,
     OwnTask,
     code_of,
     limited,
 )
+from p2pdiloco_daemon.training.trl_script import Argument
 
-CODE_BYTES_MAX = 1 << 20
-"""The largest code file. Every member is asked to read it."""
 SCHEMA_MEMORY_MB = 2048
 """Extra memory for making the tools' schemas. That imports transformers, which a member's process
 never does."""
@@ -58,6 +63,8 @@ TEST_COLUMNS = 3
 code may take seconds per answer."""
 TEST_ANSWERS = ("", "42", "I am not sure.\nPerhaps it is 7, or “none”?")
 """An untrained policy writes such things. The row's own values are tried too."""
+SCORING_S = 30.0
+"""No further group is scored in the test after this time, since a judge may need minutes."""
 PROMPTS_MEASURED = 64
 
 _ARGUMENTS: dict[str, JsonValue] = {"integer": 1, "number": 1.5, "boolean": True, "array": []}
@@ -71,6 +78,7 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
     rl = rl_of(inputs.draft)
     files.task.mkdir(parents=True, exist_ok=True)
     files.code.write_bytes(_source(str(rl.code), inputs))
+    require_followed(read_script(files.code), inputs.draft)
     code_with_limits = limited(rl, files, sha256_of(files.code))
     contents = inspect_code(code_with_limits, inputs)
     if rl.prompts:
@@ -101,8 +109,8 @@ def write_task(inputs: DraftInputs, files: RunFiles) -> None:
 def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
     """Tests the code on made-up answers, and returns what was found.
 
-    Raises UserError if the code fails, or if a second process gives different results for the same
-    answers in reverse order.
+    Raises UserError if the code fails, or if its tools or its environment reply differently in a
+    second process, which gets the same answers in reverse order. Rewards may differ.
     """
     rl = rl_of(spec)
     code = code_of(spec, files)
@@ -110,27 +118,28 @@ def try_task(spec: RunSpec, files: RunFiles, inputs: DraftInputs) -> CodeFacts:
         with closing(OwnTask(rl, replace(code, shows_prints=True), tell=_ignore_report)) as task:
             _measure_prompts(spec, task, inputs)
             cases = list(_cases(task, inputs))
-            first = [_play(task, case) for case in cases]
-            for difference in _differences(spec, task, code, cases):
+            first = [_play(task, case)[1] for case in cases]
+            outcomes = _score(task, cases, rl.group_size)
+            for difference in _differences(spec, task, code):
                 inputs.warnings.append(shown(f"rl.code: unlike in TRL, {difference}"))
         with closing(OwnTask(rl, code, tell=_ignore_report)) as again:
-            second = [_play(again, case) for case in reversed(cases)][::-1]
+            second = [_play(again, case)[1] for case in reversed(cases)][::-1]
     except EnvironmentFailed as error:
         raise UserError(f"rl.code fails in a preflight check: {error}") from error
     with suppress(OSError):
         files.task_scratch.rmdir()
     for case, one, other in zip(cases, first, second, strict=True):
         _require_same(case, one, other)
-    rewards = [played[-1].reward for played in first if isinstance(played[-1], Ended)]
+    rewards = [outcome.reward for outcome in outcomes if isinstance(outcome, Ended)]
     if not rewards:
-        cause = f"for each of {len(cases)} answers {NO_REWARD.reason}"
+        cause = f"for each of {len(outcomes)} answers {NO_REWARD.reason}"
         raise UserError(f"rl.code fails in a preflight check: {cause}")
     return CodeFacts(
         name=code.name,
         digest=code.digest,
         contents=task.contents,
         files=inputs.report,
-        num_answers=len(cases),
+        num_answers=len(outcomes),
         reward_min=min(rewards),
         reward_max=max(rewards),
     )
@@ -159,8 +168,8 @@ def inspect_code(code: Code, inputs: DraftInputs) -> Contents:
     Adds warnings about the parts that the run does not use. Raises UserError if the code cannot be
     loaded, or if loading it would start TRL's trainer.
     """
-    trl_arguments = _passed_to_trl(code)
-    _refuse_trainer_at_import(trl_arguments)
+    script = read_script(code.path)
+    _refuse_trainer_at_import(script.arguments)
     roomy = replace(code, memory_mb=code.memory_mb + SCHEMA_MEMORY_MB)
     try:
         with closing(CodeProcess(roomy)) as process:
@@ -170,9 +179,10 @@ def inspect_code(code: Code, inputs: DraftInputs) -> Contents:
         raise UserError(f"rl.code cannot be used: {error}") from error
     # The first line says what the run uses, and the second names functions that seem forgotten.
     used, _, left_out = str(reply.reply).partition("\n")
-    if trl_arguments:
-        ignored = _describe_ignored(trl_arguments)
-        inputs.warnings.append(shown(f"rl.code gives the run {used}. {ignored}"))
+    if script.arguments:
+        replaced = ", ".join(replaced_arguments(script, rl_of(inputs.draft))) or "none"
+        others = f"The run's spec replaces these of TRL's arguments: {replaced}"
+        inputs.warnings.append(shown(f"rl.code gives the run {used}. {others}"))
     if left_out:
         inputs.warnings.append(
             f"rl.code has functions that the run does not use: {shown(left_out)}; list them in "
@@ -194,42 +204,27 @@ def _refuse_trainer_at_import(trl_arguments: Sequence[Argument]) -> None:
             )
 
 
-def _passed_to_trl(code: Code) -> list[Argument]:
-    try:
-        return Script(code.path.read_bytes()).arguments
-    except SyntaxError, ValueError:
-        return []  # Loading the code fails next, with a message that names the line.
+def _differences(spec: RunSpec, task: OwnTask, code: Code) -> Iterator[str]:
+    """Yields the ways in which this code gets other inputs than TRL would give it.
 
-
-def _describe_ignored(trl_arguments: Sequence[Argument]) -> str:
-    """Returns the sentence of a warning about the arguments to TRL that the run ignores."""
-    others = sorted({each.key for each in trl_arguments}.difference(FOLLOWED))
-    return f"The run's spec replaces TRL's other arguments: {', '.join(others) or 'none'}"
-
-
-def _differences(spec: RunSpec, task: OwnTask, code: Code, cases: list[_Case]) -> Iterator[str]:
-    """Yields the ways in which this code gets other inputs than TRL would give it."""
-    first = cases[0][0]
+    Raises UserError if a script for TRL would get other prompts, unless the owner has chosen so.
+    """
     source = code.path.read_bytes()
-    group = [answer for seed, answer in cases if seed == first]
-    comparing_rewards = task.comparing(first, group)
-    if comparing_rewards:
-        yield (
-            f"{', '.join(comparing_rewards)} gets one completion at a time, and cannot compare it "
-            "with the others of its group"
-        )
-    if task.contents.tools and b"completion_ids" in source:
-        yield "completion_ids lacks the tokens of the tools' results"
     if b"trainer_state" in source:
         yield "trainer_state has only global_step, which counts merges"
     if b"log_metric" in source or b"log_extra" in source:
         yield "log_metric and log_extra do nothing"
     text_format = _rulebook_at_start(spec, task).format
-    prompt = task.row_of(first).get("prompt")
+    prompt = task.row_of(0).get("prompt")
     is_wrapped = isinstance(text_format, ChatFormat) and not (
         text_format.prompter.marks.is_rendered(prompt)
     )
     if is_wrapped and not rl_of(spec).format and isinstance(prompt, str):
+        if read_script(code.path).arguments:
+            raise UserError(
+                "rl.code is a script for TRL, which gives a `prompt` that is text to the model as "
+                'it stands; set rl.format = "text" for that, or "chat" to make it a user\'s message'
+            )
         yield 'a prompt that is text becomes a user\'s message, unless rl.format = "text"'
 
 
@@ -310,21 +305,42 @@ def _argument(schema: JsonValue) -> JsonValue:
     return _ARGUMENTS.get(str(schema.get("type")), "1") if isinstance(schema, dict) else "1"
 
 
-def _play(task: OwnTask, case: _Case) -> list[object]:
-    """Plays one episode, and returns its prompt and every outcome."""
+def _play(task: OwnTask, case: _Case) -> tuple[Finished, list[object]]:
+    """Plays one episode. Returns it, and its prompt with every outcome."""
     seed, completion = case
     dialogue = task.begin(seed)
     played: list[object] = [dialogue.prompt]
     while not isinstance(played[-1], Ended | Failed):
         is_over = len(played) > TEST_TURNS
         played.append(dialogue.truncate() if is_over else dialogue.step(completion))
-    last = played[-1]
-    if isinstance(last, Failed) and last is not NO_REWARD:
-        raise UserError(
-            f"rl.code fails on the answer {_shown(completion)} to the prompt "
-            f"{dialogue.prompt!r:.200}:\n  {last.reason}\nit must cope with any answer"
-        )
-    return played
+    if isinstance(played[-1], Failed):
+        raise _failure([completion], dialogue.prompt, played[-1])
+    return Finished(dialogue, completion.tokens), played
+
+
+def _score(task: OwnTask, cases: Sequence[_Case], group_size: int) -> list[Ended | Failed]:
+    """Scores the cases in groups as a run would, and repeats answers to fill each group."""
+    outcomes: list[Ended | Failed] = []
+    deadline = time.monotonic() + SCORING_S
+    for seed in dict.fromkeys(seed for seed, _ in cases):
+        of_seed = [answer for each, answer in cases if each == seed]
+        for answers in batched(of_seed, group_size, strict=False):
+            group = [_play(task, (seed, each))[0] for each in islice(cycle(answers), group_size)]
+            outcomes += task.score(group)
+            for outcome in outcomes[-group_size:]:
+                if isinstance(outcome, Failed) and outcome is not NO_REWARD:
+                    raise _failure(answers, group[0].dialogue.prompt, outcome)
+            if time.monotonic() > deadline and any(isinstance(each, Ended) for each in outcomes):
+                return outcomes
+    return outcomes
+
+
+def _failure(answers: Sequence[Completion], prompt: object, failed: Failed) -> UserError:
+    noun = "answer" if len(answers) == 1 else "answers"
+    return UserError(
+        f"rl.code fails on the {noun} {', '.join(map(_shown, answers))} to the prompt "
+        f"{prompt!r:.200}:\n  {failed.reason}\nit must cope with any answer"
+    )
 
 
 def _require_same(case: _Case, one: list[object], other: list[object]) -> None:
@@ -332,9 +348,9 @@ def _require_same(case: _Case, one: list[object], other: list[object]) -> None:
         if first != second:
             raise UserError(
                 f"rl.code is not deterministic: with the answer {_shown(case[1])} it gave "
-                f"{first!r:.200} and then {second!r:.200}. Nodes verify each other by running it "
-                "again, so it may depend only on the row, the answers and the module `random`, "
-                "and not on a clock, the network or earlier calls"
+                f"{first!r:.200} and then {second!r:.200}. A trajectory is played again when "
+                "it moves or is scored, so `tools` and an environment may depend only on the row, "
+                "the answers and the module `random`. Only rewards may use a clock or the network"
             )
 
 

@@ -1,16 +1,17 @@
 """Dispatches the rollouts of an RL run while this node is elected.
 
 Each version of the model has one step. Its dispatcher has the members' workers generate episodes,
-one turn at a time. It then sends each learner its share of them, and the merge of what they learn
-makes the next version.
+one turn at a time, and scores each group as soon as it has ended. It then sends each learner its
+share of them, and the merge of what they learn makes the next version.
 
-    wait --elected--> roll out --all have ended--> share --next version--> wait
+    wait --elected--> roll out --all are scored--> share --next version--> wait
 
 A step in which no episode has a reward is not shared, so nothing is merged or counted. It is rolled
 out again with other tasks, and `RewardWatch` pauses a node on which the reward keeps failing.
 
 The core elects a dispatcher for each version. If the dispatcher or the lineage changes in mid-step,
 all state here is dropped: the successor asks workers what they hold and members what they accepted.
+It scores the groups again, while members keep the shares that they have.
 Two nodes that both believe they are elected only duplicate work, since members accept shares by
 their own view of the election (`SwarmView.may_dispatch`).
 
@@ -19,7 +20,7 @@ stays idle.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from p2pdiloco.protocol.ids import PeerId
@@ -27,6 +28,8 @@ from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
 from p2pdiloco.tasks.rl.dispatch.turns import Step
+from p2pdiloco.tasks.rl.episodes import pack, unpack
+from p2pdiloco.tasks.rl.scoring import Scored, score_episodes
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
@@ -47,6 +50,9 @@ POLL_S = 0.25
 """The interval between checks of whether this node is elected."""
 RETRY_S = 1.0
 """The delay before a step without any reward is rolled out again."""
+
+type _Groups = dict[int, list[bytes]]
+"""The packed episodes of each group."""
 
 
 class Dispatcher:
@@ -93,7 +99,7 @@ class Dispatcher:
         if sender:
             phase = "sharing"
         elif rollout:
-            phase = "rolling out"
+            phase = "scoring" if rollout.is_over else "rolling out"
         else:
             phase = "waiting"
         return view.Dispatching(
@@ -162,22 +168,21 @@ class Dispatcher:
 
     async def _dispatch(self, version: int) -> None:
         """Generates a step's episodes, and then offers the shares until it is cancelled."""
-        rollout = await self._roll_out(version)
-        if not rollout.buffer.has_reward:
+        rollout, groups = await self._roll_out(version)
+        if not groups:
             self._swarm.note(f"step {version} brought no reward, so other tasks are drawn")
-        while not rollout.buffer.has_reward:
+        while not groups:
             self._watch.draw_failed(rollout.step)
             await asyncio.sleep(RETRY_S)
-            rollout = await self._roll_out(version)
+            rollout, groups = await self._roll_out(version)
         self._watch.rewarded()
-        groups = rollout.buffer.ended()
         self._sender = ShareSender(
             version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange
         )
         await self._sender.run()
 
-    async def _roll_out(self, version: int) -> StepRollout:
-        """Draws tasks for the step, and returns their finished rollout."""
+    async def _roll_out(self, version: int) -> tuple[StepRollout, _Groups]:
+        """Draws tasks for the step, rolls them out, and scores them as `_score_all` does."""
         step = await asyncio.to_thread(self._step_of, version, self._watch.next_draw(version))
         rollout = StepRollout(
             step, self._rules, self._swarm, self._worker_of, self._reputation, self._intake
@@ -185,9 +190,32 @@ class Dispatcher:
         self._rollout = rollout
         now = asyncio.get_running_loop().time
         began = now()
-        await rollout.run()
-        self._rules = self._rules.after_step_of(now() - began)
-        return rollout
+        async with asyncio.TaskGroup() as tasks:
+            scoring = tasks.create_task(self._score_all(rollout), name="score groups")
+            await rollout.run()
+            self._rules = self._rules.after_step_of(now() - began)
+        return rollout, scoring.result()
+
+    async def _score_all(self, rollout: StepRollout) -> _Groups:
+        """Scores the groups as they end. Returns them, or nothing if no episode has a reward."""
+        groups: _Groups = {}
+        has_reward = False
+        with suppress(asyncio.QueueShutDown):
+            while True:
+                group, episodes = await rollout.finished.get()
+                scored, groups[group] = await self._score(rollout.step.number, episodes)
+                self._watch.on_scored(scored)
+                has_reward |= scored.has_reward
+        return dict(sorted(groups.items())) if has_reward else {}
+
+    async def _score(self, step: int, episodes: Sequence[bytes]) -> tuple[Scored, list[bytes]]:
+        """Scores one group in a thread, and packs its episodes again."""
+
+        def score() -> tuple[Scored, list[bytes]]:
+            scored = score_episodes(self._intake.rulebook_of(step), list(map(unpack, episodes)))
+            return scored, list(map(pack, scored.episodes))
+
+        return await asyncio.to_thread(score)
 
     async def _ping_all(self) -> None:
         while True:

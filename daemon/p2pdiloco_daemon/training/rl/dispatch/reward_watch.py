@@ -1,7 +1,7 @@
 """Takes a node out of the run for a while when the reward keeps failing on it.
 
-`tasks/rl/outages.py` has the rule. Only the trajectories that this node plays itself count against
-it, and not those that it checks, whose answers a peer could choose.
+`tasks/rl/outages.py` has the rule. It applies twice: to the trajectories that this node plays, and
+to those that it scores as the dispatcher. Either may work while the other fails.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import random
 
 from p2pdiloco.tasks.rl.dispatch.turns import Step
 from p2pdiloco.tasks.rl.outages import Outage, Tries
+from p2pdiloco.tasks.rl.scoring import Scored
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.rl.worker.messages import TurnPlayed
 from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent
@@ -23,15 +24,21 @@ class RewardWatch:
     def __init__(self, swarm: SwarmView, num_groups: int, group_size: int) -> None:
         self._swarm = swarm
         self._tries = Tries(num_groups, group_size)
+        self._scoring = Tries(num_groups, group_size)
         self._failed_version: int | None = None
         """The last version whose first draw is not worth repeating."""
 
     @property
     def outage(self) -> Outage | None:
-        return self._tries.outage
+        """A failure to score counts only while it lasts or holds up the step, since this node
+        may not dispatch again for long."""
+        now = asyncio.get_running_loop().time()
+        is_current = self._scoring.is_pausing(now) or self._failed_version == self._swarm.version
+        return self._tries.outage or (self._scoring.outage if is_current else None)
 
     @property
     def is_pausing(self) -> bool:
+        """Whether this node plays no turns. One that cannot score still offers what it holds."""
         return self._tries.is_pausing(asyncio.get_running_loop().time())
 
     def next_draw(self, version: int) -> int:
@@ -41,23 +48,29 @@ class RewardWatch:
 
     def on_worker(self, event: RolloutEvent) -> None:
         if isinstance(event, TurnPlayed) and event.failure:
-            self._failed(event.failure, 1)
+            self._failed(self._tries, event.failure, 1)
         elif isinstance(event, TurnPlayed) and event.has_ended:
             self.rewarded()
+
+    def on_scored(self, scored: Scored) -> None:
+        if scored.has_reward:
+            self._scoring.rewarded()
+        elif scored.failures:
+            self._failed(self._scoring, scored.failures[-1], len(scored.failures))
 
     def rewarded(self) -> None:
         self._tries.rewarded()
 
     def draw_failed(self, step: Step) -> None:
-        """Takes a draw without any reward. The workers have counted it, if it has reached them."""
+        """Takes a draw without any reward. Its failures are counted already, if it was played."""
         self._failed_version = step.number
         if step.why_unplayable:
-            self._failed(step.why_unplayable, step.num_trajectories)
+            self._failed(self._tries, step.why_unplayable, step.num_trajectories)
         if pause_s := self._tries.draw_failed():
             self._swarm.step_aside("the steps that it dispatches bring no reward", pause_s)
 
-    def _failed(self, reason: str, num_trajectories: int) -> None:
-        pause_s = self._tries.failed(reason, num_trajectories, asyncio.get_running_loop().time())
+    def _failed(self, tries: Tries, reason: str, num_trajectories: int) -> None:
+        pause_s = tries.failed(reason, num_trajectories, asyncio.get_running_loop().time())
         if pause_s:
             self._failed_version = self._swarm.version
             self._swarm.step_aside("the reward keeps failing here", pause_s)

@@ -22,6 +22,7 @@ from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.training.rl.transcripts import RecentEpisodes
 from p2pdiloco_daemon.training.rl.worker.interface import (
     RolloutsBusy,
     Worker,
@@ -47,7 +48,10 @@ class RlService:
         self.watch = RewardWatch(self._swarm, rl.num_groups, rl.group_size)
         rules_of = partial(rulebook_of, self._spec, task_key(self._spec), task=task)
         self._intake = Intake(rules_of, self._draft_from)
-        self._shares = ShareReceiver(self._swarm, rl.group_size, self._intake, lambda: self.learner)
+        self.episodes = RecentEpisodes(rules_of)
+        self._shares = ShareReceiver(
+            self._swarm, rl.group_size, self._intake, lambda: self.learner, self.episodes
+        )
         self._routes = RolloutRoutes(self._player, traffic, lambda: self._swarm.dispatcher)
         self._dispatcher: Dispatcher | None = None
 

@@ -31,6 +31,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import sender
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
+from p2pdiloco_daemon.training.rl.transcripts import RecentEpisodes
 
 SHARE_PATH = r"/v1/rollouts/share/{step:\d{1,16}}"
 SHARE_BYTES_MAX = 64 << 20
@@ -90,11 +91,13 @@ class ShareReceiver:
         group_size: int,
         intake: Intake,
         learner: Callable[[], Learner | None],
+        recent: RecentEpisodes | None = None,
     ) -> None:
         self._swarm = swarm
         self._group_size = group_size
         self._intake = intake
         self._learner = learner
+        self._recent = recent
         self._share: Share | None = None
         self._lock = asyncio.Lock()
         self._uploading: set[PeerId] = set()
@@ -136,6 +139,8 @@ class ShareReceiver:
             share.indexes.update(map(index_of, new))
             self._share = share
             self._send_to_learner(step, part)
+            if self._recent:
+                await self._recent.take(step, part)
 
     def _of(self, step: int) -> Share | None:
         """Returns the step's share, unless our lineage has changed since."""

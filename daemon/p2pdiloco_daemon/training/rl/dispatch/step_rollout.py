@@ -80,7 +80,7 @@ logger = logging.getLogger(__name__)
 
 
 class StepRollout:
-    """The rollout of one step. Call `run` once. `buffer` holds the results so far."""
+    """The rollout of one step. Call `run` once. `finished` gets each group as it ends."""
 
     def __init__(
         self,
@@ -93,6 +93,10 @@ class StepRollout:
     ) -> None:
         self.step = step
         self.buffer = EpisodeBuffer(step)
+        self.finished: asyncio.Queue[tuple[int, list[bytes]]] = asyncio.Queue()
+        """Each group's number and packed episodes, once. It is shut down after the last."""
+        self.is_over = False
+        self._released: set[int] = set()
         self._rules = rules
         self._swarm = swarm
         self._worker_of = worker_of
@@ -116,6 +120,7 @@ class StepRollout:
         """Returns when every trajectory has ended or been given up."""
         async with asyncio.TaskGroup() as tasks:
             reports = await self._take_over()
+            self._release()
             workers = [report.worker for report in reports]
             self._placement = Placement(self.step, self._rules, self._now(), ask=workers)
             for report in reports:
@@ -126,6 +131,9 @@ class StepRollout:
             finally:
                 for child in self._children:
                     child.cancel()
+        self.is_over = True
+        self._release()
+        self.finished.shutdown()
         if self._given_up:
             self._swarm.note(
                 f"step {self.step.number}: {len(self._given_up)} of {self.step.num_trajectories}"
@@ -138,6 +146,14 @@ class StepRollout:
         if self._placement:
             counts = Counter(trajectory.stage for trajectory in self._placement.trajectories)
         return {stage.value: counts[stage] for stage in TrajectoryStage}
+
+    def _release(self) -> None:
+        """Queues the groups that are complete, and at the end also those that lack episodes."""
+        for group, episodes in self.buffer.ended().items():
+            is_finished = self.is_over or len(episodes) == self.step.group_size
+            if is_finished and group not in self._released:
+                self._released.add(group)
+                self.finished.put_nowait((group, episodes))
 
     async def _take_over(self) -> list[FirstReport]:
         """Finds the step's workers, and fills the buffer with the turns that they already hold."""
@@ -360,6 +376,8 @@ class StepRollout:
             self._inbox.put_nowait(TurnFailed(worker, turn, _TOO_LATE))
             return
         self.buffer.take(result, worker)
+        if result.is_ended:
+            self._release()
         answer = result.episode.answers[-1]
         self._reputation.gave(worker, answer.end - answer.start, answer.start, num_reused)
         self._inbox.put_nowait(TurnFinished(worker, turn, answer.end, num_reused))

@@ -1,18 +1,16 @@
-"""Runs one attempt at a task in the user's code, inside the child process.
+"""Plays attempts at a task in the user's code, and scores them, inside the child process.
 
 All values are JSON, because they cross the channel to the parent.
 """
 
 import math
-import random
 import traceback
-from collections.abc import Iterator
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
+from itertools import chain, repeat
 from typing import Any
 
-from p2pdiloco_daemon.training.rl.user_code.conventions import Function, Misuse, UserCode, name_of
+from p2pdiloco_daemon.training.rl.user_code.conventions import Function, Misuse, UserCode
 
 Json = dict[str, Any]
 
@@ -27,21 +25,19 @@ class TrainerState:
 class Attempt:
     """One trajectory in the user's code.
 
-    `step` and `finish` return {"reply": text or messages} or {"reward": number}. A reward may come
-    with "rewards", the score from each source. Those are text, because JSON has no NaN.
+    `step` returns {"reply": text or messages}, or {} once the trajectory is over.
     """
 
     def __init__(self, code: UserCode, row: Json, global_step: int) -> None:
         self._code = code
         self._row = row
-        self._state = TrainerState(global_step)
-        self._environment = code.factory() if code.factory else None
-        self._step = code.step_of(self._environment)
-        self._tools = code.tools_of(self._environment)
+        self.state = TrainerState(global_step)
+        self.environment = code.factory() if code.factory else None
+        self._step = code.step_of(self.environment)
+        self._tools = code.tools_of(self.environment)
         self._messages: list[Json] = []
         self._last_text = ""
-        self._tokens: list[int] = []
-        self._rewards: list[float] = []
+        self._step_rewards: list[float] = []
         self._observation = self._reset() if code.factory else None
         self.prompt = self.opening()
 
@@ -57,54 +53,42 @@ class Attempt:
             return start + words
         return [*start[:-1], {**start[-1], "content": start[-1]["content"] + words}]
 
-    def step(self, text: str, message: Json, tokens: list[int]) -> Json:
-        """Takes one answer, and passes it to its tools, to the environment, or to the rewards."""
+    def step(self, text: str, message: Json) -> Json:
+        """Takes one answer, and passes it to its tools or to the environment."""
         self._messages.append(message)
         self._last_text = text
-        self._tokens += tokens
         calls = message.get("tool_calls")
         if self._tools and calls:
             return self._reply([self._use_tool(call) for call in calls])
         if self._step is None:
-            return self.finish()
+            return {}
         result = self._code.call(self._step, text)
         if not isinstance(result, tuple | list) or len(result) != 3:
             raise Misuse(f"must return (observation, reward, done), got {result!r:.80}", self._step)
         observation, reward, is_done = result
-        self._add(reward, 1.0, self._step)
-        return self.finish() if is_done else self._reply(_words(observation, self._step))
+        if (number := _number(reward, self._step)) is not None:
+            self._step_rewards.append(number)
+        return {} if is_done else self._reply(_words(observation, self._step))
 
-    def finish(self) -> Json:
-        """Calls the reward functions, and returns the weighted sum of all rewards."""
-        code = self._code
-        step_rewards = math.fsum(self._rewards)
+    def own_scores(self) -> list[float | None]:
+        """Returns the environment's scores: from `step` and from `get_reward`, if it has them."""
         scores = []
-        for function, weight in zip(code.reward_funcs, code.reward_weights, strict=True):
-            reward = _only(code.offer(function, self.batch()), function)
-            scores.append(self._add(reward, weight, function))
         if self._step:
-            scores.append(step_rewards)
-        get_reward = getattr(self._environment, "get_reward", None)
-        if get_reward:
-            scores.append(self._add(code.call(get_reward), 1.0, get_reward))
-        if not self._rewards:
-            return {"reward": None}
-        return {"reward": math.fsum(self._rewards), "rewards": list(map(str, scores))}
+            scores.append(math.fsum(self._step_rewards) if self._step_rewards else None)
+        if get_reward := getattr(self.environment, "get_reward", None):
+            scores.append(_number(self._code.call(get_reward), get_reward))
+        return scores
 
-    def batch(self) -> Json:
-        """Returns the keyword arguments of a reward function, for a batch of one answer."""
-        messages = _as_in_trl(self._messages)
-        completion = self._last_text if isinstance(self.prompt, str) else messages
+    def columns(self) -> Json:
+        """Returns this trajectory's entry in each list that a reward function gets."""
+        is_text = isinstance(self.prompt, str)
+        completion = self._last_text if is_text else _as_in_trl(self._messages)
         values = {name: value for name, value in self._row.items() if name != "prompt"}
-        values |= {"prompts": self.prompt, "completions": completion}
-        batch: Json = {name: [deepcopy(value)] for name, value in values.items()}
-        batch |= {"completion_ids": [list(self._tokens)], "trainer_state": self._state}
-        batch |= {"log_extra": _ignore, "log_metric": _ignore}
-        return batch | ({"environments": [self._environment]} if self._code.factory else {})
+        return values | {"prompts": self.prompt, "completions": completion}
 
     def _reset(self) -> str | list[Json] | None:
         """Resets the environment, and returns its first observation, if it has one."""
-        reset = getattr(self._environment, "reset", None)
+        reset = getattr(self.environment, "reset", None)
         if reset is None:
             raise Misuse("makes an environment that has no `reset`", self._code.factory)
         observation = self._code.offer(reset, deepcopy(self._row))
@@ -136,33 +120,35 @@ class Attempt:
         self._messages += [_said(words)] if isinstance(words, str) else words
         return {"reply": words}
 
-    def _add(self, reward: Any, weight: float, source: Function) -> float:
-        """Validates and records a weighted reward. Returns it unweighted, or NaN if it is None."""
-        if reward is None:
-            return math.nan
-        is_number = hasattr(reward, "__float__") and getattr(reward, "ndim", 0) == 0
-        if not is_number or not math.isfinite(reward):
-            raise Misuse(f"gave the reward {reward!r:.80}; expected a finite number", source)
-        self._rewards.append(weight * float(reward))
-        return float(reward)
+
+def score(code: UserCode, group: list[Attempt], completion_ids: list[list[int]]) -> Json:
+    """Calls each reward function once, with the whole group.
+
+    For each attempt, "scores" has the score from each source, and "totals" their weighted sum. As
+    in TRL, a source may give no score, and a total is None only if none gives one.
+    """
+    rows = [attempt.columns() for attempt in group]
+    batch = {name: [row[name] for row in rows] for name in rows[0]}
+    batch["completion_ids"] = completion_ids
+    shared = {"trainer_state": group[0].state, "log_extra": _ignore, "log_metric": _ignore}
+    if code.factory:
+        shared["environments"] = [attempt.environment for attempt in group]
+    by_function = [
+        _numbers(code.offer(function, deepcopy(batch) | shared), len(group), function)
+        for function in code.reward_funcs
+    ]
+    scores = [
+        [column[index] for column in by_function] + attempt.own_scores()
+        for index, attempt in enumerate(group)
+    ]
+    return {"scores": scores, "totals": [_total(each, code.reward_weights) for each in scores]}
 
 
-def comparing(code: UserCode, row: Json, answers: list[Json]) -> Iterator[str]:
-    """Yields the names of the reward functions that score differently when given all answers."""
-    attempts = [Attempt(code, row, 0) for _ in answers]
-    for attempt, answer in zip(attempts, answers, strict=True):
-        attempt.step(**answer)
-    for function in code.reward_funcs:
-        state = random.getstate()
-        alone = [_only(code.offer(function, each.batch()), function) for each in attempts]
-        group, *others = (each.batch() for each in attempts)
-        for key in (key for key, value in group.items() if isinstance(value, list)):
-            group[key] += [other[key][0] for other in others]
-        with suppress(Exception):  # The function may handle only one answer, as it gets here.
-            pairs = list(zip(alone, code.offer(function, group), strict=True))
-            differs = any(not math.isclose(a or 0, b or 0, abs_tol=1e-4) for a, b in pairs)
-            if differs and random.getstate() == state:
-                yield name_of(function)
+def _total(scores: list[float | None], weights: list[float]) -> float | None:
+    """Returns the weighted sum. The environment's scores come last, and have the weight 1."""
+    pairs = zip(scores, chain(weights, repeat(1.0)), strict=False)
+    weighted = [weight * each for each, weight in pairs if each is not None]
+    return math.fsum(weighted) if weighted else None
 
 
 def _lacks_package(error: Exception) -> bool:
@@ -183,13 +169,27 @@ def _as_in_trl(messages: list[Json]) -> list[Json]:
     return messages
 
 
-def _only(rewards: Any, source: Function) -> Any:
-    """Returns the single reward from a batch of one, or raises `Misuse`."""
+def _numbers(rewards: Any, count: int, source: Function) -> list[float | None]:
+    """Returns a reward function's result as `count` scores, or raises `Misuse`."""
     if hasattr(rewards, "__iter__") and not isinstance(rewards, str | dict):
         rewards = list(rewards)
-        if len(rewards) == 1:
-            return rewards[0]
-    raise Misuse(f"must return a list with one reward per completion, got {rewards!r:.80}", source)
+        if len(rewards) == count:
+            return [_number(reward, source) for reward in rewards]
+    raise Misuse(
+        f"must return a list with one reward for each of its {count} completions, got "
+        f"{rewards!r:.80}",
+        source,
+    )
+
+
+def _number(reward: Any, source: Function) -> float | None:
+    """Returns a reward as a number, or raises `Misuse`. As in TRL, NaN stands for None."""
+    if reward is None:
+        return None
+    is_number = hasattr(reward, "__float__") and getattr(reward, "ndim", 0) == 0
+    if not is_number or math.isinf(reward):
+        raise Misuse(f"gave the reward {reward!r:.80}; expected a finite number", source)
+    return None if math.isnan(reward) else float(reward)
 
 
 def _words(observation: object, source: Function) -> str | list[Json]:

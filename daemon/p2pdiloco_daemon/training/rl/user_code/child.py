@@ -21,7 +21,7 @@ from itertools import zip_longest
 from pathlib import Path
 from types import ModuleType
 
-from p2pdiloco_daemon.training.rl.user_code.attempt import Attempt, Json, comparing
+from p2pdiloco_daemon.training.rl.user_code.attempt import Attempt, Json, score
 from p2pdiloco_daemon.training.rl.user_code.conventions import (
     Function,
     Misuse,
@@ -29,7 +29,7 @@ from p2pdiloco_daemon.training.rl.user_code.conventions import (
     name_of,
     takes_completions,
 )
-from p2pdiloco_daemon.training.rl.user_code.script import Script
+from p2pdiloco_daemon.training.trl_script import Script
 
 MODULE_NAME = "task_code"
 """The module's name is not `__main__`, so that a file's own training script does not start."""
@@ -63,17 +63,13 @@ class Server:
                 return {}
             case {"do": "describe"}:
                 return _describe(self._code, self._module, self._script)
-            case {"do": "compare", "row": row, "answers": answers}:
-                return {"rewards": list(comparing(self._code, row, answers))}
             case {"do": "begin", "number": number, "row": row, "global_step": step}:
                 self._attempts[number] = Attempt(self._code, row, step)
                 return {"reply": self._attempts[number].opening(request.get("model_prompt"))}
             case {"do": "step", "number": number, "answer": answer}:
-                outcome = self._attempts[number].step(**answer)
-                if "reward" in outcome:
-                    del self._attempts[number]
-                return outcome
-        return self._attempts.pop(request["number"]).finish()
+                return self._attempts[number].step(**answer)
+        group = [self._attempts.pop(number) for number in request["numbers"]]
+        return score(self._code, group, request["completion_ids"])
 
     @cached_property
     def _code(self) -> UserCode:

@@ -52,6 +52,7 @@ class Code:
     name: str
     """The file's name in messages."""
     timeout_s: float
+    reward_timeout_s: float
     memory_mb: int
     scratch: Path
     """The folder in which each process gets a working directory."""
@@ -63,10 +64,14 @@ class Reply(BaseModel):
     """Any reply of the process. Each kind of request fills only some of the fields."""
 
     reply: str | list[Message] | None = None
-    """The prompt, or the environment's reply to an answer. For "describe", it is a summary."""
-    reward: float | None = None
+    """The prompt, or the environment's reply to an answer. For "describe", it is a summary.
+    After an answer, None says that the trajectory is over."""
     rewards: list[str] = []
-    """Names of reward functions or, beside `reward`, their separate scores as text."""
+    """The names of the sources of rewards."""
+    scores: list[list[float | None]] = []
+    """For each trajectory of a group, the score from each source."""
+    totals: list[float | None] = []
+    """For each trajectory of a group, its reward."""
     has_environment: bool = False
     tools: list[JsonValue] = []
     error: str | None = None
@@ -109,18 +114,20 @@ class CodeProcess:
             self._stop()
             raise
 
-    def ask(self, request: Mapping[str, object], timeout_s: float | None = None) -> Reply:
+    def ask(
+        self, request: Mapping[str, object], timeout_s: float | None = None, key: str = ""
+    ) -> Reply:
         """Returns the process's reply, or raises `EnvironmentFailed` with the cause. The process
-        survives a plain exception."""
+        survives a plain exception. `key` is the spec's key that has set `timeout_s`, if any."""
+        if timeout_s is None:
+            return self.ask(request, self.code.timeout_s, "rl.code_timeout_s")
         child = self._child
         if child is None:
             raise self.failure("it has been stopped")
         try:
-            reply = child.ask(request, timeout_s or self.code.timeout_s)
+            reply = child.ask(request, timeout_s)
         except (OSError, ValueError) as error:
-            own_limit = f"{self.code.timeout_s:g} s (rl.code_timeout_s)"
-            limit = f"{timeout_s:g} s" if timeout_s else own_limit
-            cause = child.cause(error, limit)
+            cause = child.cause(error, f"{timeout_s:g} s ({key})" if key else f"{timeout_s:g} s")
             line, function = child.last_place()
             reply = Reply(error=cause, line=line, function=function, is_fatal=True)
         if reply.is_fatal:

@@ -9,7 +9,7 @@ from functools import cached_property
 from types import ModuleType
 from typing import Any
 
-from p2pdiloco_daemon.training.rl.user_code.script import FOLLOWED, Script, Unreadable
+from p2pdiloco_daemon.training.trl_script import FOLLOWED, Script, Unreadable
 
 Function = Callable[..., Any]
 
@@ -100,7 +100,7 @@ def takes_completions(value: Function) -> bool:
 def _passed_in(script: Script, names: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the values that the script passes to TRL's trainer to define the task."""
     passed = {}
-    for key in sorted({each.key for each in script.arguments}.intersection(FOLLOWED)):
+    for key in sorted(script.keys.intersection(FOLLOWED)):
         try:
             passed[key] = script.value_of(key, names)
         except Unreadable as error:

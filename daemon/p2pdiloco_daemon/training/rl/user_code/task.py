@@ -1,9 +1,9 @@
 """The `Task` of a run that has its own code, as the daemon and the rollout worker see it.
 
 A `Task` gives for each seed a prompt, and an environment that replies to the model's answers until
-it ends with a reward. `OwnTask` takes the prompts from the rows of the owner's data, unless the
-code's environment makes them. Replies and rewards come from the owner's Python file, which runs in
-a `CodeProcess` behind a `ReplyCache`.
+it ends. `OwnTask` takes the prompts from the rows of the owner's data, unless the code's
+environment makes them. Replies come from the owner's Python file, which runs in a `CodeProcess`
+behind a `ReplyCache`. So do the rewards, in one call for a whole group (`tasks/rl/scoring.py`).
 
 The caller must have the member's consent to run that code.
 """
@@ -16,6 +16,7 @@ from contextlib import closing, contextmanager, nullcontext
 from copy import copy
 from functools import cached_property
 from pathlib import PurePath
+from typing import cast
 
 from pydantic import JsonValue
 
@@ -31,6 +32,7 @@ from p2pdiloco.tasks.rl.environments import (
     Ended,
     EnvironmentFailed,
     Failed,
+    Finished,
     Observed,
     Replied,
     Task,
@@ -85,6 +87,7 @@ def limited(rl: RlSpec, files: RunFiles, digest: str) -> Code:
         digest=digest,
         name=PurePath(rl.code or "").name[:100],
         timeout_s=rl.code_timeout_s,
+        reward_timeout_s=rl.reward_timeout_s,
         memory_mb=rl.code_memory_mb,
         scratch=files.task_scratch,
     )
@@ -155,7 +158,9 @@ class OwnTask:
             raise
         tools = self.contents.tools or stored.get(MODEL_TOOLS) or []
         assert isinstance(tools, list)
-        return _Dialogue(self._replies, self._failures, history, prompt, tools)
+        may_reply = self.contents.has_environment or bool(self.contents.tools)
+        replies = self._replies if may_reply else None
+        return _Dialogue(replies, self._failures, history, prompt, tools)
 
     def row_of(self, seed: int) -> PromptRow:
         """Returns a seed's row, with None in the columns that only other rows fill, as in a
@@ -173,19 +178,31 @@ class OwnTask:
             raise EnvironmentFailed(cause) from error
         return dict.fromkeys(contents.columns) | row
 
-    def comparing(self, seed: int, group: Sequence[Completion]) -> list[str]:
-        """Returns the names of the reward functions whose scores depend on the rest of the group.
-
-        TRL gives a function a whole group of answers, whereas a run gives it one answer at a time.
-        The owner's check therefore looks for such functions. The process must be running.
-        """
-        request = {"do": "compare", "row": self.row_of(seed), "answers": list(map(_answer, group))}
-        # Each answer is played, scored alone, and scored in the group.
-        timeout_s = 3 * len(group) * self._process.code.timeout_s
-        return self._process.ask(request, timeout_s).rewards
+    def score(self, group: Sequence[Finished]) -> list[Ended | Failed]:
+        """Calls the reward functions on dialogues of this task. An error loses them all."""
+        histories = [cast(_Dialogue, each.dialogue).history for each in group]
+        try:
+            reply = self._replies.score(histories, [each.completion_ids for each in group])
+        except EnvironmentFailed as error:
+            self._failures.add(str(error), len(group))
+            return [Failed(str(error))] * len(group)
+        outcomes = list(map(self._outcome, reply.totals, reply.scores, strict=True))
+        for outcome in outcomes:
+            if isinstance(outcome, Failed):
+                self._failures.add(outcome.reason)
+        return outcomes
 
     def close(self) -> None:
         self._process.close()
+
+    def _outcome(self, total: float | None, scores: Sequence[float | None]) -> Ended | Failed:
+        if total is None:
+            return NO_REWARD
+        if abs(total) > REWARD_MAX:
+            cause = f"the reward {total:g} is beyond {REWARD_MAX:g}"
+            return Failed(str(self._process.failure(cause)))
+        shown = (each if abs(each or 0) <= REWARD_MAX else None for each in scores[:SCORES_MAX])
+        return Ended(total, tuple(shown))
 
     def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
         """Returns the prompt: from the code if it has an environment, and else from the row."""
@@ -203,23 +220,28 @@ class _FailureLog:
 
     def __init__(self, tell: Callable[[str], None]) -> None:
         self._tell = tell
-        self._count = 0
+        self._num_failures = 0
+        self._num_lost = 0
         self._told_at = 0.0
 
-    def add(self, cause: str) -> None:
-        self._count += 1
-        if self._count <= TOLD_AT_ONCE or time.monotonic() >= self._told_at + TELL_EVERY_S:
+    def add(self, cause: str, num_trajectories: int = 1) -> None:
+        self._num_failures += 1
+        self._num_lost += num_trajectories
+        if self._num_failures <= TOLD_AT_ONCE or time.monotonic() >= self._told_at + TELL_EVERY_S:
             self._told_at = time.monotonic()
-            lost = f"the task's code lost a trajectory ({self._count:,} so far)"
-            self._tell(f"{lost}: {private(cause)}")
+            what = "a trajectory" if num_trajectories == 1 else f"{num_trajectories} trajectories"
+            self._tell(f"the task's code lost {what} ({self._num_lost:,} so far): {private(cause)}")
 
 
 class _Dialogue:
-    """A `Dialogue` whose outcomes come from the owner's code."""
+    """A `Dialogue` whose replies come from the owner's code. Its reward comes from `score`.
+
+    `replies` is None if the code has neither tools nor an environment, so that one answer ends it.
+    """
 
     def __init__(
         self,
-        replies: ReplyCache,
+        replies: ReplyCache | None,
         failures: _FailureLog,
         history: History,
         prompt: str | Sequence[Message],
@@ -229,35 +251,19 @@ class _Dialogue:
         self.tools = tools
         self._replies = replies
         self._failures = failures
-        self._history = history
+        self.history = history
 
     def step(self, completion: Completion) -> Observed | Replied | Ended | Failed:
-        return self._then({"do": "step", "answer": _answer(completion)})
-
-    def truncate(self) -> Ended | Failed:
-        """Scores a trajectory that has reached a limit before the code ended it."""
-        outcome = self._then({"do": "finish"})
-        return outcome if isinstance(outcome, Ended | Failed) else NO_REWARD
-
-    def _then(self, request: dict[str, object]) -> Observed | Replied | Ended | Failed:
-        """Adds a request to the history, and returns the code's reply as an outcome."""
-        self._history = History.of(request, self._history)
+        answer = {"text": completion.text, "message": completion.message}
+        self.history = History.of({"do": "step", "answer": answer}, self.history)
         try:
-            reply = self._replies.reply_to(self._history)
+            reply = self._replies.reply_to(self.history).reply if self._replies else None
         except EnvironmentFailed as error:
-            return self._logged(Failed(str(error)))
-        if reply.reply is not None:
-            return Observed(reply.reply) if isinstance(reply.reply, str) else Replied(reply.reply)
-        if reply.reward is None:
-            return self._logged(NO_REWARD)
-        scores = map(float, reply.rewards[:SCORES_MAX])
-        # A score that is too large or NaN becomes None.
-        return Ended(reply.reward, tuple(s if abs(s) <= REWARD_MAX else None for s in scores))
+            self._failures.add(str(error))
+            return Failed(str(error))
+        if reply is None:
+            return Ended(0.0)
+        return Observed(reply) if isinstance(reply, str) else Replied(reply)
 
-    def _logged(self, outcome: Failed) -> Failed:
-        self._failures.add(outcome.reason)
-        return outcome
-
-
-def _answer(completion: Completion) -> dict[str, object]:
-    return {"text": completion.text, "message": completion.message, "tokens": completion.tokens}
+    def truncate(self) -> Ended:
+        return Ended(0.0)

@@ -13,6 +13,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
 from p2pdiloco.rollout.backend import Backend
+from p2pdiloco.rollout.prompting import PromptTooLong
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco_daemon.system.processes.channel import is_too_large
@@ -86,9 +87,7 @@ class Answers:
     ) -> None:
         """Creates the handler. `trained_length` is the sequence length of training.
 
-        `has_turns` says that the run is an RL run. In an exact run, the engine decides a near tie
-        between two tokens by a float64 pass. The worker's memory is planned for such a pass of
-        `trained_length`, so longer requests do without it. A schema is compiled within `waiting()`.
+        `has_turns` says that the run is an RL run. A schema is compiled within `waiting()`.
         """
         self._engine = engine
         self._detokenizer = detokenizer
@@ -105,7 +104,7 @@ class Answers:
     def submit(self, command: Submit) -> None:
         """Queues a request in the engine, or sends `RequestRefused`."""
         try:
-            prompt = self._detokenizer.prompt(command)
+            prompt = self._prompt(command)
             num_tokens_max = self._limit(command, len(prompt.tokens))
             constraint = self._constraint_of(command, prompt)
             self._engine.submit(self._request(command, prompt.tokens, num_tokens_max, constraint))
@@ -162,6 +161,19 @@ class Answers:
         reason = str(error)[:_REASON_CHARACTERS_MAX]
         self._post(RequestRefused(number, reason, is_busy=isinstance(error, QueueFull)))
 
+    def _prompt(self, command: Submit) -> Prompt:
+        """Tokenizes no more of a prompt than fits, since the learner waits meanwhile."""
+        try:
+            return self._detokenizer.prompt(command, self._length_max)
+        except PromptTooLong:
+            raise self._too_long("more", "it") from None
+
+    def _too_long(self, size: str, what: str) -> ValueError:
+        return ValueError(
+            f"the model's maximum context length is {self._length_max} tokens on this node; the "
+            f"prompt has {size}: shorten {what}"
+        )
+
     def _limit(self, command: Submit, num_prompt_tokens: int) -> int:
         """Returns the most tokens that the answer may get. Raises ValueError if they do not fit."""
         room = self._length_max - num_prompt_tokens
@@ -169,10 +181,8 @@ class Answers:
         if command.fits:
             limit = min(limit, max(1, room))
         if limit > room:
-            raise ValueError(
-                f"the model's maximum context length is {self._length_max} tokens on this "
-                f"node; the prompt has {num_prompt_tokens} and the answer may get {limit}: shorten "
-                "one of them"
+            raise self._too_long(
+                f"{num_prompt_tokens} and the answer may get {limit}", "one of them"
             )
         return limit
 

@@ -46,7 +46,6 @@ from p2pdiloco_daemon.training.rl.worker.detokenizer import detokenizer_of
 from p2pdiloco_daemon.training.rl.worker.evaluations import Evaluations
 from p2pdiloco_daemon.training.rl.worker.loop import NO_VERSION, RolloutLoop
 from p2pdiloco_daemon.training.rl.worker.messages import Noted, Ready, Start
-from p2pdiloco_daemon.training.rl.worker.transcripts import Transcriber
 from p2pdiloco_daemon.training.rl.worker.turns import Turns
 from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine
 from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_same_policy
@@ -126,10 +125,9 @@ class _Assembly:
         turns = None
         evaluations = None
         if spec.rl is not None:
-            transcriber = Transcriber(control.post, detokenizer.decode, time.perf_counter)
             key = task_key(spec)
             rules_of = partial(rulebook_of, spec, key, task=self._own_task())
-            turns = Turns(engine, rules_of, transcriber.post)
+            turns = Turns(engine, rules_of, control.post)
             evaluations = self._evaluations(resources, plan)
         length_max = spec.data.sequence_length
         context = context_length(engine, length_max, has_turns=turns is not None)
@@ -198,7 +196,8 @@ class _Assembly:
             return open_engine(policy, limits, time.perf_counter)
 
         rules_of = partial(held_out_rules, self._spec, self._own_task(held_out=True))
-        return Evaluations(new_engine, rules_of, plan.precision, self._control.post)
+        group_size = rl_of(self._spec).group_size
+        return Evaluations(new_engine, rules_of, group_size, plan.precision, self._control.post)
 
     def _backend(self, resources: Resources) -> tuple[Backend, WorkerPlan]:
         """Starts vLLM if that was chosen and works here, and otherwise the built-in engine."""

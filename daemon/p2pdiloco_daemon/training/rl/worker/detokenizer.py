@@ -72,23 +72,23 @@ class Detokenizer:
     def end_tokens(self) -> frozenset[int]:
         return frozenset()
 
-    def prompt(self, command: Submit) -> Prompt:
+    def prompt(self, command: Submit, tokens_max: int | None = None) -> Prompt:
         """Encodes a request's prompt. Raises ValueError with the cause if the model cannot take
-        it."""
+        it, and may raise PromptTooLong if it has more than `tokens_max` tokens."""
         if command.chat:
-            return self._chat(command.chat)
+            return self._chat(command.chat, tokens_max)
         if command.prompt:
-            return Prompt(self._encode(command.prompt))
+            return Prompt(self._encode(command.prompt, tokens_max))
         return Prompt(array("i", command.prompt_tokens))
 
     def decode(self, tokens: Sequence[int]) -> str:
         """Returns the text of tokens that follow others, without a last end token."""
         return self.tokenizer.decode(tokens)
 
-    def _encode(self, text: str) -> list[int]:
+    def _encode(self, text: str, tokens_max: int | None) -> list[int]:
         return [int(token) for token in self.tokenizer.encode(text.encode())]
 
-    def _chat(self, chat: str) -> Prompt:
+    def _chat(self, chat: str, tokens_max: int | None) -> Prompt:
         raise ValueError(_NO_CHATS)
 
 
@@ -109,16 +109,17 @@ class ModelDetokenizer(Detokenizer):
     def decode(self, tokens: Sequence[int]) -> str:
         return self.prompter.decode(tokens)
 
-    def _encode(self, text: str) -> list[int]:
-        return self.prompter.text_prompt(text)
+    def _encode(self, text: str, tokens_max: int | None) -> list[int]:
+        return self.prompter.text_prompt(text, tokens_max)
 
-    def _chat(self, chat: str) -> Prompt:
+    def _chat(self, chat: str, tokens_max: int | None) -> Prompt:
         if not self.chats:
             raise ValueError(_NO_CHATS)
         asked = json.loads(chat)
         tools = asked["tools"]
         forced = asked["forced"]
-        tokens = self.prompter.chat_prompt(asked["messages"], tools, asked.get("arguments"))
+        arguments = asked.get("arguments")
+        tokens = self.prompter.chat_prompt(asked["messages"], tools, arguments, tokens_max)
         if not tools:
             return Prompt(tokens)
         tool_format = self.prompter.tool_format

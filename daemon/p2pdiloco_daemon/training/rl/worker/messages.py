@@ -204,22 +204,7 @@ class TurnPlayed:
     episode: bytes
     """The packed episode so far."""
     failure: str = ""
-    """Why the trajectory has ended without a reward, if it has."""
-
-
-@dataclass(frozen=True, slots=True)
-class Transcribed:
-    """An episode that has ended here, shortened for people."""
-
-    step: int
-    trajectory: int
-    reward: float
-    has_failed: bool
-    is_cut: bool
-    """Whether a limit has cut the episode short."""
-    num_turns: int
-    texts: str
-    """A JSON list of alternating prompts and answers, from the first turn and the last few."""
+    """Why the trajectory has failed, if it has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +288,6 @@ Message = (
     | Echoed
     | Finished
     | TurnPlayed
-    | Transcribed
     | Noted
     | Evaluating
     | Evaluated

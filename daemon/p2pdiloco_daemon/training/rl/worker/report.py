@@ -1,12 +1,10 @@
 """Accumulates the rollout worker's events for the status and for pacing."""
 
-import json
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from p2pdiloco.pacing.completions import CompletionLog
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode, Turn
 from p2pdiloco_daemon.system.processes.death import Death
 from p2pdiloco_daemon.training.rl.worker.messages import (
     EngineLoad,
@@ -15,7 +13,6 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
     Progressed,
     Ready,
     RequestRefused,
-    Transcribed,
     TurnPlayed,
 )
 from p2pdiloco_daemon.training.rl.worker.worker import Asked, Died, RolloutEvent
@@ -97,30 +94,3 @@ class RolloutReport(view.Rollouts):
     def _forget(self, now: float) -> None:
         while len(self._samples) > 1 and self._samples[1][0] <= now - RATE_OVER_S:
             self._samples.popleft()
-
-
-class RecentEpisodes:
-    """The transcripts of the latest episodes, for the status page."""
-
-    def __init__(self) -> None:
-        self.newest_first: deque[Episode] = deque(maxlen=EPISODES_MAX)
-
-    def take(self, event: RolloutEvent) -> None:
-        if isinstance(event, Transcribed):
-            self.newest_first.appendleft(_episode(event))
-        elif isinstance(event, Installed):
-            while self.newest_first and self.newest_first[0].step > event.version:
-                self.newest_first.popleft()  # The model has reverted to before this step.
-
-
-def _episode(told: Transcribed) -> Episode:
-    texts = json.loads(told.texts)
-    numbers = [0, *range(told.num_turns - len(texts) // 2 + 1, told.num_turns)]
-    turns = zip(numbers, texts[::2], texts[1::2], strict=True)
-    return Episode(
-        step=told.step,
-        trajectory=told.trajectory,
-        reward=None if told.has_failed else told.reward,
-        is_cut=told.is_cut,
-        turns=[Turn(number=n, prompt=prompt, answer=answer) for n, prompt, answer in turns],
-    )

@@ -5,12 +5,13 @@ import runpy
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 import psutil
 import pytest
-from own_tasks import EXAMPLES, ROWS, pack_task, says
+from own_tasks import EXAMPLES, ROWS, pack_task, play, play_group, says, score
 
 from benchmarks.harness.daemons import is_running, wait_until
 from p2pdiloco.errors import UserError
@@ -40,7 +41,7 @@ def reward(completions):
         case "vanishes": os._exit(4)
         case "crashes": ctypes.string_at(0)
         case "eats": bytearray(1 << 30)
-        case "nan": return [float("nan")]
+        case "inf": return [float("inf")]
         case "huge": return [1e30]
         case "bare": return 1.0
         case "text": return ["1"]
@@ -85,11 +86,6 @@ def opened(tmp_path: Path, told: list[str]) -> Iterator[Opener]:
         yield open_one
 
 
-def play(task: OwnTask, *answers: str, seed: int = 0) -> object:
-    dialogue = task.begin(seed)
-    return [dialogue.step(says(answer)) for answer in answers][-1]
-
-
 def test_reward_functions_get_the_keywords_of_trl_and_are_summed(opened: Opener) -> None:
     source = """
         from os.path import join
@@ -113,15 +109,80 @@ def test_reward_functions_get_the_keywords_of_trl_and_are_summed(opened: Opener)
     assert play(task, "2") == Ended(0.5)
 
 
-def test_a_fault_costs_one_trajectory_and_names_its_line(opened: Opener, told: list[str]) -> None:
-    task = opened(FAULTY, code_timeout_s=2.0, code_memory_mb=200)
+def test_a_function_gets_its_whole_group_in_one_call(opened: Opener) -> None:
+    source = """
+        calls = []
+
+        def is_shorter(completions, answer, completion_ids):
+            calls.append(completions)
+            assert len(calls) == 1 and len(answer) == len(completion_ids) == 4
+            return [max(map(len, completions)) - len(each) for each in completions]
+
+        def spoils(completions):
+            size = len(completions)
+            completions.clear()
+            return [None, float("nan"), 0.5, 1e30][:size]
+
+        def sees_all(completions):
+            return [len(completions)] * 4
+    """
+    first, second, third, huge = play_group(opened(source), "a", "aaa", "a", "aa")
+    assert [first, second, third] == [Ended(6), Ended(4), Ended(6.5)]
+    assert (first.scores, second.scores) == ((2, None, 4), (0, None, 4))
+    assert "is beyond" in huge.reason
+
+
+def test_rewards_may_be_random_and_slower_than_a_tool(opened: Opener) -> None:
+    source = """
+        import os, time
+
+        class Game:
+            def reset(self): return "Go"
+            def get_reward(self): return int.from_bytes(os.urandom(3))
+
+        def judge(completions, environments):
+            assert len({id(each) for each in environments}) == 2
+            time.sleep(2.5)
+            return [0, 0]
+    """
+    task = opened(source, (), code_timeout_s=2.0)
+    outcomes = play_group(task, "same", "same") + play_group(task, "same", "same")
+    assert len({outcome.reward for outcome in outcomes}) > 2
+
+
+def test_an_error_loses_its_group_and_is_told_once(opened: Opener, told: list[str]) -> None:
+    task = opened("def judge(completions): return [1 / len(each) for each in completions]")
+    assert all("ZeroDivisionError" in each.reason for each in play_group(task, "a", "", "b"))
+    assert play_group(task, "a", "bb") == [Ended(1), Ended(0.5)]
+    [text] = told
+    assert "lost 3 trajectories" in text
+
+
+def test_a_worker_runs_no_code_that_has_only_rewards(opened: Opener, tmp_path: Path) -> None:
+    task = opened(FAULTY)
+    assert task.begin(0).step(says("exits")) == Ended(0)
+    assert not list((tmp_path / "node/task-scratch").iterdir())
+
+
+def test_closing_the_task_ends_the_wait_for_a_reward(opened: Opener, tmp_path: Path) -> None:
+    called = tmp_path / "called"
+    task = opened(f"import time\ndef f(completions): open({str(called)!r}, 'w'); time.sleep(999)")
+    with ThreadPoolExecutor(1) as thread:
+        outcome = thread.submit(play, task, "2")
+        wait_until("the call", called.exists)
+        task.close()
+        assert isinstance(outcome.result(60), Failed)
+
+
+def test_a_fault_costs_one_call_and_names_its_line(opened: Opener, told: list[str]) -> None:
+    task = opened(FAULTY, reward_timeout_s=2.0, code_memory_mb=200)
     causes = {
         "hangs": "rewards.py, line 6: it took more than 2 s",
         "raises": "rewards.py, line 7: ZeroDivisionError: division by zero (in reward)",
         "exits": "rewards.py, line 8: SystemExit: 3",
         "vanishes": "rewards.py: its process ended (exit status 4)",
         "crashes": "rewards.py, line 10: its process ended (Segmentation fault",
-        "nan": "rewards.py, line 3: reward gave the reward nan",
+        "inf": "rewards.py, line 3: reward gave the reward inf",
         "huge": "rewards.py: the reward 1e+30 is beyond",
         "bare": "rewards.py, line 3: reward must return a list",
         "text": "rewards.py, line 3: reward gave the reward '1'",
@@ -146,9 +207,9 @@ def test_code_that_keeps_hanging_is_not_waited_for_again(opened: Opener, tmp_pat
             print(file=open({str(tmp_path / "calls")!r}, "a"), flush=True)
             time.sleep(60)
     """
-    task = opened(source, code_timeout_s=1.0)
+    task = opened(source, reward_timeout_s=1.0)
     reasons = {play(task, "2", seed=seed).reason for seed in range(64)}
-    assert reasons == {"rewards.py, line 5: it took more than 1 s (rl.code_timeout_s) (in judge)"}
+    assert reasons == {"rewards.py, line 5: it took more than 1 s (rl.reward_timeout_s) (in judge)"}
     assert len((tmp_path / "calls").read_text()) < 8
 
 
@@ -187,8 +248,9 @@ from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProces
 process = CodeProcess({code!r})
 process.start()
 process.ask({{"do": "begin", "number": 0, "row": {{"prompt": "x"}}, "global_step": 0}})
+process.ask({{"do": "step", "number": 0, "answer": dict(text="hangs", message={{"role": ""}})}})
 print(flush=True)
-process.ask({{"do": "step", "number": 0, "answer": dict(text="hangs", message={{}}, tokens=[])}})
+process.ask({{"do": "score", "numbers": [0], "completion_ids": [[]]}})
 """
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as parent:
         parent.stdout.readline()
@@ -262,7 +324,8 @@ def test_tools_and_environments_follow_trl(opened: Opener) -> None:
     assert dialogue.step(Completion("", message, (1,))) == Replied(
         [{"role": "tool", "name": name, "content": text} for name, text in results.items()]
     )
-    assert dialogue.step(says("2")) == Ended(2 + 10 * 5 + 100 * 2)
+    assert dialogue.step(says("2")) == Ended(0)
+    assert score(task, dialogue) == [Ended(2 + 10 * 5 + 100 * 2)]
 
 
 @pytest.mark.exhaustive
@@ -337,12 +400,12 @@ def test_the_example_game_is_won_by_bisection_and_scored_when_cut_off(opened: Op
             if isinstance(outcome := dialogue.step(says(str(guess))), Ended):
                 break
             guess += change if "above" in outcome.text else -change
-        assert outcome == Ended(1.0)
+        assert score(task, dialogue) == [Ended(1.0)]
         secrets.add(guess)
     assert len(secrets) > 1
     dialogue = task.begin(0)
     dialogue.step(says("hm"))
-    assert dialogue.truncate() == Ended(-0.1)
+    assert score(task, dialogue) == [Ended(-0.1)]
 
 
 @pytest.mark.parametrize(
@@ -368,5 +431,4 @@ def sees(prompts, completions, system, context, **others):
     with closing(OwnTask(*pack_task(tmp_path, reward + source, rows))) as task:
         dialogue = task.begin(0)
         assert dialogue.prompt == asked
-        outcome = dialogue.step(says("A"))
-    assert isinstance(outcome, Ended) and outcome.reward == 1
+        assert play(task, "A") == Ended(1.0)

@@ -5,12 +5,12 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from own_tasks import pack_task, says
+from own_tasks import pack_task, play
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.training.rl.user_code.conventions import Misuse, UserCode, name_of
-from p2pdiloco_daemon.training.rl.user_code.script import Script
 from p2pdiloco_daemon.training.rl.user_code.task import OwnTask
+from p2pdiloco_daemon.training.trl_script import Script
 
 FUNCTIONS = """
 from functools import partial
@@ -75,10 +75,10 @@ def test_the_owner_is_told_which_of_a_scripts_rewards_are_used(tmp_path: Path) -
     source = script_with("GRPOTrainer('m', [ten], args=GRPOConfig(reward_weights=[0.5], beta=1))")
     warnings: list[str] = []
     with closing(OwnTask(*pack_task(tmp_path, source, warnings=warnings))) as task:
-        assert task.begin(0).step(says("2")).reward == 5
+        assert play(task, "2").reward == 5
     warning = warnings[0]
     assert "rewards: ten times 0.5; tools: none" in warning
-    assert "other arguments: args, beta, model" in warning
+    assert "TRL's arguments: beta (rl.kl_weight is 0.0), model" in warning
 
 
 @pytest.mark.loopback

@@ -1,13 +1,13 @@
-"""What the status shows of the episodes that a worker ends."""
+"""What the status shows of the episodes in a node's shares."""
 
+import asyncio
 from dataclasses import replace
 
-from p2pdiloco.learn.text import ByteTokenizer
+from rollout_swarm import rollout_config
+
 from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack
 from p2pdiloco_daemon.status import workers as shown
-from p2pdiloco_daemon.training.rl.worker.messages import Installed, Transcribed, TurnPlayed
-from p2pdiloco_daemon.training.rl.worker.report import RecentEpisodes
-from p2pdiloco_daemon.training.rl.worker.transcripts import PART_CHARACTERS_MAX, Transcriber
+from p2pdiloco_daemon.training.rl.transcripts import PART_CHARACTERS_MAX, RecentEpisodes
 
 
 def episode_of(*texts: str) -> Episode:
@@ -20,12 +20,9 @@ def episode_of(*texts: str) -> Episode:
     return Episode(step=3, trajectory=5, tokens=tokens, answers=tuple(answers), reward=-2.5)
 
 
-def after(*episodes: Episode, apart_s: float = 1.0) -> list[shown.Episode]:
-    recent, now = RecentEpisodes(), [0.0]
-    transcriber = Transcriber(recent.take, ByteTokenizer().decode, lambda: now[0])
-    for episode in episodes:
-        transcriber.post(TurnPlayed(1, 0, True, len(episode.tokens), 0, pack(episode)))
-        now[0] += apart_s
+def after(*episodes: Episode) -> list[shown.Episode]:
+    recent = RecentEpisodes(rollout_config)
+    asyncio.run(recent.take(3, list(map(pack, episodes))))
     return list(recent.newest_first)
 
 
@@ -46,13 +43,11 @@ def test_a_long_episode_loses_its_middle() -> None:
 def test_few_episodes_are_decoded_and_kept() -> None:
     many = [episode_of("a", "b")] * 20
     assert len(after(*many)) == shown.EPISODES_MAX
-    assert len(after(*many, apart_s=0.0)) == 1
 
 
 def test_the_episodes_that_a_rollback_has_undone_are_no_longer_shown() -> None:
-    recent = RecentEpisodes()
+    recent = RecentEpisodes(rollout_config)
     for step in (2, 3, 4, 5):
-        recent.take(Installed(step, 0.1))
-        recent.take(Transcribed(step, 0, 1.0, False, False, 1, '["1+1=", "2"]'))
-    recent.take(Installed(3, 0.1))
+        asyncio.run(recent.take(step, [pack(replace(episode_of("a", "b"), step=step))]))
+    recent.on_version(3)
     assert [episode.step for episode in recent.newest_first] == [3, 2]
