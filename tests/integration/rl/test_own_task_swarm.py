@@ -25,7 +25,7 @@ with open({trace!r}, "a") as trace:
     print(__file__, file=trace)
 
 def length(completions, completion_ids, **kwargs):
-    while len(completion_ids[0]) == 10 and completion_ids[0][0] % 16 == 0:
+    while completion_ids[0][0] % 8 == 0 and len(completion_ids[0]) > 20:
         pass
     return [len(each[0]["content"]) / 10 for each in completions]
 
@@ -47,7 +47,7 @@ def describe_run(folder: Path) -> str:
     assert not main(["new", str(spec), "--task=rl", f"--model={model}", "--adapter=lora", *files])
     document = tomlkit.parse(spec.read_text())
     document["rl"].update(num_groups=4, group_size=4, answer_tokens_max=5)
-    document["rl"]["code_timeout_s"] = 1.0
+    document["rl"]["reward_timeout_s"] = 1.0
     return document.as_string()
 
 

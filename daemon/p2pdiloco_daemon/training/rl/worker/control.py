@@ -36,10 +36,14 @@ class WorkerSocket:
         raise ChannelError(f"expected Start and nothing else, got {commands!r:.80}")
 
     def commands(self, *, wait: bool) -> list[Command]:
-        """Returns the received commands. With `wait`, it waits up to `IDLE_S` for one."""
-        if not select.select([self._socket], [], [], IDLE_S if wait else 0)[0]:
-            return []
-        return self._reader.receive(self._socket)
+        """Returns the received commands. With `wait`, it waits up to `IDLE_S` for one.
+
+        A large command is read in one call, since the learner may take a step between two calls.
+        """
+        commands: list[Command] = []
+        while not commands and select.select([self._socket], [], [], IDLE_S if wait else 0)[0]:
+            commands = self._reader.receive(self._socket)
+        return commands
 
     def post(self, message: Message) -> None:
         try:

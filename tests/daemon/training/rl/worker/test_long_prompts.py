@@ -1,12 +1,16 @@
 """A prompt that cannot fit is refused before all of it is tokenized, since the learner waits."""
 
 import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
 
 from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.rollout.prompting import Prompter
+from p2pdiloco_daemon.system.processes.channel import pack
+from p2pdiloco_daemon.training.rl.worker import control
 from p2pdiloco_daemon.training.rl.worker.answers import Answers
 from p2pdiloco_daemon.training.rl.worker.detokenizer import ModelDetokenizer
 from p2pdiloco_daemon.training.rl.worker.messages import Submit
@@ -55,3 +59,13 @@ def test_a_long_text_of_few_tokens_fits() -> None:
     tokenizer = byte_tokenizer()
     tokenizer.add_tokens(["w" * 50])
     assert len(Prompter(tokenizer, ()).text_prompt("w" * 100_000, tokens_max=2000)) == 2000
+
+
+def test_a_large_request_is_read_in_one_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each further wait would queue for the device behind the learner."""
+    monkeypatch.setattr(control, "IDLE_S", 300.0)
+    question = as_chat("word " * 190_000)
+    ours, theirs = socket.socketpair()
+    with ThreadPoolExecutor(1) as daemon, ours, theirs:
+        daemon.submit(ours.sendall, pack(question))
+        assert control.WorkerSocket(theirs).commands(wait=True) == [question]
