@@ -6,7 +6,7 @@ Core, plan, codecs, dispatcher and share receiver are the product's, on a virtua
 (`harness/virtual_swarm.py`), so the figures do not depend on the machine. Workers and learners only
 take their time, and **their speeds are assumptions** (`CARDS`). A worker decodes all its rows in
 one pass (`harness/placement/engine.py`), so a step lasts about as long as its longest answers.
-Drafts and replays are not modelled, and every group has a gradient.
+Drafts are not modelled, and every group has a gradient.
 
 The workload is GRPO on Qwen3-4B in 4 bits, with the settings that `new` gives such a run. A step
 has 12 prompts of 280 tokens, and 8 answers to each. Answers have about 600 tokens on average, and

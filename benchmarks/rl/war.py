@@ -3,8 +3,7 @@
     python -m benchmarks.rl.war agent tools low high [--blocks 4]
 
 Workers. Two real daemons on loopback generate with SmolLM2-135M-Instruct, in float32 on one thread
-each, at temperature 1. All rewards are equal and no turn is replayed, so only generation takes
-time.
+each, at temperature 1. All rewards are equal, so only generation takes time.
 
 Workloads (`war_workloads.py`). At low load a step has one group of four trajectories. At high load
 it has three, which overflow the caches.

@@ -61,7 +61,7 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class TurnResponse:
-    """The result of a turn; `episode` is packed and unverified."""
+    """The result of a turn; `episode` is packed and unchecked."""
 
     id: Count
     held: Held
