@@ -75,9 +75,14 @@ class Bench:
         model = ModelSpec(checkpoint=str(self._warm_start))
         self._draft = draft.model_copy(update={"seed": seed, "model": model})
 
+    @property
+    def spec(self) -> RunSpec:
+        """The signed run, with the seed of this bench."""
+        return self._run.model_copy(update={"seed": self._draft.seed})
+
     def start(self) -> Result:
         sources = {"checkpoint": CHAT_MODEL, "warm_start": str(self._warm_start)}
-        rewards = {name: self._unseen(load_checkpoint(each)) for name, each in sources.items()}
+        rewards = {name: self.unseen(load_checkpoint(each)) for name, each in sources.items()}
         return rewards | {"spec": self._run}
 
     def measure(self, arm: str, num_steps: int) -> Result:
@@ -101,16 +106,19 @@ class Bench:
         return self._learnt(trained) | {"spec": spec}
 
     def wired(self, arm: str, num_steps: int) -> Result:
-        spec = self._run.model_copy(update={"seed": self._draft.seed})
-        [genesis] = genesis_anchors(self._directory, spec)
-        run = Lockstep(spec, self._files, genesis, DENSE if arm == "dense" else spec.sync.density)
+        spec = self.spec
+        run = self.lockstep(spec, DENSE if arm == "dense" else spec.sync.density)
         run.train(num_steps)
-        return vars(run.curves) | {"unseen": self._unseen(run.model()), "spec": spec}
+        return vars(run.curves) | {"unseen": self.unseen(run.model()), "spec": spec}
+
+    def lockstep(self, spec: RunSpec, density: float = DENSE) -> Lockstep:
+        [genesis] = genesis_anchors(self._directory, spec)
+        return Lockstep(spec, self._files, genesis, density)
 
     def _learnt(self, trained: two_nodes.Trained) -> Result:
-        return trained.figures(self._draft) | {"unseen": self._unseen(trained.model)}
+        return trained.figures(self._draft) | {"unseen": self.unseen(trained.model)}
 
-    def _unseen(self, model: Any) -> float:
+    def unseen(self, model: Any) -> float:
         return play_unseen(self._run, self._files, model, self._num_tasks).reward
 
 

@@ -92,10 +92,11 @@ class Lockstep:
         ]
 
     def train(self, num_steps: int) -> None:
-        spec = self._files.localized(self._spec)
+        """Trains for so many further steps."""
+        spec, first = self._files.localized(self._spec), len(self.curves.rewards)
         engine = Engine(self._task.policy().eval(), LIMITS, time.process_time)
         with open_rl_task(self._spec, self._files) as task:
-            for step in range(num_steps):
+            for step in range(first, first + num_steps):
                 engine.swap(self._weights(), step)
                 episodes = play_step(engine, rulebook_of(spec, task_key(spec), step, task))
                 assert not any(each.has_failed for each in episodes)
