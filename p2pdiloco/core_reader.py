@@ -15,6 +15,7 @@ from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol.finish import seal
 from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning import share_speed
 from p2pdiloco.protocol.learning.speed import speed_in
 from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
 from p2pdiloco.protocol.learning.steering import decay_at
@@ -164,6 +165,8 @@ class CoreReader:
             step_s=state.step_s,
             update_s=state.least_steps * state.step_s,
             tokens_per_s=state.speed.tokens_per_s if state.speed else 0.0,
+            learning_speed=share_speed.learning_speed(state),
+            is_behind=share_speed.is_behind(state),
             uplink_mb_s=state.uplink_mb_s,
             is_uplink_too_slow=state.cannot_help,
             decay=decay_at(state.learner.run_tokens, state.end_tokens) if decays else None,

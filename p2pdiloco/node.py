@@ -28,7 +28,7 @@ from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning import learner, member_rates, standstill, steering
+from p2pdiloco.protocol.learning import learner, member_rates, share_speed, standstill, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
 from p2pdiloco.protocol.learning.speed import SpeedMeter
@@ -473,6 +473,7 @@ class Node:
         self.allowance.steps_done(event.tokens)
         learner.update_speed_and_loss(state, event)
         member_rates.steps_done(state, event)
+        share_speed.steps_done(state, event)
         if self.dealer:
             self.dealer.blocks_read(event.blocks)
         # The strategy goes first, so that an announcement includes any new request for time.

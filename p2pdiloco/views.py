@@ -144,6 +144,9 @@ class TrainingView:
     """The time of one optimizer update, with the batch that suits this learner."""
     tokens_per_s: float
     """This node's speed over the last minutes."""
+    learning_speed: float
+    is_behind: bool
+    """These two are as in the node's heartbeat."""
     uplink_mb_s: float
     is_uplink_too_slow: bool
     """Whether this node only follows the merges for that reason."""

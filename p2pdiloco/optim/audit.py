@@ -15,7 +15,7 @@ from p2pdiloco.compress.codec import EncodedVector, Opener, wire_among
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import MergeRule
+from p2pdiloco.optim.merge import MergeRule, Weighting, token_weight
 from p2pdiloco.optim.robust_merge import is_declared_norm, robust_merge
 from p2pdiloco.protocol.signed.lineage import Record
 
@@ -35,6 +35,7 @@ def flaw_of_merge(
     density: float,
     input_wires: Sequence[WireFormat] = (),
     opener: Opener = EncodedVector,
+    weighting: Weighting = token_weight,
 ) -> str | None:
     """Returns the reason why a merge is false, or None if the merge is correct.
 
@@ -47,7 +48,9 @@ def flaw_of_merge(
         with np.errstate(over="ignore", invalid="ignore"):
             wires = (wire, *input_wires)
             deltas = [opener(p, fragment.size, wire_among(p, wires)) for p in inputs]
-            right = robust_merge(deltas, parts, fragment, rule, wire, density, record.norm_limit)
+            right = robust_merge(
+                deltas, parts, fragment, rule, wire, density, record.norm_limit, weighting=weighting
+            )
     except PayloadError:
         return "it lists a contribution that cannot be merged"
     is_identical = payload == right.payload  # Then neither has to be decoded again.

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.compress.sparse import DENSITY_MIN
-from p2pdiloco.optim.merge import token_weight
+from p2pdiloco.optim.merge import Weighting, token_weight
 from p2pdiloco.planning.scaling import Counters
 
 OTHERS_MIN = 2
@@ -80,14 +80,16 @@ def size_of(delta: EncodedVector) -> Size:
     return Size(delta.norm, max(DENSITY_MIN, delta.num_sent / delta.shape[0]))
 
 
-def bounds_of(counters: Sequence[Claim], sizes: Sequence[Size]) -> list[Bound]:
+def bounds_of(
+    counters: Sequence[Claim], sizes: Sequence[Size], weighting: Weighting = token_weight
+) -> list[Bound]:
     """Returns each contribution's bound. A plausible contribution keeps its influence."""
     bounds = []
     for part, found in zip(counters, excesses_of(counters, sizes), strict=True):
         excess = found or Excess()
         scale = LENGTH_SLACK / max(LENGTH_SLACK, excess.length)
         share = STEPS_SLACK / max(STEPS_SLACK, excess.steps)
-        weight = token_weight(part.tokens, part.steps)
+        weight = weighting(part.tokens, part.steps)
         bounds.append(Bound(scale, share * weight, max(1, round(share * part.tokens))))
     return bounds
 

@@ -39,9 +39,22 @@ MergeTensor = Callable[[Sequence[Sliceable], Sequence[float], TensorSlot], Itera
 """A merge rule: (outer gradients, weights that sum to 1, tensor) -> consecutive merged parts."""
 
 
+type Weighting = Callable[[int, int], float]
+"""A contribution's weight in a merge, from its tokens and steps."""
+
+
 def token_weight(tokens: int, steps: int) -> float:
     """Returns tokens^2 / steps (Decoupled DiLoCo, arXiv 2604.21428, 3.2), or 0 without steps."""
     return tokens * tokens / steps if steps else 0.0
+
+
+def share_weight(tokens: int, steps: int) -> float:
+    """Returns the tokens, or 0 without steps. This is the weight in an RL run.
+
+    Its learners scale their rates so that all updates have the same expected value. The variance of
+    an update is then inversely proportional to its tokens, and this weight minimizes the mean's.
+    """
+    return float(tokens) if steps else 0.0
 
 
 def merge(

@@ -48,7 +48,15 @@ from p2pdiloco.optim.fragment_state import (
     verify_digest,
 )
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, norm
+from p2pdiloco.optim.merge import (
+    MergeRule,
+    Sliceable,
+    Vector,
+    Weighting,
+    norm,
+    share_weight,
+    token_weight,
+)
 from p2pdiloco.optim.merge_payload import merge_payload
 from p2pdiloco.optim.outer import OuterStep, write_outer_step
 from p2pdiloco.optim.paging import Allocator, Buffer, pieces
@@ -122,6 +130,7 @@ class Replica:
         trend_decay: float = 0.0,
         mixes_codecs: bool = False,
         scales_outer_only: bool = False,
+        weighting: Weighting = token_weight,
     ) -> None:
         """Creates a replica that holds no state yet.
 
@@ -148,6 +157,7 @@ class Replica:
         self._outer_learning_rate = outer_learning_rate
         self._outer_momentum = outer_momentum
         self.wire = wire
+        self.weighting = weighting
         self._merge_rule = merge_rule
         self._paced_inner_steps = paced_inner_steps
         self._density = density
@@ -355,7 +365,9 @@ class Replica:
         density = self._merge_density(density, len(parts))
         rule = self._rule_of(fragment, density)
         wire = self.wire_of(fragment, density)
-        return robust_merge(deltas, parts, layout, rule, wire, density, norm_limit, self._opener)
+        return robust_merge(
+            deltas, parts, layout, rule, wire, density, norm_limit, self._opener, self.weighting
+        )
 
     def aggregate_robustly(
         self,
@@ -378,7 +390,16 @@ class Replica:
         wire = self.wire_of(record.fragment, cut_to)
         allowed = self._wires_of(record.fragment)
         return flaw_of_merge(
-            record, payload, inputs, layout, rule, wire, cut_to, allowed, self._opener
+            record,
+            payload,
+            inputs,
+            layout,
+            rule,
+            wire,
+            cut_to,
+            allowed,
+            self._opener,
+            self.weighting,
         )
 
     def cosine(self, fragment: int, own: Buffer, merge: Buffer, rng: Random) -> float | None:
@@ -586,6 +607,7 @@ def replica_of(spec: RunSpec, fragments: Sequence[Fragment]) -> Replica:
         trend_decay=spec.outer.trend_decay,
         mixes_codecs=spec.traits.rolls_out and spec.rounds.are_planned,
         scales_outer_only=spec.rounds.scales_outer_only,
+        weighting=share_weight if spec.traits.rolls_out else token_weight,
     )
 
 

@@ -11,7 +11,7 @@ from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.errors import PayloadError
 from p2pdiloco.optim.bounds import Claim, bounds_of, size_of
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector
+from p2pdiloco.optim.merge import MergeRule, Sliceable, Vector, Weighting, token_weight
 from p2pdiloco.optim.merge_payload import merge_payload
 
 CLIP_TARGETS = (0.999, 0.99, 0.9, 0.5)
@@ -43,6 +43,7 @@ def robust_merge(
     density: float | None = None,
     norm_limit: float = 0.0,
     opener: Opener = EncodedVector,
+    weighting: Weighting = token_weight,
 ) -> RobustMerge:
     """Merges the contributions after bounding each, and clips the result to `norm_limit`.
 
@@ -50,7 +51,7 @@ def robust_merge(
     `merge_payload`. Raises ValueError as `merge` does, and PayloadError if the codec cannot keep
     the result within the limit.
     """
-    bounds = bounds_of(counters, [size_of(delta) for delta in deltas])
+    bounds = bounds_of(counters, [size_of(delta) for delta in deltas], weighting)
     bounded: list[Sliceable] = [
         delta if bound.scale == 1 else _Scaled(delta, bound.scale)
         for delta, bound in zip(deltas, bounds, strict=True)

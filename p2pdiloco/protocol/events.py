@@ -63,6 +63,8 @@ class StepsDone:
     """The `tokens` that these steps would have at the whole data's share of answers, if known."""
     gradient_norm: float = 0.0
     """The last gradient's norm before clipping, comparable between batch sizes; 0 if unknown."""
+    processed_tokens: int = 0
+    """All tokens that went through the model, prompts included, or 0 if they are not counted."""
 
 
 @dataclass(frozen=True, slots=True)

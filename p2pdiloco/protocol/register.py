@@ -142,10 +142,11 @@ class FragmentProgress[RoundT = Any]:
     """The digest of a record that was found wrong, and is no longer followed."""
     due_since: float | None = None
     """Since when the fragment has been due without being merged."""
-    median_done: tuple[int, float] = (-1, 0.0)
-    """The last version on which the median learner was seen to finish its share, and when."""
+    shares_done: tuple[int, float] = (-1, 0.0)
+    """The last version on which an RL round began to wait for stragglers, and when."""
     asks_for_time: bool = False
     """Whether a merge of this fragment would now disturb the machine's other work."""
+    handed_at: float = 0.0
     installed_at: float = 0.0
     loss_then: float | None = None
     """The learner's loss when it received `installed`."""

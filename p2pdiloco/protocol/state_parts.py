@@ -94,6 +94,10 @@ class LearnerView:
     """Whether the learner computes on all cores, and so leaves none to the daemon."""
     net_step_s: Average = field(default_factory=lambda: Average(weight=NET_STEP_SMOOTHING))
     """The average time of a step without that fixed cost."""
+    token_s: Average = field(default_factory=Average)
+    """In an RL run, the average time for each token that is learnt from; see `share_speed.py`."""
+    token_s_version: int = 0
+    """The version at which that was last measured."""
     run_tokens: float = 0.0
     """The progress that the learning rates follow: merged plus estimated unmerged tokens."""
     gradient_norm: float = 0.0

@@ -254,6 +254,10 @@ class Heartbeat:
     """Whether the sender fetches the model, or starts its learner."""
     gradient_norm: Annotated[float, Field(ge=0, le=GRADIENT_NORM_MAX), OMITTED_IF_EMPTY] = 0.0
     """The norm of the sender's last gradients on its own data; see `learning/member_rates.py`."""
+    learning_speed: Annotated[Seconds, OMITTED_IF_EMPTY] = 0.0
+    """In an RL run, the tokens that the sender learns from in a second; see `share_speed.py`."""
+    is_behind: Annotated[bool, OMITTED_IF_EMPTY] = False
+    """In an RL run, whether the sender's learner is still busy with an earlier version."""
 
     @property
     def number(self) -> tuple[int, int]:

@@ -8,7 +8,6 @@ from typing import Protocol
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
-from p2pdiloco.optim.merge import token_weight
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
@@ -176,7 +175,7 @@ def make_merge(
         norm = merged.norm
         discounted = merged.discounted
     else:
-        payload = replica.merge(p, _weighted(deltas, parts), density)
+        payload = replica.merge(p, _weighted(replica, deltas, parts), density)
         norm = 0.0
         discounted = 0
     delta = replica.open(p, payload)
@@ -200,16 +199,16 @@ def make_aggregate(
     if replica.is_robust:
         payload = replica.aggregate_robustly(p, deltas, parts, density)
     else:
-        payload = replica.aggregate(p, _weighted(deltas, parts), density)
+        payload = replica.aggregate(p, _weighted(replica, deltas, parts), density)
     steps = sum(part.steps for part in parts)
     tokens = sum(part.tokens for part in parts)
     return Prepared(round_id, payload, steps, tokens)
 
 
 def _weighted(
-    deltas: Sequence[EncodedVector], parts: Sequence[Contributor]
+    replica: Replica, deltas: Sequence[EncodedVector], parts: Sequence[Contributor]
 ) -> list[tuple[EncodedVector, float]]:
-    weights = [token_weight(part.tokens, part.steps) for part in parts]
+    weights = [replica.weighting(part.tokens, part.steps) for part in parts]
     return list(zip(deltas, weights, strict=True))
 
 

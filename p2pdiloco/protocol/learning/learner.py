@@ -61,6 +61,7 @@ def hand_over(node: CoreState, register: FragmentProgress) -> None:
     keep = node.share_to_keep(register)
     register.has_skipped_install = keep > 0 and node.should_skip_install(register)
     register.handed = register.chain.digest
+    register.handed_at = node.now
     register.offered_for = 0
     if register.has_skipped_install:
         register.installed = register.version

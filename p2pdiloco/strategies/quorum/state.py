@@ -28,11 +28,12 @@ from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.learning import share_speed
 from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
-from p2pdiloco.strategies.quorum import election, stream_tree
+from p2pdiloco.strategies.quorum import election, shares_due, stream_tree
 from p2pdiloco.strategies.quorum.claims import SpeedCaps
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
 from p2pdiloco.strategies.quorum.speeds import Speeds
@@ -40,8 +41,6 @@ from p2pdiloco.strategies.quorum.spreader import spreader_for
 from p2pdiloco.strategies.quorum.stragglers import StragglerPolicy, UnweightedPolicy
 from p2pdiloco.strategies.quorum.trust import OpenTrust, trust_of
 
-REST_MAX_S = 300.0
-"""In an RL run, stragglers get at most this long after the median learner is done."""
 AT_ONCE_MAX = 250
 """Up to this many members, a membership change affects the election at once."""
 DRAWINGS_KEPT = 4
@@ -551,7 +550,9 @@ class QuorumState(CoreState):
         ready = self.with_capped_speeds(keys)
         if self._is_due_for_end(register, ready):
             return True
-        if self.plan and not (self.config.makes_up_delays or self.config.rolls_out):
+        if self.config.rolls_out:
+            return shares_due.is_due(register, self._share_progress(register, keys), self.now)
+        if self.plan and not self.config.makes_up_delays:
             return self._is_due_by_plan(self.plan, register, ready)
         learners = self.learners(register, ready)
         times = self.config.times
@@ -559,8 +560,6 @@ class QuorumState(CoreState):
         p = register.index
         version = register.version
         if not schedule.is_due(times, p, version, steps, self.offset(register)):
-            return False
-        if self.config.rolls_out and self._waits_for_stragglers(register, keys):
             return False
         asking = [asks for _, asks in learners]
         return not schedule.is_put_off(self.window(register), steps, asking)
@@ -605,20 +604,30 @@ class QuorumState(CoreState):
         # The round opens once half the swarm's speed rests, or the others have done their steps.
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
-    def _waits_for_stragglers(self, register: QuorumRegister, ready: Heard) -> bool:
-        """Returns whether to wait for slower RL learners.
-
-        They get as long again as the median took. The caller has found the median learner done, so
-        the first wait on a version records that time in `register.median_done`.
-        """
-        steps = [num for num, _ in self.learners(register, ready)]
-        is_here = register.installed == register.version
-        if not is_here or min(steps) >= self.window(register).opens:
-            return False
-        if register.median_done[0] != register.version:
-            register.median_done = (register.version, self.now)
-        done_at = register.median_done[1]
-        return self.now < done_at + min(done_at - register.installed_at, REST_MAX_S)
+    def _share_progress(
+        self, register: QuorumRegister, ready: Heard
+    ) -> list[shares_due.ShareProgress]:
+        """Returns how far each active RL learner is, leaving out those that are behind."""
+        due = self.window(register).opens
+        learners = []
+        if self.step_s > 0 and not share_speed.is_behind(self):
+            is_done = self.local_steps(register) >= due
+            speed = share_speed.learning_speed(self)
+            learners.append(
+                shares_due.ShareProgress(
+                    is_done, self.tokens_per_s > 0, due * self.step_s, speed, is_own=True
+                )
+            )
+        for member, beat in ready:
+            is_here = beat.heads[register.index].version == register.version
+            if beat.step_s > 0 and not beat.is_behind and (is_here or self.may_ask(member.peer)):
+                is_done = is_here and beat.local_steps[register.index] >= due
+                learners.append(
+                    shares_due.ShareProgress(
+                        is_done, beat.tokens_per_s > 0, due * beat.step_s, beat.learning_speed
+                    )
+                )
+        return learners
 
     def learners(
         self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]

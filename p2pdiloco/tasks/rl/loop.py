@@ -101,7 +101,8 @@ class RlLoop(FittedLoop):
         else:
             self.count_step(0)
         self.shares.record_step(part, gradient if num_tokens else None)
-        return StepResult(gradient.loss, num_tokens)
+        processed_tokens = sum(len(weighted.episode.tokens) for weighted in part.chosen)
+        return StepResult(gradient.loss, num_tokens, processed_tokens=processed_tokens)
 
     def _accumulate(self, part: Part, totals: Totals) -> Gradient:
         num_tokens = min(self._pass_tokens_max, self.fit.micro_batch_size * self._length_max)

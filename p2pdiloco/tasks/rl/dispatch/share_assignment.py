@@ -1,14 +1,15 @@
 """Assigns a step's groups to learners, and decides when to resend a share.
 
-Learners are sorted by id, so that two dispatchers make the same assignment. A member without groups
-gets an empty share, because the swarm waits for its steps.
+Each group goes to the learner that would finish it first, so shares follow speed. A newcomer gets
+one group, by which it measures its speed. A member without groups gets an empty share, because the
+swarm waits for its steps.
 
-Groups that a member has accepted are reassigned only if it has been gone for `ORPHANED_S` without
-having trained on them. Groups that it has not accepted are reassigned as soon as it is gone, or has
-refused them for `REFUSING_S`. A member that leaves can thus not stall the step.
+Groups that a member has accepted are reassigned only if it has not trained on them, and has been
+gone for `ORPHANED_S` or is far overdue. Groups that it has not accepted are reassigned as soon as
+it is gone, or has refused them for `REFUSING_S`. No member can thus stall the step.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import assert_never
 
@@ -20,6 +21,10 @@ ORPHANED_S = 15.0
 """An absent member keeps its share for this long: home links have outages of this length."""
 REFUSING_S = 60.0
 """A live member that accepts nothing for this long gets no groups in this step."""
+PATIENCE = 4.0
+"""A share is overdue after this multiple of its expected time, and a further `REFUSING_S`."""
+SHORT_SHARE_S = 2.0
+"""Shares that take less than this are dealt evenly, since such speeds are mostly noise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +37,10 @@ class ShareRecipient:
     """Inner steps since the step's version."""
     trains: bool
     """Whether its learner has stepped, so that the swarm waits for it."""
+    speed: float = 0.0
+    """The tokens that it learns from in a second, or 0 if that is unknown."""
+    is_behind: bool = False
+    """Whether its learner is still busy with an earlier step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +86,7 @@ class _Member:
     """When the pending offer began."""
     refuses: bool = False
     steps: int = 0
+    speed: float = 0.0
     pending: set[int] = field(default_factory=set)
     """Groups that are assigned but not yet accepted."""
     shares: list[set[int]] = field(default_factory=list)
@@ -87,8 +97,8 @@ class _Member:
     retry_at: float = float("-inf")
 
     @property
-    def num_groups(self) -> int:
-        return len(self.pending) + sum(map(len, self.shares))
+    def groups(self) -> set[int]:
+        return self.pending.union(*self.shares)
 
     def release_untrained(self, inner_steps: int) -> set[int]:
         """Removes and returns the accepted groups that were not trained on."""
@@ -106,18 +116,19 @@ class ShareAssignment:
 
     def __init__(
         self,
-        groups: Collection[int],
+        groups: Mapping[int, int],
         inner_steps: int,
         taken: Mapping[PeerId, Collection[int]],
         unreachable: Collection[PeerId] = (),
     ) -> None:
-        """Starts the assignment of `groups`, which are those that have episodes.
+        """Starts the assignment of `groups`, which gives the tokens of each that has episodes.
 
         A learner trains on a share for `inner_steps`. `taken` lists the groups that members have
         accepted from a previous dispatcher, including empty shares. Unknown groups in it are
         ignored. The `unreachable` members get no groups at first, since the step may end before
         they count as gone.
         """
+        self._group_tokens = groups
         self._inner_steps = inner_steps
         self._unreachable = unreachable
         self._taken_before = {peer: set(of).intersection(groups) for peer, of in taken.items()}
@@ -168,32 +179,68 @@ class ShareAssignment:
             member.refuses = False
         member.seen_at = now
         member.steps = learner.steps
+        member.speed = member.speed or learner.speed
 
     def _reclaim(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
-        """Reclaims the groups of absent and refusing members."""
+        """Reclaims the groups of absent, refusing and overdue members."""
         for peer, member in self._members.items():
             is_gone = peer not in learners
             has_offer = member.needs_share or member.pending
             member.refuses |= bool(has_offer) and now - member.offered_at > REFUSING_S
+            is_overdue = self._is_overdue(member, now)
+            member.refuses |= is_overdue
             if is_gone or member.refuses:
                 self._unassigned |= member.pending
                 member.pending = set()
-            if is_gone and now - member.seen_at > ORPHANED_S:
+            if is_overdue or (is_gone and now - member.seen_at > ORPHANED_S):
                 self._unassigned |= member.release_untrained(self._inner_steps)
 
+    def _is_overdue(self, member: _Member, now: float) -> bool:
+        """Returns whether the member is far slower than it was when the step was dealt.
+
+        The only member that could take its groups is never overdue.
+        """
+        others = (each for each in self._members.values() if each is not member)
+        has_heir = any(each.speed and not each.refuses and each.seen_at == now for each in others)
+        if not (member.speed and has_heir) or member.steps >= self._inner_steps * len(
+            member.shares
+        ):
+            return False
+        expected_s = self._num_tokens(member) / member.speed
+        return now - member.offered_at > REFUSING_S + PATIENCE * expected_s
+
     def _assign(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
-        """Gives each unassigned group to the member with the fewest."""
+        """Deals the unassigned groups, the longest first."""
         able = sorted(peer for peer in learners if not self._members[peer].refuses)
+        able = [peer for peer in able if not learners[peer].is_behind] or able
         if not able:
             return
         self._has_assigned = True
-        for group in sorted(self._unassigned):
-            members = [self._members[peer] for peer in able]
-            member = min(members, key=lambda m: m.num_groups)
+        members = [self._members[peer] for peer in able]
+        for group in sorted(self._unassigned, key=lambda each: (-self._group_tokens[each], each)):
+            member = self._recipient(members, self._group_tokens[group])
             if not member.pending:
                 member.offered_at = now
             member.pending.add(group)
         self._unassigned.clear()
+
+    def _recipient(self, members: Sequence[_Member], num_tokens: int) -> _Member:
+        """Returns who gets a further group. Without any speeds, all count as equally fast."""
+        timed = [each for each in members if each.speed]
+        if not timed:
+            return min(members, key=self._num_tokens)
+
+        def cost(member: _Member) -> tuple[float, int]:
+            held = self._num_tokens(member)
+            return max(SHORT_SHARE_S, (held + num_tokens) / member.speed), held
+
+        best = min(timed, key=cost)
+        newcomers = (each for each in members if not (each.speed or each.groups))
+        # A step must not rest on newcomers alone.
+        return next(newcomers, best) if best.groups else best
+
+    def _num_tokens(self, member: _Member) -> int:
+        return sum(self._group_tokens[group] for group in member.groups)
 
     def _offers(self, now: float) -> Iterator[SendShare]:
         for peer, member in sorted(self._members.items()):

@@ -1,3 +1,4 @@
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -133,17 +134,50 @@ def test_the_first_rounds_are_staggered_over_the_period() -> None:
     assert opened_at == {0: H // 2, 1: H}
 
 
-def test_a_round_after_rollouts_waits_for_the_rest_as_long_again_as_the_median_took() -> None:
-    script = mine(B, C, rolls_out=True)
-    step(script, H)
-    for second in range(1, 20):
+def opening_s(own_done_s: int, *beats: Callable[[int], dict[str, object]]) -> int | None:
+    """When an RL round opens. Each of `beats` gives a member's heartbeat at a time."""
+    peers = (B, C)[: len(beats)]
+    script = mine(*peers, rolls_out=True)
+    step(script, step_s=0.1)
+    for second in range(1, 100):
         script.now = float(second)
-        script.beat(B, local_steps=(H if second >= 10 else 0, 0))
-        script.beat(C, local_steps=(0, 0))
-        assert script.node.state.registers[0].round is None
-    script.now = 20.0
-    script.beat(B, C, local_steps=(H, 0))
-    assert round_of(script).invited == (A, B, C)
+        for peer, beat in zip(peers, beats, strict=True):
+            script.beat(peer, **{"step_s": 0.1} | beat(second))
+        if second == own_done_s:
+            step(script, H, step_s=0.1)
+        if script.node.state.registers[0].round:
+            return second
+    return None
+
+
+def done_at(done_s: int, **changes: object) -> Callable[[int], dict[str, object]]:
+    return lambda second: {"local_steps": (H if second >= done_s else 0, 0)} | changes
+
+
+NEVER = 1000
+
+
+def test_a_round_after_rollouts_waits_for_the_rest_as_long_again_as_the_median_took() -> None:
+    assert opening_s(NEVER, done_at(5), done_at(10)) == 20
+
+
+def test_one_of_two_rl_learners_cannot_hold_up_the_other_for_good() -> None:
+    assert opening_s(10, done_at(NEVER)) == 20
+
+
+def test_one_members_claim_to_be_done_opens_no_rl_round() -> None:
+    assert opening_s(NEVER, done_at(1, learning_speed=1e9), done_at(NEVER)) is None
+
+
+def test_empty_shares_do_not_hurry_the_learner_that_has_the_episodes() -> None:
+    assert opening_s(50, done_at(5, tokens_per_s=0.0), done_at(5, tokens_per_s=0.0)) == 50
+
+
+@pytest.mark.parametrize("crawler", [{"is_behind": True}, {"learning_speed": 1.0}, {}])
+def test_no_rl_round_waits_for_a_learner_that_is_behind_slow_or_untried(
+    crawler: dict[str, object],
+) -> None:
+    assert opening_s(10, done_at(10, learning_speed=100.0), done_at(NEVER, **crawler)) == 10
 
 
 def test_a_round_after_rollouts_opens_at_once_when_all_are_done() -> None:

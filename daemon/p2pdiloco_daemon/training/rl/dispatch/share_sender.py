@@ -15,6 +15,7 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     ShareFailed,
     ShareTaken,
 )
+from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.network.client import Exchange, Unreachable
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
@@ -53,7 +54,8 @@ class ShareSender:
             groups = query.result()
             if groups is not None:
                 taken[peer] = groups
-        assignment = ShareAssignment(self._groups, self._inner_steps, taken, self._unreachable)
+        tokens = await asyncio.to_thread(_tokens_by_group, self._groups)
+        assignment = ShareAssignment(tokens, self._inner_steps, taken, self._unreachable)
         self.assignment = assignment
         loop = asyncio.get_running_loop()
         poll_at = loop.time()
@@ -99,3 +101,10 @@ class ShareSender:
                 self._unreachable.add(peer)
             logger.debug("%s reports no share: %s", peer, error)
             return None
+
+
+def _tokens_by_group(groups: Mapping[int, Sequence[bytes]]) -> dict[int, int]:
+    return {
+        group: sum(len(unpack(data).tokens) for data in episodes)
+        for group, episodes in groups.items()
+    }

@@ -65,6 +65,8 @@ class SwarmView:
                 heartbeat.incarnation,
                 heartbeat.local_steps[0] if heartbeat.heads[0].version == model.version else 0,
                 heartbeat.step_s > 0,
+                heartbeat.learning_speed,
+                heartbeat.is_behind,
             )
             for member, heartbeat in self._read.heard()
             if member.peer in ready and member.is_trusted
@@ -73,7 +75,13 @@ class SwarmView:
         own = self._read.training()
         if own.is_ready and not self._read.progress().pauses_learner:
             incarnation = self._shell.node.config.incarnation
-            learners[self.me] = ShareRecipient(incarnation, model.steps_on_version, own.step_s > 0)
+            learners[self.me] = ShareRecipient(
+                incarnation,
+                model.steps_on_version,
+                own.step_s > 0,
+                own.learning_speed,
+                own.is_behind,
+            )
         return learners
 
     def blame(self, peer: PeerId, reason: str) -> None:

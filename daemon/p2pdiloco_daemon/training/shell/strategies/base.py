@@ -101,6 +101,7 @@ class StrategyHandlers(ABC):
             blocks=unpacked(report.blocks),
             typical_tokens=report.processed_tokens / factor if has_prompts else None,
             gradient_norm=report.gradient_norm,
+            processed_tokens=report.processed_tokens,
         )
 
     async def run(self) -> None:  # noqa: B027

@@ -1,8 +1,13 @@
 """Who learns from which groups: what is sent to whom as members come, go and refuse."""
 
+from dataclasses import replace
+
+import pytest
+
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     ORPHANED_S,
+    PATIENCE,
     REFUSING_S,
     RETRY_S,
     LearnersSeen,
@@ -15,14 +20,19 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import (
 
 ANNA, BERT, CLEO = (PeerId(name) for name in ("anna", "bert", "cleo"))
 INNER_STEPS = 4
+GROUP_TOKENS = 1000
 
 
 def seen(*peers: PeerId, steps: int = 0, life: int = 1, trains: bool = True) -> LearnersSeen:
     return LearnersSeen(dict.fromkeys(peers, ShareRecipient(life, steps, trains)))
 
 
+def equal(num_groups: int) -> dict[int, int]:
+    return dict.fromkeys(range(num_groups), GROUP_TOKENS)
+
+
 def dealt(num_groups: int, *peers: PeerId) -> tuple[ShareAssignment, list[SendShare]]:
-    assignment = ShareAssignment(range(num_groups), INNER_STEPS, {})
+    assignment = ShareAssignment(equal(num_groups), INNER_STEPS, {})
     return assignment, assignment.handle(seen(*peers), 0.0)
 
 
@@ -46,14 +56,14 @@ def test_who_gets_no_group_gets_an_empty_share_once() -> None:
 
 
 def test_who_cannot_be_reached_gets_no_groups_until_it_answers() -> None:
-    assignment = ShareAssignment(range(2), INNER_STEPS, {}, unreachable={BERT})
+    assignment = ShareAssignment(equal(2), INNER_STEPS, {}, unreachable={BERT})
     assert assignment.handle(seen(BERT), 0.0) == [SendShare(BERT, ())]
     assignment.handle(ShareTaken(BERT, ()), 0.0)
     assert assignment.handle(seen(BERT), 1.0) == [SendShare(BERT, (0, 1))]
 
 
 def test_the_others_get_the_groups_of_who_cannot_be_reached() -> None:
-    assignment = ShareAssignment(range(2), INNER_STEPS, {}, unreachable={BERT})
+    assignment = ShareAssignment(equal(2), INNER_STEPS, {}, unreachable={BERT})
     sent = assignment.handle(seen(ANNA, BERT), 0.0)
     assert sent == [SendShare(ANNA, (0, 1)), SendShare(BERT, ())]
 
@@ -123,7 +133,7 @@ def test_a_member_that_refuses_for_long_loses_its_groups_and_gets_no_others() ->
 
 
 def test_what_was_taken_of_an_earlier_dispatcher_is_not_dealt_again() -> None:
-    assignment = ShareAssignment(range(4), INNER_STEPS, {BERT: {1, 3}, CLEO: ()})
+    assignment = ShareAssignment(equal(4), INNER_STEPS, {BERT: {1, 3}, CLEO: ()})
     assert assignment.handle(seen(ANNA, BERT, CLEO), 0.0) == [
         SendShare(ANNA, (0,)),
         SendShare(CLEO, (2,)),
@@ -131,7 +141,7 @@ def test_what_was_taken_of_an_earlier_dispatcher_is_not_dealt_again() -> None:
 
 
 def test_what_a_dead_member_took_of_an_earlier_dispatcher_is_dealt_in_the_end() -> None:
-    assignment = ShareAssignment(range(2), INNER_STEPS, {BERT: {1}})
+    assignment = ShareAssignment(equal(2), INNER_STEPS, {BERT: {1}})
     [share] = assignment.handle(seen(ANNA, BERT), 0.0)
     assignment.handle(ShareTaken(ANNA, share.groups), 0.0)
     assert assignment.num_waiting == 0
@@ -140,14 +150,65 @@ def test_what_a_dead_member_took_of_an_earlier_dispatcher_is_dealt_in_the_end() 
 
 def test_only_groups_that_are_here_are_dealt_whatever_a_member_says_it_took() -> None:
     """It may say anything, and an earlier dispatcher may have had groups that are lost."""
-    assignment = ShareAssignment(range(2), INNER_STEPS, {BERT: {1, 999}})
+    assignment = ShareAssignment(equal(2), INNER_STEPS, {BERT: {1, 999}})
     assignment.handle(seen(BERT), 0.0)
     assignment.handle(LearnersSeen({BERT: ShareRecipient(2, 0, False)}), 1.0)
     assert assignment.handle(ShareTaken(BERT, (0,)), 1.0) == [SendShare(BERT, (1,))]
 
 
 def test_only_groups_that_are_here_are_dealt_after_a_member_that_took_others_is_gone() -> None:
-    assignment = ShareAssignment(range(2), INNER_STEPS, {BERT: {1, 999}})
+    assignment = ShareAssignment(equal(2), INNER_STEPS, {BERT: {1, 999}})
     assignment.handle(seen(ANNA, BERT), 0.0)
     assignment.handle(ShareTaken(ANNA, (0,)), 0.0)
     assert assignment.handle(seen(ANNA), ORPHANED_S + 1) == [SendShare(ANNA, (1,))]
+
+
+def timed(*speeds: float, steps: int = 0) -> dict[PeerId, ShareRecipient]:
+    peers = zip((ANNA, BERT, CLEO), speeds, strict=False)
+    return {peer: ShareRecipient(1, steps, True, speed) for peer, speed in peers}
+
+
+@pytest.mark.parametrize(
+    ("speeds", "sizes"),
+    [
+        ((300, 200, 100), [6, 4, 2]),
+        ((300, 300, 5), [6, 6, 0]),
+        ((300, 0, 0), [10, 1, 1]),
+        ((9000, 3000, 2000), [4, 4, 4]),
+    ],
+    ids=["unequal", "one crawls", "newcomers", "shares of a moment"],
+)
+def test_shares_follow_the_speeds(speeds: tuple[float, ...], sizes: list[int]) -> None:
+    sent = ShareAssignment(equal(12), INNER_STEPS, {}).handle(LearnersSeen(timed(*speeds)), 0.0)
+    assert [len(share.groups) for share in sent] == sizes
+
+
+def test_shares_are_balanced_by_their_tokens() -> None:
+    assignment = ShareAssignment({0: 1000, 1: 1000, 2: 3000, 3: 1000}, INNER_STEPS, {})
+    sent = assignment.handle(LearnersSeen(timed(100, 100)), 0.0)
+    assert sent == [SendShare(ANNA, (2,)), SendShare(BERT, (0, 1, 3))]
+
+
+def test_a_learner_that_is_busy_with_an_earlier_step_gets_no_groups() -> None:
+    learners = timed(100, 100)
+    learners[ANNA] = replace(learners[ANNA], is_behind=True)
+    sent = ShareAssignment(equal(2), INNER_STEPS, {}).handle(LearnersSeen(learners), 0.0)
+    assert sent == [SendShare(ANNA, ()), SendShare(BERT, (0, 1))]
+
+
+def test_a_member_that_claims_speed_and_does_not_learn_loses_its_groups() -> None:
+    assignment = ShareAssignment(equal(2), INNER_STEPS, {})
+    learners = timed(1e9, 100)
+    for share in assignment.handle(LearnersSeen(learners), 0.0):
+        assignment.handle(ShareTaken(share.peer, share.groups), 0.0)
+    learners[BERT] = replace(learners[BERT], steps=INNER_STEPS)
+    assert assignment.handle(LearnersSeen(learners), REFUSING_S) == []
+    assert assignment.handle(LearnersSeen(learners), REFUSING_S + 1) == [SendShare(BERT, (0, 1))]
+
+
+def test_a_lone_learner_keeps_its_share_however_late_it_is() -> None:
+    assignment = ShareAssignment(equal(1), INNER_STEPS, {})
+    assignment.handle(LearnersSeen(timed(100)), 0.0)
+    assignment.handle(ShareTaken(ANNA, (0,)), 0.0)
+    assert assignment.handle(LearnersSeen(timed(100)), 100 * PATIENCE * REFUSING_S) == []
+    assert assignment.num_waiting == 0
