@@ -2,7 +2,8 @@
 
 A learner stops training while it evaluates. The rule is therefore that evaluations wait until those
 so far have taken no more than `TIME_SHARE` of the time since its first step. The curve's sample is
-chosen once, so that a run has time for about twenty points.
+chosen once, so that a run has time for about twenty points. An RL run's sample is fixed, so it
+may take more time instead.
 
 Evaluations measure the base model before training, the points of the merged model's loss curve, and
 the final model. They also check unwitnessed work before the node accepts it.
@@ -26,6 +27,11 @@ from typing import NamedTuple
 TIME_SHARE = 0.04
 """The share of a learner's time that evaluations may take, so each is followed by 24 times its
 duration of training."""
+REWARD_PERIOD_S = 2400.0
+"""A held-out reward cannot be measured on fewer tasks, so it gets the time for a point this often.
+That makes twelve in a night."""
+REWARD_SHARE_MAX = 0.4
+"""The most time that it may take for that, which suffices for 4 B on a card of 8 GB."""
 FORWARD_SHARE = 0.5
 """The cost of evaluating a token, relative to training on it. Without an adapter it is a third."""
 CHILD_START_S = 10.0
@@ -157,10 +163,15 @@ class Costs:
     evaluation is charged to the budget afterwards.
     """
 
-    def affords(self, sample_share: float = 0.0) -> bool:
-        """Returns whether the evaluations so far, and one on this sample, keep to `TIME_SHARE`."""
+    @property
+    def reward_share(self) -> float:
+        """The share of the time that evaluations may take in an RL run."""
+        return min(max(TIME_SHARE, self.standard_sample_s / REWARD_PERIOD_S), REWARD_SHARE_MAX)
+
+    def affords(self, sample_share: float = 0.0, time_share: float = TIME_SHARE) -> bool:
+        """Returns whether the evaluations so far, and one on this sample, keep to `time_share`."""
         needed_s = self.spent_s + sample_share * self.standard_sample_s
-        return self.elapsed_s > 0 and needed_s <= TIME_SHARE * self.elapsed_s
+        return self.elapsed_s > 0 and needed_s <= time_share * self.elapsed_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,6 +180,8 @@ class Facts:
 
     costs: Costs | None
     """None while evaluations have to wait for the learner."""
+    is_reward: bool = False
+    """Whether the score is an RL run's held-out reward."""
     is_check_waiting: bool = False
     lacks_result: bool = False
     """Whether the run has finished, and its final model has yet to be evaluated."""
@@ -363,7 +376,7 @@ def _next_on_curve(facts: Facts, costs: Costs, now: float) -> Decision:
         return Decision(None, "the run is not known to have time for a curve")
     if facts.is_rolled_back and facts.has_new_model:
         return Decision(Job.CURVE, "the owner has ordered a rollback", facts.sample_share)
-    if not costs.affords():
+    if not costs.affords(time_share=costs.reward_share if facts.is_reward else TIME_SHARE):
         return Decision(None, "the next evaluation waits for its share of the training time")
     if facts.lacks_base and facts.is_training:
         return Decision(Job.BASE, "the base has not been evaluated", facts.sample_share)

@@ -134,3 +134,26 @@ def test_a_night_begins_with_the_base_and_has_twenty_points_within_its_share() -
 
 def test_a_slow_machine_does_not_spend_hours_on_the_result_of_a_night() -> None:
     assert result_share(NIGHT_S, 60, LONG_CHATS) == 20
+
+
+def points_in_a_night(evaluation_s: float) -> int:
+    """Follows the schedule of an RL run. A point takes thrice its own time, beside rollouts."""
+    account, now, num_points = TimeAccount(), 1.0, 0
+    account.begin(0.0)
+    while now < 8 * 3600:
+        if next_evaluation(Facts(costs=account.costs(now), is_reward=True), now + NOW).job:
+            account.charge(evaluation_s, 1.0)
+            now += 3 * evaluation_s
+            num_points += 1
+        now += 10
+    return num_points
+
+
+@pytest.mark.parametrize("evaluation_s", [60, 110, 300, 900])
+def test_a_night_of_rl_has_at_least_ten_evaluations(evaluation_s: float) -> None:
+    assert 10 <= points_in_a_night(evaluation_s) <= 20
+
+
+def test_a_reward_that_takes_hours_leaves_most_of_the_time_to_training() -> None:
+    costs = Costs(elapsed_s=10_000, spent_s=5000, standard_sample_s=5000)
+    assert next_evaluation(Facts(costs=costs, is_reward=True), NOW).job is None

@@ -196,6 +196,7 @@ class EvaluationLoop:
         new_tokens = progress.tokens_merged - self._last_point_tokens
         return Facts(
             costs=costs,
+            is_reward=self._node.config.rolls_out,
             is_check_waiting=bool(self._checks),
             lacks_result=self._lacks_result(),
             may_prepare=self._preparation.is_due,

@@ -71,7 +71,7 @@ class SampleSizes:
         if self._is_curve_fixed():
             return self._evaluator.scores.sample_share
         standard_sample_s = self.standard_sample_s
-        if not standard_sample_s:
+        if not standard_sample_s or self._node.config.rolls_out:
             return STANDARD_SAMPLE
         run_s = self._expected_run_s()
         if run_s is None:
