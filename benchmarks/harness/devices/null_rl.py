@@ -38,6 +38,7 @@ from p2pdiloco.rollout.request import Request
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
+from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
 from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
@@ -46,7 +47,7 @@ from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.training.learner.fitting import choose_fit
 from p2pdiloco_daemon.training.learner.messages import Start
-from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX, plan_worker
+from p2pdiloco_daemon.training.memory.worker_needs import plan_worker
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 
 SMALL_NUMEL_MAX = 1 << 14

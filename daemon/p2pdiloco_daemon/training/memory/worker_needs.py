@@ -27,11 +27,10 @@ from p2pdiloco.models.memory.fit import (
 )
 from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM
 from p2pdiloco_daemon.training.workload_needs import workload_needs
 
-ROWS_MAX = 32
-"""The most sequences that a worker generates at once."""
 CACHE_BYTES_MIN = 1 << 28
 """The smallest size limit of the KV cache. The cache is allocated only as it is needed."""
 CACHED_TRAJECTORIES = 2

@@ -20,12 +20,10 @@ from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.concurrency import ConcurrencyLimit
-from p2pdiloco.tasks.rl.dispatch.turns import Load
+from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX, Load
 
 FOLLOW = 0.2
 """Weight of a new turn in the mean time that a trajectory takes per turn."""
-SHORT_ROWS_MAX = 32
-"""The most rows that a replica is assumed to have for short sequences."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,7 +316,7 @@ class Replica:
 
     def _num_rows_of(self, length: float) -> int:
         num_fitting = int(self.load.row_tokens / length)
-        return max(self.load.num_rows, min(SHORT_ROWS_MAX, num_fitting))
+        return min(ROWS_MAX, max(self.load.num_rows, num_fitting))
 
     def _keeps_row_for(self, need: Need, *, is_home: bool) -> bool:
         """Returns whether this trajectory and all active ones can each keep a row."""

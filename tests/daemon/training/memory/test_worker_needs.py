@@ -31,13 +31,13 @@ from p2pdiloco.spec import (
     SyncSpec,
     TensorLayout,
 )
+from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES, estimate_memory
 from p2pdiloco_daemon.training.memory.worker_needs import (
-    ROWS_MAX,
     WorkerPlan,
     num_rows_of,
     plan_learner,

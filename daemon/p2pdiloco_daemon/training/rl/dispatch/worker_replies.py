@@ -8,14 +8,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, Step, TurnId
+from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX, Held, Holding, Load, Step, TurnId
 from p2pdiloco.tasks.rl.episode_buffer import Grown, grown
 from p2pdiloco_daemon.training.rl.worker.interface import Played, Worker, WorkerLoad
 
 LOAD_S = 4.0
 """The timeout of a load request. A silent worker delays the start of a step by this long."""
-ROWS_MAX = 64
-"""The cap on the rows that a worker claims, and thus on the turns that can wait for it."""
 
 
 async def request_load(worker: Worker) -> WorkerLoad:

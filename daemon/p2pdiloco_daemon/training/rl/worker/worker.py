@@ -21,6 +21,7 @@ from p2pdiloco.models.memory.fit import Preferences
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.child_thread import ThreadHost
 from p2pdiloco_daemon.system.processes.death import CRASH_LOOP_DEATHS, Death
@@ -29,7 +30,6 @@ from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vecto
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner.messages import UNLIMITED
-from p2pdiloco_daemon.training.memory.worker_needs import ROWS_MAX
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsBusy, RolloutsFull
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
