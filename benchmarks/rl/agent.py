@@ -91,10 +91,22 @@ class Bench:
         return self.wired(arm, num_steps)
 
     def swarm(self, num_steps: int) -> Result:
-        with _running(self._draft) as swarm:
+        with self.running() as swarm:
             return self._learnt(two_nodes.train(swarm, num_steps)) | {"spec": swarm.first.spec}
 
+    @contextmanager
+    def running(self) -> Iterator[Swarm]:
+        """Yields the run's swarm, which has no members yet."""
+        with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
+            write_draft(Path(name, "run.toml"), self._draft)
+            orders.write_orders_task(Path(name))
+            with Swarm(Path(name), spec=None, launcher=EXECUTED) as swarm:
+                yield swarm
+
     def trl(self, num_steps: int) -> Result:
+        return self._learnt(self.train_with_trl(num_steps)) | {"spec": with_defaults(self._draft)}
+
+    def train_with_trl(self, num_steps: int) -> two_nodes.Trained:
         from benchmarks.rl import grpo_baseline  # the other arms need no TRL
 
         spec, tokenizer = with_defaults(self._draft), load_tokenizer(str(self._warm_start))
@@ -102,8 +114,7 @@ class Bench:
         prompts = self._files.task / f"{TRAINING}.jsonl"
         with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
             code = Path(shutil.copy(self._files.code, folder))
-            trained = grpo_baseline.train(spec, code, prompts, num_steps, tokenizer)
-        return self._learnt(trained) | {"spec": spec}
+            return grpo_baseline.train(spec, code, prompts, num_steps, tokenizer)
 
     def wired(self, arm: str, num_steps: int) -> Result:
         spec = self.spec
@@ -120,15 +131,6 @@ class Bench:
 
     def unseen(self, model: Any) -> float:
         return play_unseen(self._run, self._files, model, self._num_tasks).reward
-
-
-@contextmanager
-def _running(draft: RunSpec) -> Iterator[Swarm]:
-    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
-        write_draft(Path(name, "run.toml"), draft)
-        orders.write_orders_task(Path(name))
-        with Swarm(Path(name), spec=None, launcher=EXECUTED) as swarm:
-            yield swarm
 
 
 def report(results: dict[str, Result]) -> str:

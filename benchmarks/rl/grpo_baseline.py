@@ -27,13 +27,15 @@ MICRO_BATCH = 4
 
 @dataclass
 class Progress(TrainerCallback):  # type: ignore[misc]
-    """The CPU time after each optimizer step, and the mean reward of each generation."""
+    """The CPU and wall time after each optimizer step, and the mean reward of each generation."""
 
     cpu_s: list[float] = field(default_factory=list)
+    wall_s: list[float] = field(default_factory=list)
     rewards: list[float] = field(default_factory=list)
 
     def on_step_end(self, *_arguments: Any, **_keywords: Any) -> None:
         self.cpu_s.append(time.process_time())
+        self.wall_s.append(time.monotonic())
 
     def on_log(self, *_arguments: Any, logs: dict[str, float], **_keywords: Any) -> None:
         self.rewards += [logs["reward"]] if "reward" in logs else []
@@ -103,7 +105,8 @@ def train(
     # As on a GPU, the head then scores only the answers, and not prompts and padding too.
     with patch("trl.trainer.utils._use_triton", return_value=True):
         trainer.train()
-    cpu_s = progress.cpu_s[spec.sync.inner_steps - 1 :: spec.sync.inner_steps]
+    ends = slice(spec.sync.inner_steps - 1, None, spec.sync.inner_steps)
+    cpu_s, wall_s = (dict(enumerate(each[ends], 1)) for each in (progress.cpu_s, progress.wall_s))
     model = trainer.accelerator.unwrap_model(trainer.model, keep_fp32_wrapper=False)  # no autocast
     model = model.float().merge_and_unload()
-    return Trained(model, num_generations, progress.rewards, dict(enumerate(cpu_s, 1)))
+    return Trained(model, num_generations, progress.rewards, cpu_s, wall_s)

@@ -1,7 +1,8 @@
-"""Trains a run that has code of its own on two real daemons, and counts their core-seconds."""
+"""Trains a run that has code of its own on real daemons, usually two, and times them."""
 
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from statistics import fmean
@@ -9,6 +10,7 @@ from typing import Any
 
 import psutil
 
+from benchmarks.harness.launchers import EXECUTED, Launcher
 from benchmarks.harness.reporting import machine
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.models.run_model import set_weights
@@ -19,7 +21,6 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rl_of
 from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
 
-NODES = ("node-1", "node-2")
 POLL_S = 1.0
 STEP_TIMEOUT_S = 600.0
 
@@ -35,6 +36,8 @@ class Trained:
     """The mean of each step."""
     cpu_s: dict[int, float]
     """The core-seconds that had been spent after so many steps."""
+    wall_s: dict[int, float]
+    """The monotonic time at those moments."""
 
     @property
     def step_cpu_s(self) -> float:
@@ -52,29 +55,34 @@ class Trained:
         }
 
 
-def train(swarm: Swarm, num_steps: int) -> Trained:
-    """Lets two nodes join, and leave after these steps. Fails if one is blamed."""
+def train(
+    swarm: Swarm, num_steps: int, launchers: Sequence[Launcher] = (EXECUTED, EXECUTED)
+) -> Trained:
+    """Lets a node join with each launcher, and leave after these steps. Fails if one is blamed."""
     spec = swarm.first.spec
     assert spec.code_digest
-    for name in NODES:
-        swarm.join(name, "--allow-code", spec.code_digest, "--threads=1")
-    shares, cpu_s = _watch(swarm, num_steps)
+    for number, launcher in enumerate(launchers, 1):
+        swarm.join(
+            f"node-{number}", "--allow-code", spec.code_digest, "--threads=1", launcher=launcher
+        )
+    shares, cpu_s, wall_s = _watch(swarm, num_steps)
     swarm.leave()
-    directories = [swarm.nodes[name].directory for name in NODES]
+    directories = [node.directory for node in swarm.nodes.values()]
     states = (newest_states(spec, fragments_of(spec), each)[0] for each in directories)
     state = max(states, key=lambda each: each.version)
     model = open_task(spec, RunFiles.in_directory(swarm.first.directory)).model()
     set_weights(model, spec, [state.anchor])
     rewards = [fmean(shares[step].values()) for step in sorted(shares)]
-    return Trained(model, state.version, rewards, cpu_s)
+    return Trained(model, state.version, rewards, cpu_s, wall_s)
 
 
-def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float]]:
-    """Returns the rewards, and the CPU time at which each version appeared."""
+def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float], dict[int, float]]:
+    """Returns the rewards, and the CPU and wall time at which each version appeared."""
     started = time.monotonic()
     version = 0
     shares: Shares = defaultdict(dict)
     cpu_s: dict[int, float] = {}
+    wall_s: dict[int, float] = {}
     while version < num_steps:
         time.sleep(POLL_S)
         now_s = time.monotonic() - started
@@ -89,9 +97,10 @@ def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float]]:
                 version = max([version, *(each["version"] for each in status["fragments"])])
         if version and version not in cpu_s:
             cpu_s[version] = _total_cpu_s()
+            wall_s[version] = time.monotonic()
             rewards = list(shares.get(version - 1, {}).values())
             print(f"version {version}, {cpu_s[version]:.0f} core-seconds, {rewards}", flush=True)
-    return shares, cpu_s
+    return shares, cpu_s, wall_s
 
 
 def _total_cpu_s() -> float:
