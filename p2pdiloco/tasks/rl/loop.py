@@ -1,4 +1,4 @@
-"""The RL inner loop: one AdamW step of GRPO for each part of a share.
+"""The RL inner loop: one AdamW step of GRPO for each minibatch of a share.
 
 With a KL penalty, the reference policy is renewed every `reference_steps` merges, as in GRPO's
 outer iterations. It is the first version of that period that the learner receives, so a late joiner
@@ -12,6 +12,7 @@ full length whatever the gradient, so steps without advantages must not use up t
 
 import math
 from collections.abc import Sequence
+from statistics import fmean
 
 import torch
 
@@ -21,8 +22,7 @@ from p2pdiloco.models.memory.fit import Fit, rl_micro_batch_size, rl_pass_tokens
 from p2pdiloco.models.sharing import with_own_weights
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.tasks.rl.losses import Totals
-from p2pdiloco.tasks.rl.packing import batches, batches_by_prompt, totals_of
+from p2pdiloco.tasks.rl.packing import Weighted, batches, batches_by_prompt, totals_of
 from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
 from p2pdiloco.tasks.rl.shares import Part, Shares
 from p2pdiloco.tasks.rl.step import Gradient, accumulate
@@ -45,7 +45,7 @@ def shares_of(spec: RunSpec) -> Shares:
 
 class RlLoop(FittedLoop):
     """The GRPO loop. Dropout is off, as it was when the episodes were rolled out. Its `cursor`
-    counts the steps that had a gradient."""
+    counts the updates."""
 
     def __init__(
         self,
@@ -78,40 +78,49 @@ class RlLoop(FittedLoop):
     def step(self) -> StepResult:
         """Trains on the next part of a share.
 
-        A part without advantages counts as a step, but changes nothing. A part with a non-finite
+        A part without advantages counts as a step, but changes nothing. A part without any finite
         gradient counts as a step without tokens, since no other part can replace it.
         """
         part = self.shares.take()
         if self._loss_rules.kl_weight and not self.steps[0]:
             self._update_reference()
+        if not part.chosen:
+            self._begin_update(part)
+        updates = [self._learn(part, minibatch) for minibatch in part.minibatches]
+        gradients = [gradient for gradient, is_applied in updates if is_applied]
+        num_tokens = part.num_tokens if gradients or not updates else 0
+        self.count_step(num_tokens)
+        self.shares.record_step(part, gradients)
+        loss = fmean([gradient.loss for gradient, _ in updates] or [0.0])
+        processed_tokens = sum(len(weighted.episode.tokens) for weighted in part.chosen)
+        return StepResult(loss, num_tokens, processed_tokens=processed_tokens)
+
+    def _begin_update(self, part: Part) -> None:
         self.follow(self.cursor)
         self._begin_step()
         if self._scales_rate and part.share_size:
-            num_shares = self._num_trajectories / part.share_size
+            num_shares = part.growth * self._num_trajectories / part.share_size
             self.learning_rate *= min(math.sqrt(num_shares), RATE_FACTOR_MAX)
-        if not part.chosen:
-            self.count_step(part.num_tokens)
-            self.shares.record_step(part, None)
-            return StepResult(0.0, part.num_tokens)
-        totals = totals_of(part.chosen, self._num_tokens_max)
-        gradient = self._with_room(lambda: self._accumulate(part, totals), len(part.chosen))
-        num_tokens = self._end_step(part.num_tokens)
-        if num_tokens:
-            self.cursor += 1
-        else:
-            self.count_step(0)
-        self.shares.record_step(part, gradient if num_tokens else None)
-        processed_tokens = sum(len(weighted.episode.tokens) for weighted in part.chosen)
-        return StepResult(gradient.loss, num_tokens, processed_tokens=processed_tokens)
 
-    def _accumulate(self, part: Part, totals: Totals) -> Gradient:
+    def _learn(self, part: Part, minibatch: Sequence[Weighted]) -> tuple[Gradient, bool]:
+        """Takes one update. Returns its gradient, and whether that was finite and was applied."""
+        self._begin_update(part)
+        gradient = self._with_room(lambda: self._accumulate(minibatch), len(minibatch))
+        is_finite = self._clip()
+        if is_finite:
+            self._optimizer.step(self.learning_rate)
+            self.cursor += 1
+        self._optimizer.zero_grad()
+        return gradient, is_finite
+
+    def _accumulate(self, minibatch: Sequence[Weighted]) -> Gradient:
         num_tokens = min(self._pass_tokens_max, self.fit.micro_batch_size * self._length_max)
         batched = batches_by_prompt if self._is_pretrained else batches
         with self._kernels.applied():
             return accumulate(
                 self.model,
-                batched(part.chosen, num_tokens),
-                totals,
+                batched(minibatch, num_tokens),
+                totals_of(minibatch, self._num_tokens_max),
                 self._loss_rules,
                 self._temperature,
                 self._reference,

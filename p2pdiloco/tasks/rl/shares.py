@@ -2,7 +2,8 @@
 
 A share of step s waits for model version s, and is dropped after version s + `lag_max`. Each share
 is split into H parts, one for each inner step, even if it is empty or all its rewards are equal. A
-swarm without a learning signal would otherwise never reach its next merge.
+swarm without a learning signal would otherwise never reach its next merge. In a step that has
+grown (`dispatch/step_size.py`), a part has that many minibatches, so that an update keeps its size.
 
 Only the tokens of episodes with a reward count as progress. A share without any counts as a single
 token, because a round needs tokens, and the step's rewards may all have been lost on their way.
@@ -11,7 +12,7 @@ token, because a round needs tokens, and the step's rewards may all have been lo
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, zip_longest
+from itertools import groupby, pairwise, zip_longest
 from statistics import fmean
 
 from p2pdiloco.tasks.rl.assignment import group_of
@@ -39,7 +40,7 @@ class ShareResult:
     drift: float
     """The distance between the trained policy and the sampling policy (losses.py)."""
     loss: float
-    """The mean over the steps that had a gradient."""
+    """The mean over the updates."""
     num_failed: int = 0
     """Episodes whose environment gave no result."""
     num_cut: int = 0
@@ -57,7 +58,7 @@ class ShareResult:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The batch of one inner step."""
+    """The episodes of one inner step."""
 
     chosen: Sequence[Weighted]
     alike: Sequence[Episode]
@@ -65,6 +66,15 @@ class Part:
     share_size: int = 0
     """The number of episodes in all parts of its share."""
     num_tokens_min: int = 0
+    growth: int = 1
+    """The step's size, as a multiple of `rl.num_groups`."""
+
+    @property
+    def minibatches(self) -> list[Sequence[Weighted]]:
+        """The episodes of each update. There are fewer updates rather than empty ones."""
+        num = min(self.growth, len(self.chosen))
+        ends = [len(self.chosen) * n // num for n in range(1, num + 1)]
+        return [self.chosen[start:end] for start, end in pairwise([0, *ends])]
 
     @property
     def num_tokens(self) -> int:
@@ -80,10 +90,10 @@ class _Share:
 
     step: int
     episodes: Sequence[Episode]
+    growth: int
     parts: deque[Part] | None = None
     """The remaining parts, or None before the share's first step."""
     gradients: list[Gradient] = field(default_factory=list)
-    num_learnt_from: int = 0
     num_stepped: int = 0
     """Episodes in the parts that have been processed."""
     mismatch: float = 0.0
@@ -101,7 +111,7 @@ class _Share:
         return ShareResult(
             step=self.step,
             num_episodes=len(self.episodes),
-            num_learnt_from=self.num_learnt_from,
+            num_learnt_from=sum(gradient.num_episodes for gradient in self.gradients),
             num_dropped=len(self.episodes) - self.num_stepped,
             reward=fmean(rewards or [0.0]),
             drift=drifts / max(1, num_tokens),
@@ -145,7 +155,7 @@ class Shares:
         """The trajectories received for each step, so that none is trained on twice."""
         self._ended: list[_Share] = []
 
-    def add(self, step: int, episodes: Iterable[Episode]) -> None:
+    def add(self, step: int, episodes: Iterable[Episode], growth: int = 1) -> None:
         """Queues a share without the episodes seen before. A step may have several shares."""
         share = list(episodes)
         seen = self._seen.setdefault(step, set())
@@ -153,7 +163,7 @@ class Shares:
         seen.update(episode.trajectory for episode in new)
         if share and not new:
             return
-        self._shares.append(_Share(step, new))
+        self._shares.append(_Share(step, new, growth))
         if len(self._shares) > SHARES_MAX:
             self._ended.append(self._shares.popleft())
 
@@ -185,17 +195,16 @@ class Shares:
             share.parts = deque(self._split(share, self._version))
         return share.parts.popleft()
 
-    def record_step(self, part: Part, gradient: Gradient | None) -> None:
-        """Records the step on the part that was taken last; `gradient` is None if it had none."""
+    def record_step(self, part: Part, gradients: Sequence[Gradient]) -> None:
+        """Records the step on the part that was taken last, with the gradients that it applied."""
         share = self._next()
         assert share and share.parts is not None, "no part was taken"
         share.num_stepped += len(part.chosen) + len(part.alike)
-        if gradient:
+        if gradients:
             if share.step == self._version and not self._has_learnt:
-                share.mismatch = gradient.drift
+                share.mismatch = gradients[0].drift
             self._has_learnt = True
-            share.gradients.append(gradient)
-            share.num_learnt_from += len(part.chosen)
+            share.gradients += gradients
         if not share.parts:
             self._shares.remove(share)
             self._ended.append(share)
@@ -231,7 +240,9 @@ class Shares:
             ends = (len(selection.chosen) * n // self._inner_steps for n in (first, first + 1))
             chosen = selection.chosen[slice(*ends) if self._keeps_groups else stride]
             num_tokens_min = 1 if is_lost and first == 0 else 0
-            yield Part(chosen, selection.alike[stride], len(share.episodes), num_tokens_min)
+            yield Part(
+                chosen, selection.alike[stride], len(share.episodes), num_tokens_min, share.growth
+            )
 
     def _groups(self, share: _Share) -> Iterator[list[Episode]]:
         ordered = sorted(share.episodes, key=lambda episode: episode.trajectory)

@@ -20,6 +20,7 @@ class Gradient:
     """The generated tokens that were trained on."""
     drift: float
     """The distance of the policy from the one that generated them (losses.py)."""
+    num_episodes: int
 
 
 def accumulate(
@@ -73,4 +74,4 @@ def accumulate(
         loss += share.item()
         off_policy += drift(logprobs_BT, behaviour_BT, mask_BT) * part_tokens
         num_tokens += part_tokens
-    return Gradient(loss, num_tokens, off_policy / max(1, num_tokens))
+    return Gradient(loss, num_tokens, off_policy / max(1, num_tokens), totals.num_trajectories)

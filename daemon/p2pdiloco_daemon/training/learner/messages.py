@@ -247,6 +247,8 @@ class Learn:
     step: int
     piece: bytes
     is_last: bool
+    growth: int = 1
+    """The step's size, as a multiple of `rl.num_groups`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -613,12 +615,12 @@ Message = Notice | RoundEnded | SnapshotTaken
 vector in shared memory."""
 
 
-def pieces_of_share(step: int, episodes: Sequence[bytes]) -> Iterator[Learn]:
+def pieces_of_share(step: int, episodes: Sequence[bytes], growth: int = 1) -> Iterator[Learn]:
     """Splits packed episodes (`p2pdiloco.tasks.rl.episodes`) into commands."""
     whole = bytes(msgpack.packb(list(episodes)))
     for start in range(0, len(whole), PIECE_BYTES_MAX):
         end = start + PIECE_BYTES_MAX
-        yield Learn(step, whole[start:end], is_last=end >= len(whole))
+        yield Learn(step, whole[start:end], is_last=end >= len(whole), growth=growth)
 
 
 def episodes_in(share: bytes) -> list[bytes]:

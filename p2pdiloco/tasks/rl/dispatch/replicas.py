@@ -288,7 +288,7 @@ class Replica:
     def token_s(self, batch: int) -> float:
         """Returns the seconds per token of each sequence, at this batch size."""
         if batch not in self._token_s:
-            self._token_s[batch] = _interpolated(self.load.token_s, batch)
+            self._token_s[batch] = pass_s(self.load.token_s, batch)
         return self._token_s[batch]
 
     def _keep(self, need: Need) -> None:
@@ -343,8 +343,8 @@ class Replica:
         return ahead_s + uncached / self.load.prefill_tokens_per_s
 
 
-def _interpolated(table: Sequence[tuple[int, float]], batch: int) -> float:
-    """Interpolates linearly within the table, and proportionally to the batch size beyond it."""
+def pass_s(table: Sequence[tuple[int, float]], batch: int) -> float:
+    """Reads `Load.token_s`: linearly within it, and in proportion to the batch size beyond it."""
     below = max((cell for cell in table if cell[0] <= batch), default=table[0])
     above = min((cell for cell in table if cell[0] >= batch), default=table[-1])
     if below[0] >= above[0]:

@@ -52,6 +52,8 @@ class Step:
     group_size: int
     draw: int = 0
     """Which of the step's draws of tasks this is (assignment.py)."""
+    growth: int = 1
+    """Its groups, as a multiple of `rl.num_groups` (step_size.py)."""
     why_unplayable: str | None = None
     """Why its last task cannot begin, if none of them can."""
 

@@ -131,7 +131,7 @@ def test_only_a_learner_that_rests_lends_its_memory_and_only_to_the_built_in_eng
 @pytest.mark.parametrize("is_4bit", [False, True])
 def test_a_larger_card_never_gets_fewer_rows(is_4bit: bool) -> None:
     spec = run(True, is_4bit=is_4bit)
-    cards = [card(gb) for gb in range(6, 25)]
+    cards = [card(gb) for gb in range(6, 33)]
     fits = [plan_learner(spec, each, AUTO, TORCH) for each in cards]
     rows = [num_rows_of(spec, each, fit) for each, fit in zip(cards, fits, strict=True)]
     assert rows == sorted(rows) and rows[0] < rows[-1] == ROWS_MAX

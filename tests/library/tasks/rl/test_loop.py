@@ -188,3 +188,29 @@ def test_steps_without_advantages_leave_the_warm_up_for_later_also_across_a_rest
     first.save(tmp_path / "inner")
     later.load(tmp_path / "inner")
     assert list(rates_of(later, 2, episodes)) == pytest.approx([7.5e-3, 1e-2])
+
+
+def test_a_grown_step_takes_the_updates_of_as_many_more_inner_steps(
+    episodes: list[Episode],
+) -> None:
+    grown, shares = make_loop(averaging(4))
+    shares.add(0, episodes, growth=3)
+    tokens = sum(grown.step().tokens for _ in range(2))
+    sync = averaging().sync.model_copy(update={"inner_steps": 6})
+    plain, its_shares = make_loop(averaging(4).model_copy(update={"sync": sync}), num_groups=6)
+    its_shares.add(0, episodes)
+    assert sum(plain.step().tokens for _ in range(6)) == tokens
+    assert (grown.steps, grown.cursor, plain.cursor) == ([2], 6, 6)
+    assert grown.learning_rate == plain.learning_rate == pytest.approx(3**0.5 * 1e-2)
+    [result] = shares.take_ended()
+    assert result.num_learnt_from == len(episodes)
+
+
+def test_a_share_with_fewer_episodes_than_minibatches_takes_no_empty_update(
+    episodes: list[Episode],
+) -> None:
+    loop, shares = make_loop()
+    shares.add(0, episodes, growth=1000)
+    loop.step()
+    loop.step()
+    assert loop.cursor == len(episodes)

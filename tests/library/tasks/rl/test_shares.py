@@ -34,7 +34,9 @@ def make_step(taken_from: Shares) -> Part:
     """As a learner does."""
     part = taken_from.take()
     num_tokens = part.num_tokens if part.chosen else 0
-    taken_from.record_step(part, Gradient(-0.5, num_tokens, 0.25) if part.chosen else None)
+    taken_from.record_step(
+        part, [Gradient(-0.5, num_tokens, 0.25, len(part.chosen))] if part.chosen else []
+    )
     return part
 
 

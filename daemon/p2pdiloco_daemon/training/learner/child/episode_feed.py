@@ -33,7 +33,7 @@ class EpisodeFeed(Feed):
         if command.is_last:
             episodes = map(unpack, messages.episodes_in(bytes(self._pieces)))
             self._pieces.clear()
-            self._shares.add(command.step, episodes)
+            self._shares.add(command.step, episodes, command.growth)
 
     def on_installed(self, version: int) -> None:
         self._shares.set_version(version)

@@ -404,7 +404,7 @@ class Learner(Supervisor[Command, Message]):
         if self._stopping.is_set():
             raise StoppedError("the learner is not running, because its node stops")
 
-    def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
+    def learn(self, step: int, episodes: Sequence[bytes], growth: int = 1) -> bool:
         """Sends the checked, packed episodes of an RL step. Returns False without a learner.
 
         `ShareProcessed` answers once they have been trained on or dropped, unless the learner dies.
@@ -412,7 +412,7 @@ class Learner(Supervisor[Command, Message]):
         child = self._ready_child()
         if child is None:
             return False
-        for piece in messages.pieces_of_share(step, episodes):
+        for piece in messages.pieces_of_share(step, episodes, growth):
             child.send(piece)
         if episodes:
             self._on_event(ShareQueued())

@@ -85,7 +85,7 @@ class FakeTrainer:
         tokens = STEP_TOKENS
         if self.shares:
             part = self.shares.take()
-            self.shares.record_step(part, None)
+            self.shares.record_step(part, [])
             tokens = part.num_tokens
         for p in range(len(SIZES)):
             self.steps[p] += 1

@@ -1,0 +1,57 @@
+"""Chooses the size of a step: its *growth*, a multiple of `rl.num_groups`.
+
+A step ends with its longest answer, and rows stand empty while it waits for that. The step should
+therefore fill the workers' rows several times. Its minibatches multiply with it (`shares.py`), so
+an update keeps its size.
+
+The dispatcher chooses alone. A larger step only has further tasks, and each share names its step's
+growth, so two dispatchers need not agree.
+"""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from p2pdiloco.tasks.rl.dispatch.replicas import pass_s
+from p2pdiloco.tasks.rl.dispatch.turns import Load
+
+FILLS = 3
+"""A step fills the rows about this many times."""
+BATCH_SLOWDOWN_MAX = 2.0
+"""Rows count while a pass with them takes at most this many times as long as with one.
+
+Beyond that, the device is busy without them. A CPU thus counts with only a few rows.
+"""
+SLOWNESS_MAX = 8.0
+"""A worker that is more than this many times as slow as the fastest gets few turns, and does not
+count."""
+STEP_S_MAX = 900.0
+"""A step grows only until it takes this long, since members join, leave and finish between steps.
+"""
+
+
+class LastStep(NamedTuple):
+    """The growth of the last step in which this node had a share, and how long a step took."""
+
+    growth: int
+    seconds: float
+
+
+def growth_of(
+    loads: Collection[Load], num_trajectories: int, growth_max: int, last: LastStep
+) -> int:
+    """Returns the growth for workers with these loads. A plain step has `num_trajectories`.
+
+    A step does not grow before one has been timed.
+    """
+    if not (loads and last.seconds):
+        return 1
+    slowest_s = SLOWNESS_MAX * min(pass_s(load.token_s, 1) for load in loads)
+    num_rows = sum(_useful_rows(load) for load in loads if pass_s(load.token_s, 1) <= slowest_s)
+    wanted = round(FILLS * num_rows / num_trajectories)
+    affordable = int(last.growth * STEP_S_MAX / last.seconds)
+    return max(1, min(wanted, affordable, growth_max))
+
+
+def _useful_rows(load: Load) -> int:
+    limit_s = BATCH_SLOWDOWN_MAX * pass_s(load.token_s, 1)
+    return sum(pass_s(load.token_s, batch) <= limit_s for batch in range(1, load.num_rows + 1))
