@@ -15,11 +15,11 @@ from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol.finish import seal
 from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning import share_speed
 from p2pdiloco.protocol.learning.speed import speed_in
 from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.protocol.membership import SAMPLE_MAX, Member
+from p2pdiloco.protocol.presence import share_speed
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.roster import next_roster
 from p2pdiloco.protocol.register import FragmentProgress
@@ -203,6 +203,7 @@ class CoreReader:
             num_merges=state.merges,
             plan=state.plan,
             period_s=state.times.inner_steps * pace_s,
+            work_s=state.work_s,
             num_ready=len(state.ready_peers) + state.ready,
             lacks_quorum=state.lacks_quorum,
         )

@@ -28,12 +28,13 @@ from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.finish.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning import learner, member_rates, share_speed, standstill, steering
+from p2pdiloco.protocol.learning import learner, member_rates, standstill, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
 from p2pdiloco.protocol.learning.speed import SpeedMeter
 from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
 from p2pdiloco.protocol.membership import Membership
+from p2pdiloco.protocol.presence import share_speed
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.common_start import CommonStart
 from p2pdiloco.protocol.register import FragmentProgress

@@ -196,6 +196,8 @@ class RoundsView:
     plan: RoundPlan | None
     period_s: float
     """The planned time between two merges of a fragment, or 0 while no learner steps."""
+    work_s: float
+    """In an RL run, the time from a merge until the next round last opened; 0 if unknown."""
     num_ready: int
     """The nodes that take part in rounds, which may include this one."""
     lacks_quorum: bool

@@ -54,7 +54,7 @@ def train(
     exec(code.read_text(), vars(module))
     task = UserCode(module)
     set_seed(spec.seed)
-    batch = rl.num_groups * rl.group_size // spec.sync.inner_steps
+    batch = rl.num_groups_min * rl.group_size // spec.sync.inner_steps
     micro_batch = math.gcd(batch, MICRO_BATCH)
     settings = GRPOConfig(
         output_dir=str(code.parent / "grpo"),

@@ -9,23 +9,23 @@ one pass (`harness/placement/engine.py`), so a step lasts about as long as its l
 Drafts are not modelled, and every group has a gradient.
 
 The workload is GRPO on Qwen3-4B in 4 bits, with the settings that `new` gives such a run. A step
-has 12 prompts of 280 tokens, and 8 answers to each. Answers have about 600 tokens on average, and
-one in six is cut at 1,000. An update weighs 16.5 M values, as the default adapter does, and each
-uplink has 10 Mbit/s.
+has a multiple of 12 prompts of 280 tokens, and 8 answers to each. The product chooses it.
+Answers have about 600 tokens on average, and one in six is cut at 1,000. An update weighs 16.5 M
+values, as the default adapter does, and each uplink has 10 Mbit/s.
 
-The metric: the generated tokens in the merges of steps 3 to 12, by the time that those took.
+The metric: the generated tokens in the merges of steps 3 to 7, by the time that those took.
 """
 
 import argparse
 import asyncio
 import math
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import count
+from itertools import count, pairwise
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -48,8 +48,9 @@ from p2pdiloco.tasks.rl.dispatch import turns
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack, unpack
-from p2pdiloco.tasks.rl.rules import rulebook_of
+from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, step_size_of
 from p2pdiloco_daemon.network.client import Exchange, Refused
+from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
@@ -69,9 +70,12 @@ NIGHT_S = 8 * 3600
 PASS_S = 0.05
 PASS_TOKEN_S = 0.0003
 """A pass of the best card takes `PASS_S`, and this for each row that it decodes or token that it
-prefills. That is 50 ms for one row, and 60 ms for 32."""
+prefills. That is 50 ms for one row, and 76 ms for 88."""
 LEARNT_TOKENS_PER_S = 1500.0
 """The generated tokens on which the best card trains in a second, their prompts included."""
+
+
+CRAWL = 30.0
 
 
 @dataclass(frozen=True)
@@ -84,9 +88,9 @@ class Card:
 
 CARDS = {
     "8 GB": Card(num_rows=14, slowness=3.0),
-    "12 GB": Card(num_rows=32, slowness=2.0),
-    "16 GB": Card(num_rows=32, slowness=1.5),
-    "24 GB": Card(num_rows=32, slowness=1.0),
+    "12 GB": Card(num_rows=33, slowness=2.0),
+    "16 GB": Card(num_rows=51, slowness=1.5),
+    "24 GB": Card(num_rows=88, slowness=1.0),
 }
 """The rows are those of the product's plan; see `benchmarks.devices.rl_cards`."""
 BEST = CARDS["24 GB"]
@@ -98,17 +102,16 @@ class Workload:
     """The card of each member."""
     num_values: float = 16.5e6
     uplink_mbit_s: float = 10.0
-    num_groups: int = 12
+    num_groups: int | None = None
+    """The prompts of a step that does not grow. None stands for the defaults."""
     answer_tokens_median: int = 560
     seed: int = 0
-    steps: tuple[int, int] = (2, 12)
+    steps: tuple[int, int] = (2, 7)
     """The versions between which is measured."""
     sync: dict[str, object] = field(default_factory=dict)
     """Keys that the draft sets."""
-
-    def step(self, number: int, draw: int) -> turns.Step:
-        prompts = (PROMPT_TOKENS,) * self.num_groups
-        return turns.Step(number=number, prompt_tokens=prompts, group_size=GROUP_SIZE, draw=draw)
+    crawls_from: int | None = None
+    """The step from which the last member learns `CRAWL` times as slowly."""
 
     def answer_tokens(self, turn: TurnId) -> int:
         """Draws an answer's length, which is the same for whichever worker generates it."""
@@ -121,9 +124,12 @@ class Workload:
 ALONE = "the 24 GB card alone"
 ARMS = {
     ALONE: Workload(cards=(BEST,)),
+    "the same, with 12 prompts": Workload(cards=(BEST,), num_groups=12),
+    "the same, with 96 prompts": Workload(cards=(BEST,), num_groups=96),
     "four such cards": Workload(cards=(BEST,) * 4),
-    "the same, on 100 Mbit/s": Workload(cards=(BEST,) * 4, uplink_mbit_s=100.0),
+    "the same, with 48 prompts": Workload(cards=(BEST,) * 4, num_groups=48),
     "cards of 8, 12, 16 and 24 GB": Workload(cards=tuple(CARDS.values())),
+    "those, with 48 prompts": Workload(cards=tuple(CARDS.values()), num_groups=48),
 }
 
 
@@ -150,17 +156,31 @@ class PacedLearner(VirtualLearner):
         name: str,
         card: Card,
         on_event: Callable[[learners.LearnerEvent], None],
+        crawls_from: int | None,
     ) -> None:
         self._trainer, self._inner_steps = CountingTrainer(spec, name), spec.sync.inner_steps
         self._token_s = card.slowness / LEARNT_TOKENS_PER_S
-        super().__init__(self._trainer, 0.0, on_event)
+        self._crawls_from = math.inf if crawls_from is None else crawls_from
+        self._work: deque[tuple[float, int]] = deque()
+        """The seconds of each waiting part, and its tokens with the prompts."""
+        self._tell = on_event
+        super().__init__(self._trainer, 0.0, self._with_processed_tokens)
 
-    def learn(self, _step: int, episodes: Sequence[bytes]) -> bool:
+    def learn(self, step: int, episodes: Sequence[bytes], _growth: int) -> bool:
         part_tokens = sum(unpack(data).num_generated for data in episodes) // self._inner_steps
         self._trainer.parts += [part_tokens] * self._inner_steps
-        self.step_s = self._token_s * max(1, part_tokens)
+        part_s = self._token_s * max(1, part_tokens * (CRAWL if step >= self._crawls_from else 1))
+        prompt_tokens = len(episodes) * PROMPT_TOKENS // self._inner_steps
+        self._work += [(part_s, part_tokens + prompt_tokens)] * self._inner_steps
+        self.step_s = self._work[0][0]
         self._commanded.set()
         return True
+
+    def _with_processed_tokens(self, event: learners.LearnerEvent) -> None:
+        if isinstance(event, messages.StepsDone):
+            event = replace(event, processed_tokens=self._work.popleft()[1])
+            self.step_s = self._work[0][0] if self._work else 0.0
+        self._tell(event)
 
     def _can_step(self) -> bool:
         return super()._can_step() and bool(self._trainer.parts)
@@ -226,14 +246,17 @@ class PacedNode:
         all_: dict[str, PacedNode],
         workload: Workload,
         card: Card,
+        crawls_from: int | None,
     ) -> None:
         spec, self.view, self._workload = swarm.spec, SwarmView(node.shell), workload
         me = self.view.me
-        self.num_answers = 0
+        self.answers: Counter[int] = Counter()
+        """The answers that this worker has generated, by step."""
         self._requests = count()
         """Numbers the engine's jobs, since two dispatchers may ask for the same turn."""
-        self._engine = PacedEngine(card, workload.num_groups * PROMPT_TOKENS)
-        learner = PacedLearner(spec, me, card, node.shell.strategy.on_learner)
+        self._rl = rl_of(spec)
+        self._engine = PacedEngine(card, self._rl.num_groups_max * PROMPT_TOKENS)
+        learner = PacedLearner(spec, me, card, node.shell.strategy.on_learner, crawls_from)
         intake = Intake(partial(rulebook_of, spec, "run"), draft_from=lambda _episode: None)
         self.receiver = shares.ShareReceiver(
             self.view, GROUP_SIZE, intake, lambda: cast(learners.Learner, learner)
@@ -244,15 +267,22 @@ class PacedNode:
             lambda peer: self if peer == me else remote(peer),
             self.receiver,
             cast(Exchange, Sharing(remote)),
-            workload.step,
+            self._step,
+            step_size_of(spec),
             Rules(turns_max=1, tokens_max=TOKENS_MAX, answer_tokens_max=ANSWER_TOKENS_MAX),
             spec.sync.inner_steps,
             intake,
-            RewardWatch(self.view, workload.num_groups, GROUP_SIZE),
+            RewardWatch(self.view, self._rl.num_groups_min, GROUP_SIZE),
         )
         node.start_learner(learner)
         node.tasks.create_task(self._engine.run(), name="engine")
         node.tasks.create_task(self.dispatcher.run(), name="dispatcher")
+
+    def _step(self, number: int, draw: int, growth: int) -> turns.Step:
+        prompts = (PROMPT_TOKENS,) * growth * self._rl.num_groups_min
+        return turns.Step(
+            number=number, prompt_tokens=prompts, group_size=GROUP_SIZE, draw=draw, growth=growth
+        )
 
     async def load(self) -> WorkerLoad:
         return WorkerLoad(self.view.version, self._engine.load)
@@ -263,10 +293,10 @@ class PacedNode:
     async def play(self, turn: TurnId, history: bytes) -> Played:
         num = self._workload.answer_tokens(turn)
         # Each step has other prompts, so the engine must not take its groups for earlier ones.
-        group = turn.step * self._workload.num_groups + turn.trajectory // GROUP_SIZE
+        group = turn.step * self._rl.num_groups_max + turn.trajectory // GROUP_SIZE
         job = Job((next(self._requests), 0), group, PROMPT_TOKENS, PROMPT_TOKENS, num)
         num_reused = await self._engine.generate(job)
-        self.num_answers += 1
+        self.answers[turn.step] += 1
         episode = Episode(
             step=turn.step,
             trajectory=turn.trajectory,
@@ -314,9 +344,11 @@ class Sharing:
     remote: Callable[[str], Remote]
 
     async def hand(self, peer: str, path: str, body: bytes) -> None:
-        remote, episodes = self.remote(peer), shares.unpack_share(body)
+        remote, share = self.remote(peer), shares.unpack_share(body)
         node = await remote.reach(len(body))
-        await node.receiver.take(remote.me, int(path.rpartition("/")[2]), episodes)
+        await node.receiver.take(
+            remote.me, int(path.rpartition("/")[2]), share.episodes, share.growth
+        )
 
     async def get(self, peer: str, path: str, _max_bytes: int) -> bytes:
         remote = self.remote(peer)
@@ -330,7 +362,10 @@ class Sharing:
 @dataclass(frozen=True, kw_only=True)
 class Measured:
     tokens_per_hour: float
+    answers_per_step: float
     step_s: float
+    steps_s: tuple[float, ...]
+    """The time of each step."""
     members: float
     """The mean number of contributors to a merge."""
     merge_density: float
@@ -359,17 +394,25 @@ def measure(workload: Workload, directory: Path) -> Measured:
             swarm.start(Member(name, trainer, uplink_mbit_s=workload.uplink_mbit_s, loading_s=1e9))
         await swarm.train(0.1)
         for name, card in cards.items():
-            nodes[swarm.peer(name)] = PacedNode(swarm.nodes[name], swarm, nodes, workload, card)
+            crawls_from = workload.crawls_from if len(nodes) == len(cards) - 1 else None
+            nodes[swarm.peer(name)] = PacedNode(
+                swarm.nodes[name], swarm, nodes, workload, card, crawls_from
+            )
         first, last = workload.steps
-        began_s, ended_s = await reach(first), await reach(last)
+        times_s = [await reach(version) for version in range(first, last + 1)]
+        began_s, ended_s = times_s[0], times_s[-1]
         chains = (node.node.state.registers[0].chain for node in swarm.nodes.values())
         newest = max(filter(None, chains), key=lambda chain: chain.version)
         records = [record for record in newest.records if first < record.version <= last]
-        answers = [node.num_answers for node in nodes.values()]
+        answers = [
+            sum(node.answers[step] for step in range(first, last)) for node in nodes.values()
+        ]
         workers = [each for node in nodes.values() for each in node.dispatcher.status().workers]
         return Measured(
             tokens_per_hour=3600 * sum(r.tokens for r in records) / (ended_s - began_s),
+            answers_per_step=sum(answers) / len(records),
             step_s=(ended_s - began_s) / len(records),
+            steps_s=tuple(end - start for start, end in pairwise(times_s)),
             members=fmean(len(r.contributors) for r in records),
             merge_density=fmean(r.density or 1.0 for r in records),
             answer_shares=tuple(num / sum(answers) for num in answers),
@@ -391,10 +434,9 @@ def _swarm(workload: Workload, directory: Path) -> VirtualSwarm:
         data=DataSpec(sequence_length=TOKENS_MAX),
         rl=RlSpec(
             turns_max=1,
-            num_groups=workload.num_groups,
             group_size=GROUP_SIZE,
             answer_tokens_max=ANSWER_TOKENS_MAX,
-        ),
+        ).model_copy(update={"num_groups": workload.num_groups} if workload.num_groups else {}),
     )
     new = with_defaults(draft)
     tables = {"data": new.data, "outer": new.outer, "security": new.security, "rl": new.rl}
@@ -409,7 +451,8 @@ def report(results: dict[str, Measured]) -> str:
         "members",
         "gain",
         "a step",
-        "steps in 8 hours",
+        "its answers",
+        "answers in 8 hours",
         "answers by member",
         "failed turns",
         "members per merge",
@@ -420,7 +463,8 @@ def report(results: dict[str, Measured]) -> str:
             name,
             f"{found.tokens_per_hour / results[ALONE].tokens_per_hour:.2f}",
             f"{found.step_s:.0f} s",
-            f"{NIGHT_S / found.step_s:.0f}",
+            f"{found.answers_per_step:.0f}",
+            f"{round(NIGHT_S / found.step_s * found.answers_per_step, -2):,.0f}",
             ", ".join(f"{share:.0%}" for share in found.answer_shares),
             found.num_failures,
             f"{found.members:.1f}",

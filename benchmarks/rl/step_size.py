@@ -7,8 +7,9 @@ in one process, and send all values. A step has GROWTH times the run's prompts, 
 minibatches, so an update keeps its size. `--rate` multiplies the learning rate.
 
 Every arm is evaluated after the same numbers of samples, those at which a fourfold step ends, on
-the same held-out tasks with the same noise. A run stops at the first evaluation that reaches the
-reward. Its figure is interpolated linearly between that evaluation and the one before.
+the same held-out tasks with the same noise, beginning with the second such step. A run stops at the
+first evaluation that reaches the reward. Its figure is interpolated linearly between that
+evaluation and the one before.
 """
 
 import argparse
@@ -42,12 +43,16 @@ def grown(spec: RunSpec, growth: int, rate: float) -> RunSpec:
 
 
 def measure(bench: Bench, spec: RunSpec) -> Result:
-    run, unseen = bench.lockstep(spec), []
+    run = bench.lockstep(spec)
+    unseen: list[float] = []
     num_steps = EVALUATION_SAMPLES // (rl_of(spec).num_groups * rl_of(spec).group_size)
-    while len(unseen) * EVALUATION_SAMPLES < SAMPLES_MAX and max(unseen, default=0) < REWARD:
+    run.train(num_steps)
+    for samples in range(2 * EVALUATION_SAMPLES, SAMPLES_MAX + 1, EVALUATION_SAMPLES):
         run.train(num_steps)
         unseen.append(bench.unseen(run.model()))
-        print(f"{len(unseen) * EVALUATION_SAMPLES} samples: {unseen[-1]:.3f}", flush=True)
+        print(f"{samples} samples: {unseen[-1]:.3f}", flush=True)
+        if unseen[-1] >= REWARD:
+            break
     return {"unseen": unseen, "rewards": run.curves.rewards}
 
 
@@ -56,7 +61,7 @@ def samples_to_reward(unseen: list[float]) -> float | None:
     if len(unseen) < 2 or unseen[-1] < REWARD:
         return None
     before, after = unseen[-2:]
-    return EVALUATION_SAMPLES * (len(unseen) - (after - REWARD) / (after - before))
+    return EVALUATION_SAMPLES * (len(unseen) + 1 - (after - REWARD) / (after - before))
 
 
 def report(results: dict[str, Result]) -> str:
@@ -65,7 +70,7 @@ def report(results: dict[str, Result]) -> str:
         samples = samples_to_reward(each["unseen"])
         curve = " ".join(f"{reward:.2f}" for reward in each["unseen"])
         rows.append([name, "not reached" if samples is None else f"{samples:.0f}", curve])
-    curve = f"held-out reward every {EVALUATION_SAMPLES} samples"
+    curve = f"held-out reward every {EVALUATION_SAMPLES} samples, from {2 * EVALUATION_SAMPLES}"
     columns = ("run", f"samples to a reward of {REWARD}", curve)
     return f"# Samples that a larger RL step needs\n\n{table(columns, rows)}"
 

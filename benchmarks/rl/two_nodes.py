@@ -21,6 +21,7 @@ from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rl_of
 from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
 
+NODES = ("node-1", "node-2")
 POLL_S = 1.0
 STEP_TIMEOUT_S = 600.0
 
@@ -46,7 +47,7 @@ class Trained:
         return (self.cpu_s[last] - self.cpu_s[first]) / (last - first)
 
     def figures(self, spec: RunSpec) -> dict[str, Any]:
-        per_step = rl_of(spec).num_groups * rl_of(spec).group_size
+        per_step = rl_of(spec).num_groups_min * rl_of(spec).group_size
         return {
             "machine": machine(),
             "samples": self.num_steps * per_step,
@@ -61,10 +62,8 @@ def train(
     """Lets a node join with each launcher, and leave after these steps. Fails if one is blamed."""
     spec = swarm.first.spec
     assert spec.code_digest
-    for number, launcher in enumerate(launchers, 1):
-        swarm.join(
-            f"node-{number}", "--allow-code", spec.code_digest, "--threads=1", launcher=launcher
-        )
+    for name, launcher in zip(NODES, launchers, strict=False):
+        swarm.join(name, "--allow-code", spec.code_digest, "--threads=1", launcher=launcher)
     shares, cpu_s, wall_s = _watch(swarm, num_steps)
     swarm.leave()
     directories = [node.directory for node in swarm.nodes.values()]

@@ -37,16 +37,21 @@ def test_no_round_waits_for_a_member_whose_share_is_empty(tmp_path: Path) -> Non
 
 @pytest.mark.exhaustive
 def test_slow_cards_finish_long_answers_and_merge_together(tmp_path: Path) -> None:
-    found = measure(Workload(cards=(CARDS["8 GB"],) * 4, steps=(0, 2)), tmp_path)
+    found = measure(Workload(cards=(CARDS["8 GB"],) * 4, num_groups=12, steps=(0, 2)), tmp_path)
     assert found.num_failures == 0 and found.members == 4
 
 
 @pytest.mark.exhaustive
-def test_four_equal_cards_on_home_links_train_about_twice_the_tokens(tmp_path: Path) -> None:
+def test_a_learner_that_begins_to_crawl_delays_only_that_step(tmp_path: Path) -> None:
+    workload = Workload(cards=(BEST,) * 3, num_groups=6, crawls_from=2, steps=(1, 6))
+    usual_s, delayed_s, *later_s = measure(workload, tmp_path).steps_s
+    assert delayed_s < 2.2 * usual_s and max(later_s) < 1.2 * usual_s
+
+
+@pytest.mark.exhaustive
+def test_four_equal_cards_on_home_links_train_several_times_the_tokens(tmp_path: Path) -> None:
     one, four = (
-        measure(Workload(cards=(BEST,) * num, steps=(2, 5)), tmp_path / str(num)) for num in (1, 4)
+        measure(Workload(cards=(BEST,) * num, steps=(1, 3)), tmp_path / str(num)) for num in (1, 4)
     )
-    gain = four.tokens_per_hour / one.tokens_per_hour
-    assert gain >= 1.9
-    # Both merge the same answers, whose tokens are rounded when a share is split.
-    assert gain == pytest.approx(one.step_s / four.step_s, rel=1e-3)
+    assert four.answers_per_step > one.answers_per_step > 96
+    assert four.tokens_per_hour / one.tokens_per_hour >= 2.5

@@ -130,6 +130,8 @@ class CoreState:
     """How long this node has run, over all its starts, while the run was not finished."""
     step_s: float = 0.0
     """The time of our learner's inner step, or 0 while it is not stepping."""
+    work_s: float = 0.0
+    """In an RL run: how long after our receipt of a version the last round opened."""
     tokens_per_s: float = 0.0
     """The speed of our learner's last steps, with which rounds are planned."""
     speed: Speed | None = None

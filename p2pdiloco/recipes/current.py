@@ -217,6 +217,7 @@ def _rl(draft: RunSpec, width: int | None) -> Recipe:
     if not draft.model.checkpoint:
         return recipe | DENSE_ROUNDS
     return recipe | {
+        "rl.num_groups": 0,
         "rl.answer_tokens_max": 0,  # An answer that is cut short rarely earns a reward.
         "inner.learning_rate": rl_rate(width, has_adapter=draft.adapter is not None),
         "inner.weight_decay": 0.0,

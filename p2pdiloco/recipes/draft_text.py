@@ -44,7 +44,7 @@ _HINTS = {
     "inner.batch_size": "per update, for one machine alone",
     "sync.strategy": '"quorum", or "gossip", which needs no synchronizer',
     "rl.code": "the rewards; every member must agree to run it",
-    "rl.num_groups": "prompts per step",
+    "rl.num_groups": "prompts per step; with 0, the step grows with the group",
     "rl.group_size": "answers per prompt",
     "rl.load_in_4bit": "every member quantizes the base, so that smaller GPUs can join",
     "limits.max_step_tokens": "the most tokens that count for one step of one member",

@@ -113,7 +113,7 @@ def for_images(draft: RunSpec) -> RunSpec:
 
 def for_rl(draft: RunSpec, **rl_keys: Any) -> RunSpec:
     """Turns a draft of `fine_tuning` into one that learns from rewards, at a small model's rate."""
-    rl = RlSpec.model_validate({"num_groups": 12, "group_size": 8} | rl_keys)
+    rl = RlSpec.model_validate({"group_size": 8} | rl_keys)
     tables = {"inner": InnerSpec(), "sync": SyncSpec(num_fragments=1), "rl": rl}
     return RunSpec.model_validate(draft.model_dump(exclude_unset=True) | tables)
 

@@ -13,6 +13,8 @@ TRAJECTORY_TOKENS_MAX = 1 << 16
 
 The task `rl` checks `data.sequence_length` against this.
 """
+GROWING_GROUPS = 12
+"""A step that grows with the group has a multiple of this many prompts."""
 
 
 def _known_environment(text: str) -> str:
@@ -51,8 +53,11 @@ class RlSpec(Section):
     """`chat`: the model's chat template; `text`: one running text; in both, an end token ends an
     answer. `line`: running text in which a line break does too. Left out, the environments above
     use `line`, and others `chat` if the model has a template."""
-    num_groups: int = Field(default=8, ge=1, le=HELD_MAX)
-    """Prompts per step."""
+    num_groups: int = Field(default=8, ge=0, le=HELD_MAX)
+    """Prompts per step. With 0, a step has a multiple of 12 that keeps the members' GPUs busy, and
+    its minibatches multiply with it."""
+    growth_max: int = Field(default=4, ge=1, le=HELD_MAX)
+    """The largest such multiple. It has no effect unless num_groups is 0."""
     group_size: int = Field(default=16, ge=2, le=HELD_MAX)
     """Trajectories per prompt, whose rewards are compared with each other."""
     turns_max: int = Field(default=4, ge=1, le=1024)
@@ -77,6 +82,17 @@ class RlSpec(Section):
     """Whether every member holds the adapter's base in 4 bits (QLoRA), so that smaller GPUs can
     join. All do the same, so that they generate with one policy."""
 
+    @property
+    def num_groups_min(self) -> int:
+        """The prompts of a step that has not grown."""
+        return self.num_groups or GROWING_GROUPS
+
+    @property
+    def num_groups_max(self) -> int:
+        """The prompts of the largest step, which is a multiple of `num_groups_min`."""
+        num_fitting = HELD_MAX // (GROWING_GROUPS * self.group_size)
+        return self.num_groups or GROWING_GROUPS * min(self.growth_max, num_fitting)
+
     @model_validator(mode="after")
     def _prompts_have_code(self) -> Self:
         if self.prompts and not self.code:
@@ -85,9 +101,9 @@ class RlSpec(Section):
 
     @model_validator(mode="after")
     def _step_is_bounded(self) -> Self:
-        if self.num_groups * self.group_size > HELD_MAX:
+        if self.num_groups_min * self.group_size > HELD_MAX:
             raise ValueError(
-                f"a step has at most {HELD_MAX} trajectories, got num_groups {self.num_groups} * "
-                f"group_size {self.group_size}"
+                f"a step has at most {HELD_MAX} trajectories, got num_groups "
+                f"{self.num_groups_min} * group_size {self.group_size}"
             )
         return self

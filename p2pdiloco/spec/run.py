@@ -318,7 +318,7 @@ class RunSpec(Section):
         if self.limits.max_step_tokens:
             return self.limits.max_step_tokens
         if self.rl:
-            num_examples = self.rl.num_groups * self.rl.group_size
+            num_examples = self.rl.num_groups_max * self.rl.group_size
         else:
             num_examples = self.inner.step_examples
         sequence_tokens = self.data.sequence_length if self.traits.has_sequences else 1

@@ -21,6 +21,7 @@ from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.share_assignment import ShareRecipient
+from p2pdiloco.tasks.rl.dispatch.step_size import StepSize
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, Step, TurnId
 from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.episode_buffer import until
@@ -46,6 +47,7 @@ from p2pdiloco_daemon.training.rl.worker.interface import (
 ANNA, BERT, CLEO = (PeerId(name) for name in ("anna", "bert", "cleo"))
 NUM_GROUPS, GROUP_SIZE = 4, 3
 NUM_TRAJECTORIES = NUM_GROUPS * GROUP_SIZE
+STEP_SIZE = StepSize(NUM_TRAJECTORIES)
 INNER_STEPS = 4
 LIMITS = Limits(turns_max=4, answer_tokens_max=1, tokens_max=96)
 LATENCY_S = 0.05
@@ -56,7 +58,7 @@ LEARN_S = 2.0
 
 def rollout_config(step: int) -> RolloutConfig:
     return RolloutConfig(
-        tasks=StepTasks("run", step, SHARED, NUM_GROUPS, GROUP_SIZE),
+        tasks=StepTasks("run", step, SHARED, NUM_GROUPS, GROUP_SIZE, STEP_SIZE.growth_max),
         task=Guess(),
         tokenizer=ByteTokenizer(),
         policy=Policy(stop_token=ord("\n")),
@@ -65,10 +67,12 @@ def rollout_config(step: int) -> RolloutConfig:
     )
 
 
-def step_of(number: int, draw: int = 0) -> Step:
+def step_of(number: int, draw: int = 0, growth: int = 1) -> Step:
     rules = rollout_config(number)
-    prompts = [len(rules.conversation(g * GROUP_SIZE).tokens) for g in range(NUM_GROUPS)]
-    return Step(number=number, prompt_tokens=tuple(prompts), group_size=GROUP_SIZE, draw=draw)
+    prompts = [len(rules.conversation(g * GROUP_SIZE).tokens) for g in range(growth * NUM_GROUPS)]
+    return Step(
+        number=number, prompt_tokens=tuple(prompts), group_size=GROUP_SIZE, draw=draw, growth=growth
+    )
 
 
 def episode_of(step: int, trajectory: int) -> Episode:
@@ -185,6 +189,9 @@ class Node:
         """(step, trajectories) of each share that its learner got."""
         self.episodes: list[Episode] = []
         self.steps = 0
+        self.step_s = 0.0
+        self.growths: dict[int, int] = {}
+        """The growth that came with each step's share."""
         self.blamed: list[tuple[PeerId, str]] = []
         self.notes: list[str] = []
         self._learning: set[asyncio.Task[None]] = set()
@@ -202,6 +209,7 @@ class Node:
             self.receiver,
             world.peers_of(name),
             step_of,
+            STEP_SIZE,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
             intake,
@@ -240,9 +248,10 @@ class Node:
     def note(self, text: str) -> None:
         self.notes.append(text)
 
-    def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
+    def learn(self, step: int, episodes: Sequence[bytes], growth: int) -> bool:
         trajectories = tuple(unpack(data).trajectory for data in episodes)
         self.learnt.append((step, trajectories))
+        self.growths[step] = growth
         self.episodes += map(unpack, episodes)
         learning = asyncio.create_task(self._learn(step))
         self._learning.add(learning)
@@ -253,6 +262,7 @@ class Node:
         await asyncio.sleep(LEARN_S)
         if step == self.version:
             self.steps += INNER_STEPS
+            self.step_s = LEARN_S
 
     def stop(self) -> None:
         for learning in self._learning:
@@ -303,7 +313,8 @@ class Peers:
         node = await self.reach(peer)
         step = int(path.split("/")[-1])
         try:
-            await node.receiver.take(self._me, step, unpack_share(body))
+            share = unpack_share(body)
+            await node.receiver.take(self._me, step, share.episodes, share.growth)
         except NotYet as error:
             raise Busy(peer, 503, str(error)) from error
         except ShareRefused as error:

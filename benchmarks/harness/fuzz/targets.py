@@ -233,7 +233,7 @@ def _share(data: bytes) -> set[int] | list[episodes.Episode]:
     """Parses a share, or the groups with which a learner answers one."""
     with suppress(PeerError):
         return set(share_receiver.unpack_groups(data))
-    return [episodes.unpack(each) for each in share_receiver.unpack_share(data)]
+    return [episodes.unpack(each) for each in share_receiver.unpack_share(data).episodes]
 
 
 def _pack_share(share: set[int] | list[episodes.Episode]) -> bytes:

@@ -38,7 +38,9 @@ class Machine:
 
     def costs(self) -> CostTable:
         table = CostTable()
-        table.measure(_BATCHES, lambda batch, width: self.step_s + self.token_s * batch * width)
+        table.measure(
+            (*_BATCHES, 128), lambda batch, width: self.step_s + self.token_s * batch * width
+        )
         return table
 
     def prefill_tokens_per_s(self) -> float:

@@ -27,6 +27,6 @@ def workload_needs(spec: RunSpec) -> WorkloadNeeds:
         return WorkloadNeeds()
     return WorkloadNeeds(
         has_worker=True,
-        num_step_trajectories=rl.num_groups * rl.group_size,
+        num_step_trajectories=rl.num_groups_min * rl.group_size,
         has_reference_policy=bool(rl.kl_weight),
     )

@@ -1,6 +1,5 @@
 """Directs the node's learner.
 
 `learner.py` tracks it and hands it new versions. `steering.py` sets its batch and rates,
-`dealer.py` its data, and `allowance.py` its number of steps. `speed.py` measures it, and
-`share_speed.py` does so for the shares of an RL run.
+`dealer.py` its data, and `allowance.py` its number of steps. `speed.py` measures it.
 """

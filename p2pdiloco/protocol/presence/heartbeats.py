@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
-from p2pdiloco.protocol.learning import share_speed
 from p2pdiloco.protocol.membership import UNHURRIED_MEMBERS
+from p2pdiloco.protocol.presence import share_speed
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import (

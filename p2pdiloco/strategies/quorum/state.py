@@ -28,8 +28,8 @@ from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.learning import share_speed
 from p2pdiloco.protocol.membership import Heard, Member, weight
+from p2pdiloco.protocol.presence import share_speed
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
@@ -115,8 +115,6 @@ class QuorumState(CoreState):
     """The unwitnessed merges that are put off, by fragment."""
     launch_seen_at: float = float("-inf")
     """When any synchronizer last invited us to a version for the first time."""
-    work_s: float = 0.0
-    """In an RL run: how long after our receipt of a version the last round opened."""
     _too_slow_since: float = inf
     """Since when our uplink has been too slow for the rounds; infinite while it is not."""
     _alone_since: float = inf

@@ -46,6 +46,12 @@ class StepTasks:
     """The node to which the tasks are assigned, or `SHARED`."""
     num_groups: int
     group_size: int
+    growth_max: int = 1
+    """A dispatcher may add tasks, up to this multiple of `num_groups` (dispatch/step_size.py)."""
+
+    @property
+    def num_trajectories_max(self) -> int:
+        return self.growth_max * self.num_trajectories
 
     @property
     def num_trajectories(self) -> int:

@@ -85,7 +85,7 @@ def _differs(episode: Episode) -> PeerError:
 def _defect(episode: Episode, rules: RolloutConfig) -> str | None:
     tasks = rules.tasks
     limits = rules.limits
-    if episode.step != tasks.step or index_of(episode.trajectory) >= tasks.num_trajectories:
+    if episode.step != tasks.step or index_of(episode.trajectory) >= tasks.num_trajectories_max:
         return f"is not of step {tasks.step}"
     if not all(rules.versions.issuperset(answer.versions) for answer in episode.answers):
         return "has tokens of another policy"

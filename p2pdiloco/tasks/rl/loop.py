@@ -71,7 +71,7 @@ class RlLoop(FittedLoop):
         self._reference: torch.nn.Module | None = None
         self._reference_period: int | None = None
         self._scales_rate = spec.sync.merge == "mean"
-        self._num_trajectories = rl_of(spec).num_groups * rl_of(spec).group_size
+        self._num_trajectories = rl_of(spec).num_groups_min * rl_of(spec).group_size
         limits = limits_of(spec)
         self._num_tokens_max = min(limits.turns_max * limits.answer_tokens_max, limits.tokens_max)
 

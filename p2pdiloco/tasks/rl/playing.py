@@ -81,9 +81,9 @@ class Player:
 
     def _conversation(self, turn: TurnId, history: bytes) -> Conversation:
         tasks = self.rules.tasks
-        if turn.step != tasks.step or index_of(turn.trajectory) >= tasks.num_trajectories:
+        if turn.step != tasks.step or index_of(turn.trajectory) >= tasks.num_trajectories_max:
             raise PeerError(
-                f"{turn} is none of step {tasks.step}, which has {tasks.num_trajectories}"
+                f"{turn} is none of step {tasks.step}, which has {tasks.num_trajectories_max}"
                 " trajectories"
             )
         if not history:

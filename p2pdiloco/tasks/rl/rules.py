@@ -13,6 +13,7 @@ from p2pdiloco.spec import DataSpec, RlSpec, RunSpec
 from p2pdiloco.tasks.rl.assignment import SHARED, StepTasks, trajectory_of
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.conversation import Limits, Policy
+from p2pdiloco.tasks.rl.dispatch.step_size import StepSize
 from p2pdiloco.tasks.rl.dispatch.turns import Step
 from p2pdiloco.tasks.rl.environments import Task
 from p2pdiloco.tasks.rl.formats import BareFormat, Format
@@ -55,6 +56,11 @@ def loss_rules_of(spec: RunSpec) -> LossRules:
     return LossRules(variant=rl.variant, kl_weight=rl.kl_weight)
 
 
+def step_size_of(spec: RunSpec) -> StepSize:
+    rl = rl_of(spec)
+    return StepSize(rl.num_groups_min * rl.group_size, rl.num_groups_max // rl.num_groups_min)
+
+
 def task_key(spec: RunSpec) -> str:
     """Returns the `run_id` that `rulebook_of` takes for a run's training steps."""
     return f"seed {spec.seed}"
@@ -73,7 +79,9 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     elif not task:
         task = task_of(spec)
     return RolloutConfig(
-        tasks=StepTasks(run_id, step, SHARED, rl.num_groups, rl.group_size),
+        tasks=StepTasks(
+            run_id, step, SHARED, rl.num_groups_min, rl.group_size, step_size_of(spec).growth_max
+        ),
         task=task,
         tokenizer=_tokenizer(spec.data),
         format=text_format,
@@ -84,13 +92,13 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
     )
 
 
-def step_of(rules: RolloutConfig, draw: int = 0) -> Step:
+def step_of(rules: RolloutConfig, draw: int = 0, growth: int = 1) -> Step:
     """Describes a draw of the step for placement. A task that cannot begin, as for lack of room for
     an answer, counts as the maximum length, so that placement drops it."""
     tasks = rules.tasks
     prompt_tokens = []
     failures = []
-    for index in range(0, tasks.num_trajectories, tasks.group_size):
+    for index in range(0, growth * tasks.num_trajectories, tasks.group_size):
         try:
             prompt_tokens.append(len(rules.conversation(trajectory_of(draw, index)).tokens))
         except ValueError as error:
@@ -101,7 +109,8 @@ def step_of(rules: RolloutConfig, draw: int = 0) -> Step:
         prompt_tokens=tuple(prompt_tokens),
         group_size=tasks.group_size,
         draw=draw,
-        why_unplayable=failures[-1] if len(failures) == tasks.num_groups else None,
+        growth=growth,
+        why_unplayable=failures[-1] if len(failures) == len(prompt_tokens) else None,
     )
 
 

@@ -67,7 +67,7 @@ class Part:
     """The number of episodes in all parts of its share."""
     num_tokens_min: int = 0
     growth: int = 1
-    """The step's size, as a multiple of `rl.num_groups`."""
+    """The step's size, as a multiple of the smallest step."""
 
     @property
     def minibatches(self) -> list[Sequence[Weighted]]:

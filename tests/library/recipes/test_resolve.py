@@ -10,7 +10,8 @@ import pytest
 import tomlkit
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.recipes import draft_warnings, merge_rule_warning, with_defaults
+from p2pdiloco.recipes import draft_warnings, for_rl, merge_rule_warning, with_defaults
+from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import differences, flatten, parse_spec
 
@@ -243,3 +244,15 @@ def test_a_started_run_keeps_its_values_and_shows_an_edit() -> None:
 def test_a_harmful_combination_is_told_with_its_cure(keys: Keys, advice: str) -> None:
     warnings = [*draft_warnings(draft(keys)), merge_rule_warning(with_defaults(draft(keys)))]
     assert [advice in warning for warning in warnings if warning] == [True]
+
+
+@pytest.mark.parametrize(
+    ("keys", "grows"),
+    [({}, True), ({"num_groups": 12}, False), ({"growth_max": 1}, False)],
+)
+def test_an_rl_step_grows_unless_the_owner_has_set_its_size(
+    keys: dict[str, int], grows: bool
+) -> None:
+    written = for_rl(draft(LORA), **keys)
+    rl = with_defaults(parse_spec(draft_text(written), "the draft")).rl
+    assert rl and rl.num_groups_min == 12 and (rl.num_groups_max > 12) == grows

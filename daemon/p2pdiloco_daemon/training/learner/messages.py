@@ -248,7 +248,7 @@ class Learn:
     piece: bytes
     is_last: bool
     growth: int = 1
-    """The step's size, as a multiple of `rl.num_groups`."""
+    """The step's size, as a multiple of the smallest step."""
 
 
 @dataclass(frozen=True, slots=True)

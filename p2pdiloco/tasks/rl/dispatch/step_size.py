@@ -1,4 +1,4 @@
-"""Chooses the size of a step: its *growth*, a multiple of `rl.num_groups`.
+"""Chooses the size of a step: its *growth*, a multiple of `RlSpec.num_groups_min`.
 
 A step ends with its longest answer, and rows stand empty while it waits for that. The step should
 therefore fill the workers' rows several times. Its minibatches multiply with it (`shares.py`), so
@@ -9,6 +9,7 @@ growth, so two dispatchers need not agree.
 """
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pdiloco.tasks.rl.dispatch.replicas import pass_s
@@ -36,20 +37,24 @@ class LastStep(NamedTuple):
     seconds: float
 
 
-def growth_of(
-    loads: Collection[Load], num_trajectories: int, growth_max: int, last: LastStep
-) -> int:
-    """Returns the growth for workers with these loads. A plain step has `num_trajectories`.
+@dataclass(frozen=True, slots=True)
+class StepSize:
+    """The trajectories of a step that has not grown, and the limit on its growth."""
 
-    A step does not grow before one has been timed.
-    """
-    if not (loads and last.seconds):
-        return 1
-    slowest_s = SLOWNESS_MAX * min(pass_s(load.token_s, 1) for load in loads)
-    num_rows = sum(_useful_rows(load) for load in loads if pass_s(load.token_s, 1) <= slowest_s)
-    wanted = round(FILLS * num_rows / num_trajectories)
-    affordable = int(last.growth * STEP_S_MAX / last.seconds)
-    return max(1, min(wanted, affordable, growth_max))
+    num_trajectories: int
+    growth_max: int = 1
+
+    def limit(self, last: LastStep) -> int:
+        """Returns the most growth that keeps the step short. That is 1 until a step is timed."""
+        affordable = int(last.growth * STEP_S_MAX / last.seconds) if last.seconds else 1
+        return max(1, min(affordable, self.growth_max))
+
+    def growth(self, loads: Collection[Load], last: LastStep) -> int:
+        """Returns the growth for workers with these loads."""
+        slowest_s = SLOWNESS_MAX * min((pass_s(load.token_s, 1) for load in loads), default=0.0)
+        counted = [load for load in loads if pass_s(load.token_s, 1) <= slowest_s]
+        wanted = round(FILLS * sum(map(_useful_rows, counted)) / self.num_trajectories)
+        return max(1, min(wanted, self.limit(last)))
 
 
 def _useful_rows(load: Load) -> int:

@@ -53,7 +53,7 @@ class Step:
     draw: int = 0
     """Which of the step's draws of tasks this is (assignment.py)."""
     growth: int = 1
-    """Its groups, as a multiple of `rl.num_groups` (step_size.py)."""
+    """Its size, as a multiple of the smallest step (step_size.py)."""
     why_unplayable: str | None = None
     """Why its last task cannot begin, if none of them can."""
 

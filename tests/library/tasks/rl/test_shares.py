@@ -189,7 +189,7 @@ def test_only_a_first_step_on_the_weights_of_the_rollout_shows_a_mismatch() -> N
         if version is not None:
             shares.set_version(version)
         for drift in (0.25, 9.0):
-            shares.record_step(shares.take(), Gradient(0.0, 1, drift))
+            shares.record_step(shares.take(), [Gradient(0.0, 1, drift, 1)])
         return shares.take_ended()[0].mismatch
 
     shares = Shares(2, GROUP, 8, "dapo")

@@ -26,8 +26,9 @@ from contextlib import suppress
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
+from p2pdiloco.tasks.rl.dispatch.step_size import LastStep, StepSize
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
-from p2pdiloco.tasks.rl.dispatch.turns import Step
+from p2pdiloco.tasks.rl.dispatch.turns import Load, Step
 from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco.tasks.rl.scoring import Scored, score_episodes
 from p2pdiloco_daemon.network.client import Exchange
@@ -38,7 +39,7 @@ from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.share_sender import ShareSender
 from p2pdiloco_daemon.training.rl.dispatch.step_rollout import WORKERS_MAX, StepRollout
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
-from p2pdiloco_daemon.training.rl.dispatch.worker_replies import request_load
+from p2pdiloco_daemon.training.rl.dispatch.worker_replies import checked_load, request_load
 from p2pdiloco_daemon.training.rl.worker.interface import (
     Worker,
 )
@@ -64,7 +65,8 @@ class Dispatcher:
         worker_of: Callable[[PeerId], Worker],
         receiver: ShareReceiver,
         exchange: Exchange,
-        step_of: Callable[[int, int], Step],
+        step_of: Callable[[int, int, int], Step],
+        size: StepSize,
         rules: Rules,
         inner_steps: int,
         intake: Intake,
@@ -72,14 +74,15 @@ class Dispatcher:
     ) -> None:
         """Creates an idle dispatcher.
 
-        `step_of` builds a draw of a version's step, and runs in a thread. `rules` are the settings
-        for placing turns on workers. `receiver` takes this node's own share.
+        `step_of` builds a step from its version, draw and growth, and runs in a thread. `rules` are
+        the settings for placing turns on workers. `receiver` takes this node's own share.
         """
         self._swarm = swarm
         self._worker_of = worker_of
         self._receiver = receiver
         self._exchange = exchange
         self._step_of = step_of
+        self._size = size
         self._rules = rules
         self._inner_steps = inner_steps
         self._intake = intake
@@ -177,13 +180,14 @@ class Dispatcher:
             rollout, groups = await self._roll_out(version)
         self._watch.rewarded()
         self._sender = ShareSender(
-            version, groups, self._inner_steps, self._swarm, self._receiver, self._exchange
+            rollout.step, groups, self._inner_steps, self._swarm, self._receiver, self._exchange
         )
         await self._sender.run()
 
     async def _roll_out(self, version: int) -> tuple[StepRollout, _Groups]:
         """Draws tasks for the step, rolls them out, and scores them as `_score_all` does."""
-        step = await asyncio.to_thread(self._step_of, version, self._watch.next_draw(version))
+        draw = self._watch.next_draw(version)
+        step = await asyncio.to_thread(self._step_of, version, draw, await self._growth())
         rollout = StepRollout(
             step, self._rules, self._swarm, self._worker_of, self._reputation, self._intake
         )
@@ -217,6 +221,18 @@ class Dispatcher:
 
         return await asyncio.to_thread(score)
 
+    async def _growth(self) -> int:
+        """Chooses the step's size, by the workers that are there now."""
+        last = LastStep(self._receiver.growth, self._swarm.step_s)
+        if self._size.limit(last) == 1:
+            return 1
+        now = asyncio.get_running_loop().time()
+        known = self._swarm.workers()[:WORKERS_MAX]
+        workers = [worker for worker in known if self._reputation.may_ask(worker, now)]
+        async with asyncio.TaskGroup() as tasks:
+            pings = [tasks.create_task(self._ping(worker)) for worker in workers]
+        return self._size.growth([load for ping in pings if (load := ping.result())], last)
+
     async def _ping_all(self) -> None:
         while True:
             await asyncio.sleep(PING_S)
@@ -226,10 +242,11 @@ class Dispatcher:
                     for worker in workers[first : first + WORKERS_MAX]:
                         tasks.create_task(self._ping(worker), name=f"ping {worker}")
 
-    async def _ping(self, worker: PeerId) -> None:
+    async def _ping(self, worker: PeerId) -> Load | None:
         """Requests a member's load, which resets its `DispatcherTimeout` while it has no share."""
         with suppress(*Expected):
-            await request_load(self._worker_of(worker))
+            return checked_load((await request_load(self._worker_of(worker))).load)
+        return None
 
 
 def _worker(peer: PeerId, record: WorkerRecord, total_tokens: int) -> view.DispatchedWorker:

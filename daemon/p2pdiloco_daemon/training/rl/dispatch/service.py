@@ -10,7 +10,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.environments import Task
-from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, task_key
+from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, step_size_of, task_key
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, sender
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status import view
@@ -45,7 +45,7 @@ class RlService:
         self._traffic = traffic
         self._swarm = SwarmView(shell)
         rl = rl_of(signed.spec)
-        self.watch = RewardWatch(self._swarm, rl.num_groups, rl.group_size)
+        self.watch = RewardWatch(self._swarm, rl.num_groups_min, rl.group_size)
         rules_of = partial(rulebook_of, self._spec, task_key(self._spec), task=task)
         self._intake = Intake(rules_of, self._draft_from)
         self.episodes = RecentEpisodes(rules_of)
@@ -73,7 +73,8 @@ class RlService:
                 partial(self._worker, client),
                 self._shares,
                 exchange,
-                lambda version, draw: step_of(self._intake.rulebook_of(version), draw),
+                lambda version, *more: step_of(self._intake.rulebook_of(version), *more),
+                step_size_of(self._spec),
                 Rules(
                     turns_max=limits.turns_max,
                     tokens_max=limits.tokens_max,

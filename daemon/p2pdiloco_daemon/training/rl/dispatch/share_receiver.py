@@ -2,8 +2,8 @@
 
 The step's dispatcher sends the share in whole groups.
 
-    POST /v1/rollouts/share/{step}   {"episodes": [...]} in msgpack -> 204 accepted, now or before;
-                                     409 refused; 503 retry; 413
+    POST /v1/rollouts/share/{step}   {"episodes": [...], "growth": n} in msgpack -> 204 accepted,
+                                     now or before; 409 refused; 503 retry; 413
     GET  /v1/rollouts/share/{step}   {"groups": [...]} in msgpack: the accepted groups; 404
 
 A share is accepted only for our version, and from a peer that may dispatch it. Each index of a
@@ -58,13 +58,14 @@ class Share:
 
     step: int
     head: str | None
+    growth: int
     parts: list[tuple[bytes, ...]] = field(default_factory=list)
     """The packed episodes of each accepted upload, since a share may arrive in several."""
     indexes: set[int] = field(default_factory=set)
     """The indexes of the accepted trajectories."""
 
 
-class _WireShare(BaseModel):
+class WireShare(BaseModel):
     """The body of a POST: the packed episodes of a share."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
@@ -72,6 +73,8 @@ class _WireShare(BaseModel):
     episodes: list[Annotated[bytes, Field(max_length=EPISODE_BYTES_MAX)]] = Field(
         max_length=EPISODES_MAX
     )
+    growth: int = Field(ge=1, le=EPISODES_MAX)
+    """The step's size, as a multiple of the smallest step."""
 
 
 class _WireGroups(BaseModel):
@@ -107,6 +110,11 @@ class ShareReceiver:
         router.add_post(SHARE_PATH, self._post)
         router.add_get(SHARE_PATH, self._get)
 
+    @property
+    def growth(self) -> int:
+        """The growth of the last step of which this node has had a share."""
+        return self._share.growth if self._share else 1
+
     def groups(self, step: int) -> Collection[int] | None:
         """Returns the groups accepted in this step, or None without a share."""
         share = self._of(step)
@@ -118,13 +126,15 @@ class ShareReceiver:
         """Resends the current share, which a restarted learner has lost."""
         if share := self._of(self._swarm.version):
             for part in share.parts:
-                self._send_to_learner(share.step, part)
+                self._send_to_learner(share, part)
 
-    async def take(self, peer: PeerId, step: int, episodes: Sequence[bytes]) -> None:
+    async def take(
+        self, peer: PeerId, step: int, episodes: Sequence[bytes], growth: int = 1
+    ) -> None:
         """Accepts the new episodes, or raises NotYet, ShareRefused or PeerError."""
         async with self._lock:
             self._require_dispatcher(peer, step)
-            share = self._of(step) or Share(step, self._swarm.head)
+            share = self._of(step) or Share(step, self._swarm.head, growth)
             new = await asyncio.to_thread(_new, step, episodes, share.indexes)
             if share is self._share and not new:
                 return
@@ -138,7 +148,7 @@ class ShareReceiver:
             share.parts.append(part)
             share.indexes.update(map(index_of, new))
             self._share = share
-            self._send_to_learner(step, part)
+            self._send_to_learner(share, part)
             if self._recent:
                 await self._recent.take(step, part)
 
@@ -162,9 +172,10 @@ class ShareReceiver:
         if not self._swarm.may_dispatch(peer):
             raise ShareRefused(f"step {step} is dispatched by {dispatcher} as seen from here")
 
-    def _send_to_learner(self, step: int, part: Sequence[bytes]) -> None:
+    def _send_to_learner(self, share: Share, part: Sequence[bytes]) -> None:
         if learner := self._learner():
-            learner.learn(step, part)  # If it is starting, `learner_started` resends.
+            # If it is starting, `learner_started` resends.
+            learner.learn(share.step, part, share.growth)
 
     # ---------------------------------------------------------------- over the network
 
@@ -188,7 +199,8 @@ class ShareReceiver:
             raise NotYet("another share of yours is on its way")
         self._uploading.add(peer)
         try:
-            await self.take(peer, step, unpack_share(await _read(request)))
+            share = unpack_share(await _read(request))
+            await self.take(peer, step, share.episodes, share.growth)
         finally:
             self._uploading.discard(peer)
 
@@ -203,13 +215,13 @@ def share_path(step: int) -> str:
     return f"/v1/rollouts/share/{step}"
 
 
-def pack_share(episodes: Sequence[bytes]) -> bytes:
-    return bytes(msgpack.packb({"episodes": list(episodes)}))
+def pack_share(episodes: Sequence[bytes], growth: int = 1) -> bytes:
+    return bytes(msgpack.packb({"episodes": list(episodes), "growth": growth}))
 
 
-def unpack_share(body: bytes) -> list[bytes]:
-    """Returns a share's packed episodes. Raises PeerError for a malformed body."""
-    return _unpacked(_WireShare, body).episodes
+def unpack_share(body: bytes) -> WireShare:
+    """Reads the body of a POST. Raises PeerError for a malformed body."""
+    return _unpacked(WireShare, body)
 
 
 def pack_groups(groups: Collection[int]) -> bytes:
@@ -255,7 +267,7 @@ async def _read(request: web.Request) -> bytes:
 def _unpacked[M: BaseModel](form: type[M], body: bytes | bytearray) -> M:
     try:
         return form.model_validate(
-            msgpack.unpackb(body, max_map_len=1, max_array_len=EPISODES_MAX, list_hook=_flat)
+            msgpack.unpackb(body, max_map_len=2, max_array_len=EPISODES_MAX, list_hook=_flat)
         )
     except ValidationError as error:
         first = error.errors()[0]

@@ -15,6 +15,7 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     ShareFailed,
     ShareTaken,
 )
+from p2pdiloco.tasks.rl.dispatch.turns import Step
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco_daemon.network.client import Exchange, Unreachable
 from p2pdiloco_daemon.training.rl.dispatch import share_receiver as shares
@@ -33,7 +34,7 @@ logger = logging.getLogger(__name__)
 class ShareSender:
     """Sends one step's shares to the learners. `run` never returns."""
 
-    _step: int
+    _step: Step
     _groups: Mapping[int, Sequence[bytes]]
     """The packed episodes of each group."""
     _inner_steps: int
@@ -83,15 +84,19 @@ class ShareSender:
 
     async def _send(self, peer: PeerId, episodes: Sequence[bytes]) -> None:
         if peer == self._swarm.me:
-            await self._receiver.take(peer, self._step, episodes)
+            await self._receiver.take(peer, self._step.number, episodes, self._step.growth)
             return
-        await self._exchange.hand(peer, shares.share_path(self._step), shares.pack_share(episodes))
+        await self._exchange.hand(
+            peer,
+            shares.share_path(self._step.number),
+            shares.pack_share(episodes, self._step.growth),
+        )
 
     async def _taken_by(self, peer: PeerId) -> Collection[int] | None:
         """Returns the groups that the member has accepted; None without a share or an answer."""
         if peer == self._swarm.me:
-            return self._receiver.groups(self._step)
-        path = shares.share_path(self._step)
+            return self._receiver.groups(self._step.number)
+        path = shares.share_path(self._step.number)
         try:
             async with asyncio.timeout(TAKEN_S):
                 body = await self._exchange.get(peer, path, shares.GROUPS_BYTES_MAX)

@@ -43,6 +43,11 @@ class SwarmView:
         peer, _, _ = self._read.leases()[0]
         return peer if peer and _may_share_lineage(self._read.member(peer), chain) else None
 
+    @property
+    def step_s(self) -> float:
+        """The time that the last step's rollouts and learning took, or 0 if that is unknown."""
+        return self._read.rounds().work_s
+
     def may_dispatch(self, peer: PeerId) -> bool:
         """Returns whether the peer is elected in our current attempt, or in a nearby one."""
         chain = self._read.fragment(0).chain

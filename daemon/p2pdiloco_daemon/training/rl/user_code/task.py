@@ -126,7 +126,7 @@ class OwnTask:
         self._part = HELD_OUT if held_out else TRAINING
         self._process = CodeProcess(code)
         # The process may keep a whole step's dialogues open, and one more for each group.
-        self._replies = ReplyCache(self._process, rl.num_groups * (rl.group_size + 1), waiting)
+        self._replies = ReplyCache(self._process, rl.num_groups_min * (rl.group_size + 1), waiting)
         self._failures = _FailureLog(tell)
         self._step = 0
 

@@ -20,6 +20,7 @@ from rollout_swarm import (
 from seeds import seeds
 
 from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.tasks.rl.dispatch.step_size import StepSize
 from p2pdiloco.tasks.rl.episodes import unpack
 
 ALL = list(range(NUM_TRAJECTORIES))
@@ -350,5 +351,23 @@ def test_the_dispatcher_drafts_from_the_others_episodes_and_they_from_their_shar
             assert drafted and sorted(drafted + ended) == ALL
             for node in others:
                 assert list(map(unpack, node.worker.drafted_from)) == node.episodes
+
+    run_virtual(script())
+
+
+def test_the_step_follows_the_workers_and_every_learner_hears_its_size(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Two rows of each worker are useful, so three workers call for a step and a half."""
+    monkeypatch.setattr(rollout_swarm, "STEP_SIZE", StepSize(NUM_TRAJECTORIES, growth_max=8))
+
+    async def script() -> None:
+        async with swarm(World()) as world:
+            await world.until_version(2)
+            world.kill(CLEO)
+            await world.until_version(4)
+            for step, growth in ((0, 1), (1, 2), (3, 1)):
+                assert world.learnt(step) == list(range(growth * NUM_TRAJECTORIES))
+                assert {world.nodes[name].growths[step] for name in (ANNA, BERT)} == {growth}
 
     run_virtual(script())

@@ -17,6 +17,7 @@ from rollout_swarm import (
     LIMITS,
     NUM_GROUPS,
     NUM_TRAJECTORIES,
+    STEP_SIZE,
     Worker,
     rollout_config,
     step_of,
@@ -59,6 +60,7 @@ class Member:
         self.blamed: list[PeerId] = []
         self.notes: list[str] = []
         self.names: list[PeerId] = []
+        self.step_s = 0.0
         self.intake = Intake(rollout_config, lambda _episode: None)
         self.receiver = ShareReceiver(self, GROUP_SIZE, self.intake, lambda: self)
 
@@ -80,7 +82,7 @@ class Member:
     def note(self, text: str) -> None:
         self.notes.append(text)
 
-    def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
+    def learn(self, step: int, episodes: Sequence[bytes], growth: int) -> bool:
         self.learnt += [unpack(data).trajectory for data in episodes]
         return True
 
@@ -138,6 +140,7 @@ async def dispatching(apps: Mapping[PeerId, web.Application]) -> AsyncIterator[M
             anna.receiver,
             Exchange(session, Traffic(), url),
             step_of,
+            STEP_SIZE,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
             anna.intake,

@@ -168,7 +168,7 @@ def test_a_step_whose_tasks_give_no_reward_is_rolled_out_again_with_others(
     bad_seeds = {rollout_config(1).tasks.environment_seed(first) for first in firsts}
     step = Talk.step
 
-    def with_long_prompts(number: int, draw: int) -> Step:
+    def with_long_prompts(number: int, draw: int, _growth: int) -> Step:
         length = rollout_swarm.LIMITS.tokens_max if (number, draw) == (1, 0) else 7
         return replace(step_of(number, draw), prompt_tokens=(length,) * 4)
 

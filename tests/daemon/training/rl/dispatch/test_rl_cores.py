@@ -20,6 +20,7 @@ from rollout_swarm import (
     LIMITS,
     NUM_GROUPS,
     NUM_TRAJECTORIES,
+    STEP_SIZE,
     Peers,
     Remote,
     Worker,
@@ -76,7 +77,7 @@ class ShareLearner(VirtualLearner):
         """(step, trajectories) of each share that it has begun."""
         return self._shares[: math.ceil(self.trainer.num_steps / INNER_STEPS)]
 
-    def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
+    def learn(self, step: int, episodes: Sequence[bytes], growth: int) -> bool:
         self._shares.append((step, tuple(unpack(data).trajectory for data in episodes)))
         self._commanded.set()
         return True
@@ -101,6 +102,7 @@ class RlNode:
             self.receiver,
             peers,
             step_of,
+            STEP_SIZE,
             Rules(turns_max=LIMITS.turns_max, tokens_max=LIMITS.tokens_max),
             INNER_STEPS,
             self.intake,

@@ -63,7 +63,7 @@ class Member:
     def blame(self, peer: PeerId, reason: str) -> None:
         self.blamed.append((peer, reason))
 
-    def learn(self, step: int, episodes: Sequence[bytes]) -> bool:
+    def learn(self, step: int, episodes: Sequence[bytes], growth: int) -> bool:
         self.learnt.append((step, len(episodes)))
         return True
 
@@ -157,6 +157,7 @@ MALFORMED = {
     "rubbish": b"rubbish",
     "an episode of rubbish": pack_share([b"rubbish"]),
     "other words": msgpack.packb({"episodes": [], "more": 1}),
+    "no growth": pack_share([], growth=0),
     "too many": pack_share([b""] * 5000),
 }
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from p2pdiloco.tasks.rl.dispatch.step_size import STEP_S_MAX, LastStep, growth_of
+from p2pdiloco.tasks.rl.dispatch.step_size import STEP_S_MAX, LastStep, StepSize
 from p2pdiloco.tasks.rl.dispatch.turns import Load
 
-NUM_TRAJECTORIES = 96
+SIZE = StepSize(num_trajectories=96, growth_max=16)
 BRIEF = LastStep(growth=1, seconds=10.0)
 
 
@@ -28,7 +28,7 @@ def load(num_rows: int, pass_s: float = 0.05, row_s: float = 0.0003) -> Load:
     ids=["nobody", "a small card", "four", "a slower card", "one crawls", "CPUs", "a crowd"],
 )
 def test_a_step_fills_the_useful_rows_three_times(loads: list[Load], growth: int) -> None:
-    assert growth_of(loads, NUM_TRAJECTORIES, 16, BRIEF) == growth
+    assert SIZE.growth(loads, BRIEF) == growth
 
 
 @pytest.mark.parametrize(
@@ -36,4 +36,4 @@ def test_a_step_fills_the_useful_rows_three_times(loads: list[Load], growth: int
     [(LastStep(1, 0.0), 1), (LastStep(1, STEP_S_MAX / 2), 2), (LastStep(4, 9 * STEP_S_MAX), 1)],
 )
 def test_a_step_grows_only_as_far_as_it_is_known_to_stay_short(last: LastStep, growth: int) -> None:
-    assert growth_of([load(64)] * 4, NUM_TRAJECTORIES, 16, last) == growth
+    assert SIZE.growth([load(64)] * 4, last) == growth
