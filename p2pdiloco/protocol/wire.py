@@ -59,6 +59,11 @@ SIGHTINGS_MAX = 64
 """With this many sightings per heartbeat, each of 1,000 members is named within seconds."""
 FRAGMENTS_MAX = 400
 """The most fragments of a run, whose heads and counters must fit into a heartbeat."""
+ROWS_MAX = 96
+"""The most sequences that a rollout worker generates at once. Below this, its memory decides.
+
+More rows would need ever larger steps to fill them.
+"""
 HELD_MAX = 4096
 """The most turns in one RL report, which exceeds a step's trajectories on any one worker."""
 NAME_CHARS_MAX = 64

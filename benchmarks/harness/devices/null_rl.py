@@ -29,6 +29,7 @@ from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import parameter_shapes
 from p2pdiloco.models.sharing import view_of, with_own_weights
 from p2pdiloco.optim.fragments import plan_fragments
+from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.recipes.drafts import for_rl
 from p2pdiloco.rollout.backend import Backend
@@ -38,7 +39,6 @@ from p2pdiloco.rollout.request import Request
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
-from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
 from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit

@@ -15,9 +15,10 @@ from guessing_model import taught_digits
 from benchmarks.harness.launchers import shared_forkserver
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.spec import DataSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.checks import check_shape
-from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX, Holding, TurnId
+from p2pdiloco.tasks.rl.dispatch.turns import Holding, TurnId
 from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.rules import rulebook_of, task_key
 from p2pdiloco_daemon.training.rl.worker.interface import Played, RolloutsBusy, TurnRefused

@@ -19,8 +19,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.tasks.rl.dispatch.concurrency import ConcurrencyLimit
-from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX, Load
+from p2pdiloco.tasks.rl.dispatch.turns import Load
 
 FOLLOW = 0.2
 """Weight of a new turn in the mean time that a trajectory takes per turn."""

@@ -21,11 +21,6 @@ from p2pdiloco.tasks.rl.assignment import index_of, trajectory_of
 
 TOKENS_MAX = 1 << 24
 """A bound on reported trajectory lengths, far above any model's context."""
-ROWS_MAX = 96
-"""The most sequences that a worker generates at once. Below this, its memory decides.
-
-More rows would need ever larger steps to fill them.
-"""
 
 _Tokens = Annotated[int, Field(ge=0, le=TOKENS_MAX)]
 

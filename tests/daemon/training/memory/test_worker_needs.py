@@ -18,6 +18,7 @@ from p2pdiloco.models.memory.fit import (
     learner_bytes,
     state_bytes,
 )
+from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.rollout.cache import Cache
 from p2pdiloco.spec import (
     AdapterSpec,
@@ -31,7 +32,6 @@ from p2pdiloco.spec import (
     SyncSpec,
     TensorLayout,
 )
-from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.training.compute_options import ComputeOptions

@@ -14,8 +14,9 @@ from array import array
 from dataclasses import dataclass
 from itertools import count
 
+from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
-from p2pdiloco.tasks.rl.dispatch.turns import ROWS_MAX, Held, Holding, Load, TurnId
+from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.training.rl.worker import messages
