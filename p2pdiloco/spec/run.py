@@ -37,7 +37,7 @@ class RunSpec(Section):
     """The whole spec. Without `genesis` it is a draft, with it a run."""
 
     name: str = Field(pattern=r"^[a-z0-9][a-z0-9-]{0,62}$")
-    """Lower-case letters, digits and dashes; also names the directory of a node."""
+    """Lower-case letters, digits and dashes; also names the bootstrap peer's directory."""
     seed: int = Field(default=0, ge=0, lt=1 << 32)
     """Seeds the initial weights and every node's data order; in RL also the tasks and sampling."""
     task: DataTaskName | None = None

@@ -4,9 +4,9 @@
 `canonical_bytes`. The run id is the digest of those bytes and the owner's public key. A node takes
 part in a run only after it has verified the signed spec with `SignedSpec.unpack`.
 
-A run's members form a *membership*, which can outlive the run. Its id is that of the run that
-founded it, and each later run names that id in its genesis. Only the owner's signature ties such a
-run to the membership, so a spec must be checked against the owner's key from the invite.
+A run's members form a *membership*, which can outlive the run. Its id is drawn before its first
+run is signed, and each run names that id in its genesis. Only the owner's signature ties a run to
+the membership, so a spec must be checked against the owner's key from the invite.
 
 The signed bytes state the protocol and the value of every key. A change of a default or a recipe
 therefore never changes a run.
