@@ -8,6 +8,9 @@ a loss.
 
 Batches are counted in inner steps. `scaling.py` enlarges them further if both the period and the
 run are long.
+
+A learner with several devices takes the spec's batch, and gossip divides it only while the fixed
+overhead takes at most a quarter of an update's time.
 """
 
 import math

@@ -2,6 +2,9 @@
 
 Merges may take most of a core that has nothing else to do, and little of one that also trains. A
 member that is alone gains nothing from a merge but a saved model, and spends still less.
+
+Merges use one thread, whatever `--threads` allows. They consist of many short numpy operations,
+between which a thread needs Python's global lock, so a second thread did not shorten a round.
 """
 
 from dataclasses import dataclass

@@ -11,6 +11,10 @@ the rates of equal members whose data is alike.
 
 Nobody can verify a norm or a speed. Both count only within a range around their median, and all
 keys of an invite together count as one member.
+
+Whatever one liar claims, the factor of a single honest member stays between 0.4 and 3.35. That of
+two equal ones stays between 0.7 and 2.4, of three between 0.8 and 2, and of nine between 0.9 and
+1.35.
 """
 
 import math

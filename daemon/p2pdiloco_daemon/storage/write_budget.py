@@ -1,6 +1,11 @@
 """Limits the bytes that a node writes in a day, so that it does not wear out an SSD.
 
 Each kind of file has a share of the budget. A write that is over budget is deferred or skipped.
+
+An owner who trains also writes the best model and the kept states from the budget, so her log lags
+a quarter longer. The budget does not cover a node's own download, a change of lineage, or what it
+keeps for a joiner. Nor does it cover what the node writes when it stops, pauses or finishes, or
+when `export` or `rollback` asks for it.
 """
 
 from collections.abc import Callable

@@ -11,6 +11,11 @@ cannot prolong it.
 
 Without `security.robust`, as in gossip, nobody is expected before joining, and all members share
 one wait.
+
+The head start is one epoch of the present members, so that `finish` gets a trained model which has
+not overfitted their data. When a newcomer announces its data, the roster adds the head start to the
+end, so that the rates are still high. Only the owner's node goes ahead of a member that has joined,
+because that member would refuse anybody else's unwitnessed work for forgetting its data.
 """
 
 import math
