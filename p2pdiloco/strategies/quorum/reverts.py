@@ -15,6 +15,9 @@ disk or at a peer.
 Only the newest merges are judged. If some members cannot revert, the false merge soon leaves that
 window and the heavier lineage wins again, so the swarm does not stay split. Merges from before the
 owner's newest rollback are not judged at all.
+
+A node that lags behind judges just the merges that it lacks. If a lagging member serves no state to
+go back to, that costs the fragment 20 s, and is tried ever more seldom.
 """
 
 from collections.abc import Callable, Sequence
