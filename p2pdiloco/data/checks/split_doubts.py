@@ -1,4 +1,10 @@
-"""Decides whether names and columns stand for splits, and refuses data that leaves a doubt."""
+"""Decides whether names and columns stand for splits, and refuses data that leaves a doubt.
+
+A word such as `dev` may also be a topic: in the name of a file, a sheet or a key, and as a value of
+the columns `set`, `subset` and `partition`. Such a name is a split if something beside it is just
+called `train`. It is also a split if only that word sets it apart, as with `gsm8k_test.jsonl`
+beside `gsm8k.jsonl` or `gsm8k_train.jsonl`, or `test.jsonl` beside `data.jsonl`.
+"""
 
 from collections.abc import Mapping, Sequence
 

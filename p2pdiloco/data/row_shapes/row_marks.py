@@ -2,6 +2,10 @@
 
 True and false are verdicts, as in data for KTO. Any other label is taken for a class, and noted in
 the report. `require_clear_labels` then refuses the data if all its labels leave a doubt.
+
+Labels are classes if their answers state them, if they are numbers besides 0 and 1, or if they are
+three or more words of which none says no. Anything else that says no leaves a doubt, and so do two
+unknown words. True and false do too, if there is a third value or if each comes with one answer.
 """
 
 import re
