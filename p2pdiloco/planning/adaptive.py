@@ -15,6 +15,8 @@ the plan assumes `UPLINK_ASSUMED`.
 
 `spec/optimizers.py` shows how `inner.batch_divisor` divides a batch into several steps. A merge
 reaches the members through a spreader or down a streaming tree (`broadcast.py`).
+
+An owner who is alone sends nothing, and merges at the highest density.
 """
 
 import math

@@ -2,6 +2,10 @@
 
 The learner chooses its fit and builds its trainer as any other does. Only the load is saved, and
 only if it would give the same model. `learner.supervision.preloader` is the daemon's end.
+
+The learner loads the base anew in reinforcement learning, on several devices, after an overflow of
+fp16, and if it needs another precision or other streamed layers than the test step had. So does
+each learner after a pause or a crash.
 """
 
 import os
