@@ -175,7 +175,7 @@ def spec_keys() -> Iterator[str]:
             rows.append([f"`{name}`", default, _allowed(key), key.get("description", "")])
         sections += [f"## [{prefix[:-1]}]", _line(table["description"])] if prefix else ["## Keys"]
         sections.append(_table(["Key", "Default", "Values", "Meaning"], rows))
-    yield _table(["Key", *NEW_OPTIONS, "Wire default"], chosen)
+    yield _table(["Key", *NEW_OPTIONS, "Schema default"], chosen)
     yield from sections
 
 

@@ -60,10 +60,7 @@ def test_events_lead_from_the_invite_to_the_result(tmp_path: Path) -> None:
     assert our_end["result"]["after"] < our_end["result"]["before"]
     assert our_end["is_final"] and her_end["is_final"]
     assert Path(our_end["paths"]["model"], "model.safetensors").exists()
-    assert (
-        f"export --run {her_end['run']['id'][:8]} --ollama sums"
-        in (tmp_path / "anna.log").read_text()
-    )
+    assert "export --run sums --ollama sums" in (tmp_path / "anna.log").read_text()
     for who in ("owner", "anna"):
         status = subprocess.check_output(cli_command("status", "--json"), env=environment(who))
         assert json.loads(status)["result"] == our_end["result"]
