@@ -13,7 +13,7 @@ has a multiple of 12 prompts of 280 tokens, and 8 answers to each. The product c
 Answers have about 600 tokens on average, and one in six is cut at 1,000. An update weighs 16.5 M
 values, as the default adapter does, and each uplink has 10 Mbit/s.
 
-The metric: the generated tokens in the merges of steps 3 to 7, by the time that those took.
+The metric: the generated tokens in the merges of steps 3 to 6, by the time that those took.
 """
 
 import argparse
@@ -104,9 +104,10 @@ class Workload:
     uplink_mbit_s: float = 10.0
     num_groups: int | None = None
     """The prompts of a step that does not grow. None stands for the defaults."""
+    growth_max: int = RlSpec().growth_max
     answer_tokens_median: int = 560
     seed: int = 0
-    steps: tuple[int, int] = (2, 7)
+    steps: tuple[int, int] = (2, 6)
     """The versions between which is measured."""
     sync: dict[str, object] = field(default_factory=dict)
     """Keys that the draft sets."""
@@ -127,9 +128,9 @@ ARMS = {
     "the same, with 12 prompts": Workload(cards=(BEST,), num_groups=12),
     "the same, with 96 prompts": Workload(cards=(BEST,), num_groups=96),
     "four such cards": Workload(cards=(BEST,) * 4),
-    "the same, with 48 prompts": Workload(cards=(BEST,) * 4, num_groups=48),
+    "the same, with `rl.growth_max = 16`": Workload(cards=(BEST,) * 4, growth_max=16),
     "cards of 8, 12, 16 and 24 GB": Workload(cards=tuple(CARDS.values())),
-    "those, with 48 prompts": Workload(cards=tuple(CARDS.values()), num_groups=48),
+    "those, with `rl.growth_max = 16`": Workload(cards=tuple(CARDS.values()), growth_max=16),
 }
 
 
@@ -434,6 +435,7 @@ def _swarm(workload: Workload, directory: Path) -> VirtualSwarm:
         data=DataSpec(sequence_length=TOKENS_MAX),
         rl=RlSpec(
             turns_max=1,
+            growth_max=workload.growth_max,
             group_size=GROUP_SIZE,
             answer_tokens_max=ANSWER_TOKENS_MAX,
         ).model_copy(update={"num_groups": workload.num_groups} if workload.num_groups else {}),
