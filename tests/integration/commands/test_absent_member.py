@@ -129,6 +129,8 @@ def test_a_friend_is_waited_for_and_the_last_model_with_her_is_exported(tmp_path
         status = owner.until("the warning", lambda status: "without Anna" in status["sentence"])
         end = status["completion"]["tokens_merged"] + 2000
         assert main(["amend", "--end-tokens", str(end), "--dir", directory]) == 0
+        wait_until("the wait at the end", lambda: "Anna, who may have finished" in owner.words())
+        assert main(["finish", "--dir", directory]) == 0
         assert owner.process.wait(PATIENCE_S) == 0, owner.words()
 
     assert "Traceback" not in owner.words() and "for Anna, whose data" in owner.words()

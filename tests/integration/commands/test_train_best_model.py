@@ -29,7 +29,7 @@ def test_long_chats_that_overfit_are_judged_on_16_and_export_the_best_model(tmp_
     assert int(count) >= 16 and f" after, on {count} examples" in owner.words()
     card = (tmp_path / "sums-model" / "README.md").read_text()
     assert f"{loss} nats per token, on {count} examples" in card
-    general = re.search(r"the best model shows .*forgetting(: on .* after)", owner.words())
+    general = re.search(r"the best model shows .*forgetting[^:]*(: on .* after)", owner.words())
     assert general and general[1] in card
 
 
