@@ -5,11 +5,12 @@ import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 from benchmarks.harness.daemons import free_port
@@ -89,9 +90,13 @@ def _serving(
 
 
 def _answers(port: int, route: str) -> bool:
-    with suppress(OSError):
+    try:
         return bool(_ask(port, route))
-    return False
+    except HTTPError as error:  # The server is still loading.
+        error.close()
+        return False
+    except OSError:
+        return False
 
 
 def _ask(port: int, route: str, body: object = None) -> Any:
