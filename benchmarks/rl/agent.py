@@ -106,7 +106,9 @@ class Bench:
     def trl(self, num_steps: int) -> Result:
         return self._learnt(self.train_with_trl(num_steps)) | {"spec": with_defaults(self._draft)}
 
-    def train_with_trl(self, num_steps: int) -> two_nodes.Trained:
+    def train_with_trl(
+        self, num_steps: int, goal: two_nodes.Goal = two_nodes.never
+    ) -> two_nodes.Trained:
         from benchmarks.rl import grpo_baseline  # the other arms need no TRL
 
         spec, tokenizer = with_defaults(self._draft), load_tokenizer(str(self._warm_start))
@@ -114,7 +116,7 @@ class Bench:
         prompts = self._files.task / f"{TRAINING}.jsonl"
         with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as folder:
             code = Path(shutil.copy(self._files.code, folder))
-            return grpo_baseline.train(spec, code, prompts, num_steps, tokenizer)
+            return grpo_baseline.train(spec, code, prompts, num_steps, tokenizer, goal)
 
     def wired(self, arm: str, num_steps: int) -> Result:
         spec = self.spec

@@ -15,7 +15,7 @@ from peft import LoraConfig
 from transformers import AutoModelForCausalLM, TrainerCallback, set_seed
 from trl import GRPOConfig, GRPOTrainer
 
-from benchmarks.rl.two_nodes import Trained
+from benchmarks.rl.two_nodes import Goal, Trained, never
 from p2pdiloco.models.hardware.accelerators import has_native_bf16
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
@@ -29,6 +29,7 @@ MICRO_BATCH = 4
 class Progress(TrainerCallback):  # type: ignore[misc]
     """The CPU and wall time after each optimizer step, and the mean reward of each generation."""
 
+    goal: Goal
     cpu_s: list[float] = field(default_factory=list)
     wall_s: list[float] = field(default_factory=list)
     rewards: list[float] = field(default_factory=list)
@@ -37,16 +38,24 @@ class Progress(TrainerCallback):  # type: ignore[misc]
         self.cpu_s.append(time.process_time())
         self.wall_s.append(time.monotonic())
 
-    def on_log(self, *_arguments: Any, logs: dict[str, float], **_keywords: Any) -> None:
+    def on_log(
+        self, _args: Any, _state: Any, control: Any, *, logs: dict[str, float], **_keywords: Any
+    ) -> None:
         self.rewards += [logs["reward"]] if "reward" in logs else []
+        control.should_training_stop |= self.goal(self.rewards)
 
 
 def train(
-    spec: RunSpec, code: Path, prompts: Path, num_generations: int, tokenizer: Any = None
+    spec: RunSpec,
+    code: Path,
+    prompts: Path,
+    num_generations: int,
+    tokenizer: Any = None,
+    goal: Goal = never,
 ) -> Trained:
     """Trains by a resolved spec, in bf16 if the CPU has it. A generation has a step's trajectories
     and H optimizer steps. Tools need a `tokenizer` with a response template."""
-    rl, inner, progress = rl_of(spec), spec.inner, Progress()
+    rl, inner, progress = rl_of(spec), spec.inner, Progress(goal)
     assert spec.adapter
     in_bf16 = has_native_bf16(torch.device("cpu"))
     dtype = torch.bfloat16 if in_bf16 else torch.float32

@@ -10,6 +10,7 @@ is pinned to a core of its own, so this needs Linux and two idle cores.
 
 The metric is the wall time until the version whose step, averaged with the one before, first has a
 training reward of 0.8. The first step includes the start, and counts as one of mean length.
+An arm stops there, or after `--steps`.
 """
 
 import argparse
@@ -39,17 +40,16 @@ def measure(bench: Bench, arm: str, num_steps: int) -> Result:
     cores = sorted(os.sched_getaffinity(0))
     if arm == "trl":
         with _pinned(cores[0]):
-            trained = bench.train_with_trl(num_steps)
+            trained = bench.train_with_trl(num_steps, _has_reached)
     else:
         with bench.running() as swarm:
             used = cores[:1] if arm == "one" else cores[:2]
             launchers = [Executed(("taskset", "--cpu-list", str(core))) for core in used]
-            trained = two_nodes.train(swarm, num_steps, launchers)
+            trained = two_nodes.train(swarm, num_steps, launchers, _has_reached)
     first, last = min(trained.wall_s), max(trained.wall_s)
     step_s = (trained.wall_s[last] - trained.wall_s[first]) / (last - first)
     start_s = trained.wall_s[first] - first * step_s
-    means = enumerate(map(fmean, pairwise(trained.rewards)), 1)
-    reached = (step for step, mean in means if mean >= REWARD and step in trained.wall_s)
+    reached = (step for step in sorted(trained.wall_s) if _has_reached(trained.rewards[: step + 1]))
     return {
         "machine": machine(),
         "rewards": trained.rewards,
@@ -57,6 +57,10 @@ def measure(bench: Bench, arm: str, num_steps: int) -> Result:
         "step_cpu_s": trained.step_cpu_s,
         "reward_s": next((trained.wall_s[step] - start_s for step in reached), None),
     }
+
+
+def _has_reached(rewards: list[float]) -> bool:
+    return any(fmean(pair) >= REWARD for pair in pairwise(rewards))
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from statistics import fmean
@@ -27,6 +27,12 @@ STEP_TIMEOUT_S = 600.0
 
 Shares = dict[int, dict[str, float]]
 """The mean reward of each node's share, by step."""
+type Goal = Callable[[list[float]], bool]
+"""Says from the steps' mean rewards whether the training may end early."""
+
+
+def never(_rewards: list[float]) -> bool:
+    return False
 
 
 @dataclass(frozen=True)
@@ -57,32 +63,36 @@ class Trained:
 
 
 def train(
-    swarm: Swarm, num_steps: int, launchers: Sequence[Launcher] = (EXECUTED, EXECUTED)
+    swarm: Swarm,
+    num_steps: int,
+    launchers: Sequence[Launcher] = (EXECUTED, EXECUTED),
+    goal: Goal = never,
 ) -> Trained:
     """Lets a node join with each launcher, and leave after these steps. Fails if one is blamed."""
     spec = swarm.first.spec
     assert spec.code_digest
     for name, launcher in zip(NODES, launchers, strict=False):
         swarm.join(name, "--allow-code", spec.code_digest, "--threads=1", launcher=launcher)
-    shares, cpu_s, wall_s = _watch(swarm, num_steps)
+    shares, cpu_s, wall_s = _watch(swarm, num_steps, goal)
     swarm.leave()
     directories = [node.directory for node in swarm.nodes.values()]
     states = (newest_states(spec, fragments_of(spec), each)[0] for each in directories)
     state = max(states, key=lambda each: each.version)
     model = open_task(spec, RunFiles.in_directory(swarm.first.directory)).model()
     set_weights(model, spec, [state.anchor])
-    rewards = [fmean(shares[step].values()) for step in sorted(shares)]
-    return Trained(model, state.version, rewards, cpu_s, wall_s)
+    return Trained(model, state.version, _mean_rewards(shares), cpu_s, wall_s)
 
 
-def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float], dict[int, float]]:
+def _watch(
+    swarm: Swarm, num_steps: int, goal: Goal
+) -> tuple[Shares, dict[int, float], dict[int, float]]:
     """Returns the rewards, and the CPU and wall time at which each version appeared."""
     started = time.monotonic()
     version = 0
     shares: Shares = defaultdict(dict)
     cpu_s: dict[int, float] = {}
     wall_s: dict[int, float] = {}
-    while version < num_steps:
+    while version < num_steps and not goal(_mean_rewards(shares)[:version]):
         time.sleep(POLL_S)
         now_s = time.monotonic() - started
         assert now_s < num_steps * STEP_TIMEOUT_S, f"not within {STEP_TIMEOUT_S:.0f} s a step"
@@ -100,6 +110,10 @@ def _watch(swarm: Swarm, num_steps: int) -> tuple[Shares, dict[int, float], dict
             rewards = list(shares.get(version - 1, {}).values())
             print(f"version {version}, {cpu_s[version]:.0f} core-seconds, {rewards}", flush=True)
     return shares, cpu_s, wall_s
+
+
+def _mean_rewards(shares: Shares) -> list[float]:
+    return [fmean(shares[step].values()) for step in sorted(shares)]
 
 
 def _total_cpu_s() -> float:
