@@ -49,8 +49,8 @@ def _held_step(engine: Engine) -> list[Progress]:
     return progress
 
 
-def _kept_learn(learner: Learner, step: int, episodes: Sequence[bytes]) -> bool:
+def _kept_learn(learner: Learner, step: int, episodes: Sequence[bytes], growth: int) -> bool:
     for data in episodes:
         name = LEARNT.format(step=step, trajectory=unpack(data).trajectory, pid=os.getpid())
         (Path.home().parent / name).write_bytes(data)
-    return _learn(learner, step, episodes)
+    return _learn(learner, step, episodes, growth)
