@@ -10,10 +10,12 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-
-from transformers import PreTrainedTokenizerBase
+from typing import TYPE_CHECKING
 
 from p2pdiloco.data.records import Message
+
+if TYPE_CHECKING:  # The command line reads this module, and transformers is slow to import.
+    from transformers import PreTrainedTokenizerBase
 
 THINKING_SWITCHES = ("enable_thinking", "thinking")
 """The variables with which templates open or close a think block in the prompt."""

@@ -11,7 +11,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.storage.files import locked_scratch
-from p2pdiloco_daemon.training.rl.user_code.attempt import Attempt
+from p2pdiloco_daemon.training.rl.user_code.attempt import Attempt, score
 from p2pdiloco_daemon.training.rl.user_code.conventions import UserCode
 from p2pdiloco_daemon.workflows.demo import orders, orders_tools
 from p2pdiloco_daemon.workflows.demo.orders_tools import FIELDS, WORDS, Shop
@@ -30,11 +30,16 @@ def facts_of(order: int) -> dict[str, str]:
 def call(attempt: Attempt, tool: str, **arguments: object) -> str:
     calls = [{"type": "function", "function": {"name": tool, "arguments": arguments}}]
     message = {"role": "assistant", "content": "", "tool_calls": calls}
-    return str(attempt.step("", message, [])["reply"][0]["content"])
+    return str(attempt.step("", message)["reply"][0]["content"])
 
 
 def answer(attempt: Attempt, text: str) -> float:
-    return float(attempt.step(text, {"role": "assistant", "content": text}, [])["reward"])
+    assert attempt.step(text, {"role": "assistant", "content": text}) == {}
+    return reward_of(attempt)
+
+
+def reward_of(attempt: Attempt) -> float:
+    return float(score(CODE, [attempt], [[]])["totals"][0])
 
 
 @pytest.mark.parametrize("field", orders.QUESTIONS)
@@ -62,7 +67,7 @@ def test_nothing_but_the_one_right_answer_earns_anything() -> None:
     cut_off = Attempt(CODE, row, 0)
     call(cut_off, "get_order", id=row["order"])
     call(cut_off, "get_customer", name=facts["customer"])
-    assert cut_off.finish() == {"reward": 0, "rewards": ["0.0"]}
+    assert reward_of(cut_off) == 0
 
 
 def test_no_answer_without_tools_is_right_more_often_than_stated() -> None:

@@ -80,7 +80,7 @@ class Run:
         fragment = SimpleNamespace(index=0, chain=Chain(0, ""), is_catching_up=False)
         self.node: Any = NodeStub(
             condition=Condition.FOLLOWING,
-            config=SimpleNamespace(initial_tokens=0),
+            config=SimpleNamespace(initial_tokens=0, rolls_out=False),
             read=SimpleNamespace(
                 progress=lambda: copy(self.progress),
                 defences=lambda: SimpleNamespace(flagged=self.flagged),
