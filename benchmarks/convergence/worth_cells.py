@@ -42,7 +42,7 @@ class Cell:
     speeds: tuple[float, ...]
     bits: float
     settings: dict[str, Any] = field(default_factory=dict)
-    first_peer_is_at_home: bool = False
+    bootstrap_peer_is_at_home: bool = False
 
     @property
     def uplink_mbit_s(self) -> float:
@@ -112,5 +112,5 @@ CELLS = {
     "1m": Cell("text, 1 M", _FOUR, 250),
     "experts": Cell("experts", _FOUR, 250),
     "vision": Cell("vision", _FOUR, 250),
-    "first-peer-at-home": Cell("text", _FOUR, 250, first_peer_is_at_home=True),
+    "first-peer-at-home": Cell("text", _FOUR, 250, bootstrap_peer_is_at_home=True),
 }

@@ -51,7 +51,7 @@ def swarm(cell: Cell, seed: int, settings: Mapping[str, Any]) -> dict[str, Any]:
         Member(name, trainer, step_s / speed, uplink_mbit_s=cell.uplink_mbit_s)
         for name, trainer, speed in zip(names, trainers, cell.speeds, strict=True)
     ]
-    uplink = cell.uplink_mbit_s if cell.first_peer_is_at_home else BOOTSTRAP_PEER_MBIT_S
+    uplink = cell.uplink_mbit_s if cell.bootstrap_peer_is_at_home else BOOTSTRAP_PEER_MBIT_S
     members.append(Member(BOOTSTRAP_PEER, None, uplink_mbit_s=uplink))
     with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-", dir=SCRATCH) as directory:
         nodes = VirtualSwarm(Path(directory), spec, weights_of(trainers[0]), seed)

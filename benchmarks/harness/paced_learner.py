@@ -112,7 +112,7 @@ class PacedTrainer:
 
 
 class NoJudge:
-    def score(self, sample_share: float = 1.0, digest: str = "") -> Score:
+    def evaluate(self, sample_share: float = 1.0, digest: str = "") -> Score:
         return Score(1.0, 1.0)
 
     def answers(self, budget_s: float) -> None:

@@ -206,7 +206,7 @@ def simulate_churn(seed: int, is_robust: bool = True, online_s: float = ONLINE_S
     heads = world.node(members[0].name).state.heads
     trained = sum(m.learner.steps_total * m.learner.tokens_per_step for m in members)
     merged = sum(head.tokens_total for head in heads) / len(heads)
-    return Churn(world, merged / trained, world.model_checks.tokens_while_scoring / trained)
+    return Churn(world, merged / trained, world.model_checks.tokens_while_evaluating / trained)
 
 
 def new_members(seed: int, is_robust: bool = True, strategy: str = "defaults") -> World:

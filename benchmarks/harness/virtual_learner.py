@@ -167,7 +167,7 @@ class VirtualLearner:
         is_current = self._versions.get(fragment) == base_version and fragment not in self.arrivals
         return self._snapshot(0, fragment) if is_current and self.trainer.steps[fragment] else None
 
-    async def score_of(self, anchors: Sequence[Vector]) -> None:
+    async def held_out_score(self, anchors: Sequence[Vector]) -> None:
         """A run has a held-out loss only if `NodeShell.held_out_loss` is replaced."""
 
     def follow(self, step: int) -> None:

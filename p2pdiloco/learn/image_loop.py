@@ -20,7 +20,7 @@ from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import Augmentation, InnerSpec
 
-SCORE_PIXELS = 1 << 18
+EVALUATION_PIXELS = 1 << 18
 """The most pixels that are evaluated at once: 5 images of 224 x 224, or 64 images of 64 x 64."""
 
 SHIFT_SHARE = 1 / 8
@@ -121,7 +121,7 @@ def graded_images(
         are_right = (logits.argmax(1) == labels).tolist()
         return list(zip(map(ExampleLoss, nats), are_right, strict=True))
 
-    size = max(1, SCORE_PIXELS // (processing.size[0] * processing.size[1]))
+    size = max(1, EVALUATION_PIXELS // (processing.size[0] * processing.size[1]))
     return [each for piece in in_pieces(model, evaluate, len(indices), size) for each in piece]
 
 

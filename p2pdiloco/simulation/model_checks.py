@@ -1,7 +1,7 @@
 """Simulates the fallback and the evaluations with which a node checks unwitnessed work.
 
 The held-out loss comes from a formula. It falls with the merged tokens, with some noise, and stays
-high forever once a ruinous merge has entered the model. "Score" in public names means evaluate.
+high forever once a ruinous merge has entered the model.
 """
 
 import copy
@@ -17,7 +17,7 @@ from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import Runtime
 
 KEEP_S = 0.2
-SCORE_S = 2.0
+EVALUATION_S = 2.0
 NOISE = 0.02
 """The loss of a sound model varies by this share from one merge to the next."""
 HALF_LEARNT_TOKENS = 50_000
@@ -32,7 +32,7 @@ class ModelChecks:
         self.ruined: set[str] = set()
         """The digests of the records that were made to ruin the model."""
         self.num_trials = 0
-        self.tokens_while_scoring = 0.0
+        self.tokens_while_evaluating = 0.0
         """The tokens that real learners would not have trained, because they were evaluating."""
         self.failing: Counter[PeerId] = Counter()
         """How many of each machine's next evaluations fail."""
@@ -45,9 +45,11 @@ class ModelChecks:
         elif isinstance(action, actions.EvaluateModel):
             if not machine.is_observer:
                 learner = machine.learner
-                self.tokens_while_scoring += SCORE_S / learner.step_s * learner.tokens_per_step
+                self.tokens_while_evaluating += (
+                    EVALUATION_S / learner.step_s * learner.tokens_per_step
+                )
             evaluation = self._evaluate(machine)
-            world.compute(machine, SCORE_S, partial(self._report, machine, evaluation))
+            world.compute(machine, EVALUATION_S, partial(self._report, machine, evaluation))
         else:
             assert machine.node
             self.num_trials += bool(machine.node.state.trial.fragments)
@@ -58,14 +60,14 @@ class ModelChecks:
             kept = events.FallbackKept("the disk is full" if disk.full else "")
             world.soon(machine, KEEP_S, partial(world.handle, machine, kept))
 
-    def _report(self, machine: Machine, scored: events.ModelEvaluated) -> None:
+    def _report(self, machine: Machine, evaluated: events.ModelEvaluated) -> None:
         """Delivers an evaluation. If the learner hangs, the evaluation fails when it is
         restarted."""
         if machine.learner.is_hung:
             failed = events.ModelEvaluated(None, failure="the learner died")
-            self.world.soon(machine, SCORE_S, partial(self._report, machine, failed))
+            self.world.soon(machine, EVALUATION_S, partial(self._report, machine, failed))
         else:
-            self.world.handle(machine, scored)
+            self.world.handle(machine, evaluated)
 
     def is_ruined(self, head: Record | None) -> bool:
         """Returns whether the lineage that ends at `head` contains a ruinous merge."""

@@ -144,7 +144,7 @@ class Task(ABC):
         """
         return None
 
-    def score_part(self, model: PreTrainedModel, sample_share: float) -> Score | None:
+    def evaluate_part(self, model: PreTrainedModel, sample_share: float) -> Score | None:
         """Evaluates a fixed sample that is `sample_share` times as large as the standard one."""
         if sample_share > STANDARD_SAMPLE and sample_share >= self.held_out_size().whole_share:
             return self.score(model, thorough=True)
@@ -156,10 +156,12 @@ class Task(ABC):
             self._wanted_share = STANDARD_SAMPLE
             self.sample_share = STANDARD_SAMPLE
 
-    def score_once(self, model: PreTrainedModel, sample_share: float, digest: str) -> Score | None:
-        """Works like `score_part`, but reuses what is known of the weights with this digest."""
+    def evaluate_once(
+        self, model: PreTrainedModel, sample_share: float, digest: str
+    ) -> Score | None:
+        """Works like `evaluate_part`, but reuses what is known of the weights with this digest."""
         with self.evaluation_cache.of_model(digest, self.held_out_size().num_standard):
-            score = self.score_part(model, sample_share)
+            score = self.evaluate_part(model, sample_share)
         if score and self.evaluation_cache.was_reused:
             return replace(score, has_reused=True)
         return score
@@ -188,7 +190,7 @@ class Task(ABC):
         """Returns the usual size of the examples that are prefix trees, or 0 if there are none."""
         return 0
 
-    def score_tokens(self) -> int:
+    def num_sample_tokens(self) -> int:
         """Returns the expected size of the standard sample, counted like a step's tokens, or 0 if
         unknown."""
         return 0

@@ -31,7 +31,7 @@ from p2pdiloco.planning.evaluation import HeldOutSize
 from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.chat import ChatTask
 
-SCORE_PAIRS = 32
+SAMPLE_PAIRS = 32
 """The number of pairs in the standard sample. They cost about as much as five batches."""
 
 
@@ -112,7 +112,7 @@ class DpoTask(ChatTask):
             return torch.cat([objective.margins([row])[0] for row in rows]).tolist()
 
     def held_out_size(self) -> HeldOutSize:
-        return HeldOutSize(min(len(self.held_out), SCORE_PAIRS), len(self.held_out))
+        return HeldOutSize(min(len(self.held_out), SAMPLE_PAIRS), len(self.held_out))
 
     def stored_examples(self) -> Sequence[Example]:
         return [pair.sequences(2)[0] for pair in super().stored_examples()]

@@ -30,7 +30,7 @@ from p2pdiloco.planning.evaluation import STANDARD_SAMPLE, HeldOutSize
 from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Prompt, Score, Task
 
-SCORE_TOKENS = 3072
+SAMPLE_TOKENS = 3072
 """The standard sample ends with the example that reaches this many tokens: about two steps."""
 OPENING_TOKENS = 32
 CONTINUATION_TOKENS = 48
@@ -80,11 +80,11 @@ class TextTask(Task):
         return Score(per_token, per_byte, accuracy, len(examples), losses)
 
     def held_out_size(self) -> HeldOutSize:
-        num_standard = len(_first_examples(self.held_out, SCORE_TOKENS))
+        num_standard = len(_first_examples(self.held_out, SAMPLE_TOKENS))
         can_cut = not self.spec.traits.marks_answers
         return HeldOutSize(num_standard, len(self.held_out), can_cut)
 
-    def score_tokens(self) -> int:
+    def num_sample_tokens(self) -> int:
         # Larger samples are predicted from this one, whose few examples may not be typical.
         mean_targets = fmean(example.num_targets for example in self.held_out)
         return round(self.held_out_size().num_standard * mean_targets)
@@ -164,7 +164,7 @@ class TextTask(Task):
         """Returns the examples that `score` evaluates."""
         if not self._cuts_sample:
             return list(self.held_out[: self.num_to_score()])
-        sample = _first_examples(self.held_out, SCORE_TOKENS)
+        sample = _first_examples(self.held_out, SAMPLE_TOKENS)
         num_tokens = self.part_of(sum(len(example.tokens) for example in sample))
         *others, last = _first_examples(sample, num_tokens)
         length = max(2, num_tokens - sum(len(example.tokens) for example in others))

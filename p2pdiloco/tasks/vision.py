@@ -28,7 +28,7 @@ from p2pdiloco.planning.evaluation import HeldOutSize
 from p2pdiloco.spec.files import HELD_OUT_SHARD, deck_of, shards_in, training_shards
 from p2pdiloco.tasks.base import Score, Task
 
-SCORE_BATCHES = 8
+SAMPLE_BATCHES = 8
 """The number of batches in the standard sample. They cost about as much as three steps."""
 
 
@@ -74,10 +74,10 @@ class VisionTask(Task):
         return Score(mean_loss(losses), math.nan, accuracy, len(losses), losses)
 
     def held_out_size(self) -> HeldOutSize:
-        return HeldOutSize(self.score_tokens(), len(self.held_out))
+        return HeldOutSize(self.num_sample_tokens(), len(self.held_out))
 
-    def score_tokens(self) -> int:
-        return min(len(self.held_out), SCORE_BATCHES * self.spec.inner.batch_size)
+    def num_sample_tokens(self) -> int:
+        return min(len(self.held_out), SAMPLE_BATCHES * self.spec.inner.batch_size)
 
     def chance(self) -> float:
         """Returns the held-out accuracy of always predicting the largest class."""

@@ -17,7 +17,7 @@ from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
 from p2pdiloco_daemon.status.view import JsonObject
 from tests.cuda.homes import Homes, after_a_step, output_of, setup_of
 from tests.integration.commands.test_train import answer_beyond
@@ -50,7 +50,7 @@ def test_two_cards_train_in_4_bits_and_a_third_exports_and_samples(
 
     assert main(["export", str(tmp_path / "annas"), "--from", str(anna.directory)]) == 0
     owners = Path(ours["directory"])
-    for scored in (owners / SCORES_FILE, best_path(owners)):  # An export would take their scores.
+    for scored in (owners / HISTORY_FILE, best_path(owners)):  # An export would take their scores.
         scored.unlink()
     with counting() as exporting:  # Only the owner's node still has the rows to evaluate on.
         assert main(["export", str(tmp_path / "ours"), "--from", ours["directory"]]) == 0

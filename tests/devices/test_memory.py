@@ -85,10 +85,10 @@ def test_an_evaluation_without_any_room_is_skipped(sample: Sample, ledger: Ledge
     with ours, theirs:
         evaluator = TaskEvaluator(LearnerSocket(ours), task, model)
         usual, ledger.memory_bytes = ledger.memory_bytes, ledger.used_bytes
-        assert evaluator.score() is None
+        assert evaluator.evaluate() is None
         assert b"ran out of memory" in theirs.recv(1 << 16)
         ledger.memory_bytes = usual
-        assert evaluator.score()
+        assert evaluator.evaluate()
     assert model.training
 
 

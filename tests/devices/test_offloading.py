@@ -126,7 +126,7 @@ def test_other_tasks_train_and_evaluate_alike(part: str, tmp_path: Path) -> None
         task = run.task()
         model = task.fitted_model(fit, DEVICE)
         loss = task.trainer(model, "a", DEVICE, replace(fit, micro_batch_size=4)).step().loss
-        results.append((loss, task.score_part(model, 0.1).nats_per_token))
+        results.append((loss, task.evaluate_part(model, 0.1).nats_per_token))
     assert results[0] == results[1]
     assert model.get_decoder().layers[1].mlp.up_proj.base_layer.weight.numel() == 1
 

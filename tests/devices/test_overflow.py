@@ -144,7 +144,7 @@ def test_the_next_learner_keeps_the_4_bits_and_its_memory_plan(
 def test_a_score_of_a_4_bit_base_is_finite(run: SampleRun) -> None:
     task = run.task()
     model = model_placement.load_to_evaluate(task, model_placement.ModelPlacement(DEVICE, "4bit"))
-    assert math.isfinite(task.score_part(model, 0.1).nats_per_token)
+    assert math.isfinite(task.evaluate_part(model, 0.1).nats_per_token)
 
 
 def test_a_rollout_worker_with_its_own_base_does_without_fp16(

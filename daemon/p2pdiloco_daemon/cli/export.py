@@ -365,7 +365,7 @@ def _tell_evaluation(
 ) -> None:
     """Prints which model was exported, and the result of its evaluation."""
     scale = exported.scale
-    evaluation = exported.scored
+    evaluation = exported.evaluated
     if evaluation:
         when = f"at {evaluation.tokens:,} {saved_progress(source, local).unit}s"
         result = scale.with_unit(evaluation.loss) + scale.and_accuracy(evaluation.accuracy)

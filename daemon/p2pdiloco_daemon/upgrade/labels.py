@@ -14,14 +14,17 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.accounting.ledger import Ledger
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
-    ScoredModel,
+    EvaluatedModel,
     best_path,
     read_best,
     write_best,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import (
+    EvaluationHistory,
+    read_history,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, write_members
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import begin_tally
 from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json, write_whole
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
@@ -48,7 +51,7 @@ class Relabelling:
 
     def write(self, directory: Path, members: MembersFile | None, staged: Path) -> None:
         """Writes the directory's results, relabelled, into the successor's staged files."""
-        write_json(staged / SCORES_FILE, self._scores(read_scores(directory)))
+        write_json(staged / HISTORY_FILE, self._scores(read_history(directory)))
         self._write_best(directory, staged)
         if members:
             self._write_members(members, staged)
@@ -56,18 +59,18 @@ class Relabelling:
         if note:
             write_json(staged / EXPORTED_FILE, note.model_copy(update={"merges": _START}))
 
-    def _model(self, scored: ScoredModel) -> ScoredModel:
+    def _model(self, evaluated: EvaluatedModel) -> EvaluatedModel:
         """Relabels a model. One from before the last rollback gets an epoch below 0."""
         assert self.spec.genesis
-        is_continued = scored.digests == self.digests
+        is_continued = evaluated.digests == self.digests
         fields = {
-            "versions": (0,) * len(scored.versions),
-            "digests": self.spec.genesis.state_digests if is_continued else scored.digests,
-            "epoch": scored.epoch - self.epoch,
+            "versions": (0,) * len(evaluated.versions),
+            "digests": self.spec.genesis.state_digests if is_continued else evaluated.digests,
+            "epoch": evaluated.epoch - self.epoch,
         }
-        return scored.model_copy(update=fields)
+        return evaluated.model_copy(update=fields)
 
-    def _scores(self, scores: Scores) -> Scores:
+    def _scores(self, scores: EvaluationHistory) -> EvaluationHistory:
         fields: dict[str, object] = {"beaten": None}
         if scores.newest:
             fields["newest"] = self._model(scores.newest)
@@ -88,8 +91,8 @@ class Relabelling:
             with logging_store_errors():  # A damaged best model must not hold up the run.
                 best = read_best(directory, [each.size for each in fragments_of(self.spec)])
         if best:
-            scored, anchors = best
-            write_best(staged, self._model(scored), anchors)
+            evaluated, anchors = best
+            write_best(staged, self._model(evaluated), anchors)
 
     def _write_members(self, known: MembersFile, staged: Path) -> None:
         """Keeps each member's credit. A run stays finished only if it keeps its model."""

@@ -9,9 +9,9 @@ from saved_runs import SavedRun
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import EvaluationHistory
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
@@ -35,8 +35,8 @@ def remember(directory: Path, peer: str = "anna", num_merges_before: int = 2) ->
 
 
 def evaluate(directory: Path, loss: float, num_merges: int = NUM_MERGES) -> None:
-    newest = ScoredModel(versions=(num_merges,), digests=("0",), tokens=1, loss=loss)
-    write_json(directory / SCORES_FILE, Scores(newest=newest, base=HeldOutScore(2.0)))
+    newest = EvaluatedModel(versions=(num_merges,), digests=("0",), tokens=1, loss=loss)
+    write_json(directory / HISTORY_FILE, EvaluationHistory(newest=newest, base=HeldOutScore(2.0)))
 
 
 def work_in(directory: Path) -> SoloWork | None:

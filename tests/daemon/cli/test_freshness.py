@@ -8,10 +8,10 @@ from saved_runs import SavedRun
 
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel, best_path
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel, best_path
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import EvaluationHistory
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
 from p2pdiloco_daemon.storage.files import lock_directory, write_json
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.replay import saved_heads
@@ -159,7 +159,7 @@ def test_export_names_its_run_and_warns(
     monday, tuesday = SavedRun.named("monday"), SavedRun.named("tuesday")
     monday.bootstrap_peer(10, is_confirmed=True), monday.node(10, "finished")
     best_path(bootstrap_peer := tuesday.bootstrap_peer(4)).touch()
-    scored = ScoredModel(versions=(3,), digests=(), tokens=300, loss=1.0) if best else None
+    scored = EvaluatedModel(versions=(3,), digests=(), tokens=300, loss=1.0) if best else None
     exported = checkpoint.Exported((4,), scored, is_state_dict=True)
     monkeypatch.setattr(checkpoint, "export_checkpoint", lambda *_, **__: exported)
     assert main(["export", str(tmp_path / "out"), *["--best"] * best]) == 0
@@ -190,7 +190,7 @@ def test_export_takes_the_best_model_only_for_a_final_one_that_it_has_beaten(
         return checkpoint.Exported((4,), is_state_dict=True)
 
     best_path(bootstrap_peer := SavedRun.named("a").bootstrap_peer(merges)).touch()
-    write_json(bootstrap_peer / SCORES_FILE, Scores(beaten=(0, beaten)))
+    write_json(bootstrap_peer / HISTORY_FILE, EvaluationHistory(beaten=(0, beaten)))
     monkeypatch.setattr(checkpoint, "export_checkpoint", export)
     assert main(["export", str(tmp_path / "out"), *flags]) == 0
     assert ("an earlier model" in capsys.readouterr().out) == is_best

@@ -11,10 +11,10 @@ from saved_runs import SavedRun, export_to
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import EvaluationHistory
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
 from p2pdiloco_daemon.status.whole_run import ResultSummary
 from p2pdiloco_daemon.storage.export_hints import export_command
 from p2pdiloco_daemon.storage.export_log import EXPORTS_FILE
@@ -96,8 +96,10 @@ def test_a_run_without_a_result_has_the_owners_last_score(capsys: Output) -> Non
     run = SavedRun.named("extended")
     directory = run.bootstrap_peer()
     give_result(run, directory, after=9.0)
-    newest = ScoredModel(loss=1.25, tokens=100, versions=(1,), digests=("0",), precision="float32")
-    write_json(directory / SCORES_FILE, Scores(newest=newest))
+    newest = EvaluatedModel(
+        loss=1.25, tokens=100, versions=(1,), digests=("0",), precision="float32"
+    )
+    write_json(directory / HISTORY_FILE, EvaluationHistory(newest=newest))
     assert listed(capsys)["extended"]["score"]["after"] == 1.25
 
 

@@ -6,15 +6,15 @@ from unittest.mock import AsyncMock, Mock
 
 from p2pdiloco.planning.evaluation import UNKNOWN_SIZE, Costs
 from p2pdiloco_daemon.member.own_result import OwnResult
-from p2pdiloco_daemon.training.learner.messages import IncomingScored
+from p2pdiloco_daemon.training.learner.messages import IncomingEvaluated
 
 
 def test_the_final_model_continues_the_count_of_the_base(tmp_path: Path) -> None:
     counts: list[tuple[int, int | None]] = []
 
-    async def evaluate_anchors(*_: object, **__: object) -> IncomingScored:
+    async def evaluate_anchors(*_: object, **__: object) -> IncomingEvaluated:
         counts.extend((meter.done, meter.total) for meter in result.meters())
-        return IncomingScored(1.0, was_scored=True, answers="[]")
+        return IncomingEvaluated(1.0, was_evaluated=True, answers="[]")
 
     node = Mock(average=None)
     node.shell.changes = AsyncMock()

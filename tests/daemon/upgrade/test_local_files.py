@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import StoreError
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import read_history
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.storage.files import read_json
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE
@@ -25,7 +25,7 @@ OLDEST_FORMS = {
     OPTIONS_FILE: ["/home/owner/run.toml", "--listen=0.0.0.0", "--port=9600"],
     OWNER_FILE: {"key_path": "run.key", "invites": [{"key": "ab", "name": "bo", "expires_at": 1}]},
     MEMBERS_FILE: {"is_finished": True, "tokens_merged": 700},
-    SCORES_FILE: {"curve": [[700, 2.5]]},
+    HISTORY_FILE: {"curve": [[700, 2.5]]},
     EXPORTED_FILE: {"path": "/home/owner/model", "merges": [0, 4]},
 }
 
@@ -48,7 +48,7 @@ def test_the_oldest_forms_keep_their_meaning(tmp_path: Path) -> None:
     owner = read_json(tmp_path / OWNER_FILE, OwnerFile)
     assert not owner.shares_names and [each.name for each in owner.invites] == ["bo"]
     assert read_members(tmp_path).is_confirmed
-    assert read_scores(tmp_path).precisions == ("float32",)
+    assert read_history(tmp_path).precisions == ("float32",)
     assert read_json(tmp_path / EXPORTED_FILE, ExportNote).tokens == 700
 
 

@@ -30,11 +30,11 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
-    ScoredModel,
+    EvaluatedModel,
     best_path,
     write_best,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import EvaluationHistory
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.storage.files import write_json
@@ -199,7 +199,7 @@ def test_the_bootstrap_peer_s_score_is_taken_only_for_the_same_weights(
 ) -> None:
     first = shutil.copytree(node.directory, tmp_path / "first")
     best_path(first).parent.mkdir(exist_ok=True)
-    scored = ScoredModel(versions=(), digests=(), tokens=1, loss=123.4567)
+    scored = EvaluatedModel(versions=(), digests=(), tokens=1, loss=123.4567)
     write_best(first, scored, [anchor + offset for anchor in node.anchors])
     export_checkpoint(first, tmp_path / "model")
     assert ("123.4567" in (tmp_path / "model" / "README.md").read_text()) == (offset == 0)
@@ -212,8 +212,8 @@ def test_the_bootstrap_peer_s_last_score_is_taken_only_for_the_same_state(
     first = shutil.copytree(node.directory, tmp_path / "first")
     best_path(first).parent.mkdir(exist_ok=True)
     digests = tuple(state.digest for state in node.states)
-    scored = ScoredModel(versions=(), digests=digests, tokens=1, loss=123.4567, precision="4bit")
-    scores = Scores(newest=scored.model_copy(update=other))
+    scored = EvaluatedModel(versions=(), digests=digests, tokens=1, loss=123.4567, precision="4bit")
+    scores = EvaluationHistory(newest=scored.model_copy(update=other))
     write_json(best_path(first).with_name("scores.json"), scores)
     exported = export_checkpoint(first, tmp_path / "model", evaluates=False)
     taken = "123.4567 nats per token, on a fixed sample, in 4bit"

@@ -28,7 +28,7 @@ from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
 from p2pdiloco_daemon.system import progress
 from p2pdiloco_daemon.workflows.export import checkpoint
 from p2pdiloco_daemon.workflows.train.model_folder import Writer
@@ -176,7 +176,7 @@ def test_a_model_from_memory_equals_that_of_export_and_gets_its_scores_later(
 ) -> None:
     anchors = checkpoint.current_model(member.spec, member.directory)[1]
     result = RunResult(anchors=member.anchors, end=(0, 7), end_tokens=700)
-    scored = ScoredModel(versions=(7,), digests=("0",), tokens=700, loss=1.2345)
+    evaluated = EvaluatedModel(versions=(7,), digests=("0",), tokens=700, loss=1.2345)
     out = tmp_path / "out"
 
     async def write() -> None:
@@ -184,7 +184,7 @@ def test_a_model_from_memory_equals_that_of_export_and_gets_its_scores_later(
         await writer.write(result, out)
         await writer.write(replace(result, anchors=anchors), out)
         assert "** not measured" in (out / "README.md").read_text()
-        await writer.write_card(replace(result, scored=scored), out)
+        await writer.write_card(replace(result, evaluated=evaluated), out)
 
     asyncio.run(write())
     assert export(member, tmp_path / "stored", "--no-evaluate") == 0

@@ -106,7 +106,7 @@ def chat(tmp_path_factory: pytest.TempPathFactory) -> Run:
 def test_one_child_scores_both_models_and_has_each_answer(chat: Run) -> None:
     part = EvaluationOptions(base=True, loss=False, sample_share=0.2)
     on_part, found = chat.evaluate(chat.trained, part, EVERYTHING)
-    expected = chat.task.score_part(chat.model(chat.base), 0.2).nats_per_token
+    expected = chat.task.evaluate_part(chat.model(chat.base), 0.2).nats_per_token
     assert on_part.base.loss == pytest.approx(expected) and on_part.sample_share == 0.2
     assert not (on_part.merged or on_part.samples or on_part.problem)
     num_examples = len(chat.task.held_out)
@@ -149,18 +149,18 @@ def test_the_child_gives_the_general_chats_without_the_held_out_loss(tmp_path: P
 def test_a_larger_sample_begins_with_the_standard_one(
     tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pdiloco.tasks.text.SCORE_TOKENS", 2)
+    monkeypatch.setattr("p2pdiloco.tasks.text.SAMPLE_TOKENS", 2)
     run = Run(tmp_path, kind)
     model = run.model(run.trained)
-    whole = run.task.score_part(model, run.task.held_out_size().whole_share)
+    whole = run.task.evaluate_part(model, run.task.held_out_size().whole_share)
     assert len(whole.reported_examples()) == len(run.task.held_out)
     for count in (1, 3):
         expected = [pytest.approx(each, rel=1e-5) for each in whole.examples[:count]]
-        assert run.task.score_part(model, count).examples == expected
-        once = run.task.score_once(model, count, "trained")
+        assert run.task.evaluate_part(model, count).examples == expected
+        once = run.task.evaluate_once(model, count, "trained")
         assert once.examples == expected and once.has_reused == (count == 3)
-    assert run.task.score_once(model, 0.5, "trained").examples == [
-        pytest.approx(each, rel=1e-5) for each in run.task.score_part(model, 0.5).examples
+    assert run.task.evaluate_once(model, 0.5, "trained").examples == [
+        pytest.approx(each, rel=1e-5) for each in run.task.evaluate_part(model, 0.5).examples
     ]
 
 
@@ -171,8 +171,8 @@ def test_a_task_with_a_loss_of_its_own_sees_no_share_above_one_and_is_not_paired
         def score(self, model: torch.nn.Module, *, thorough: bool = False) -> Score:
             return replace(super().score(model), nats_per_token=float(self.part_of(100)))
 
-    monkeypatch.setattr("p2pdiloco.tasks.text.SCORE_TOKENS", 2)
-    score = Packaged(chat.spec, chat.task.files).score_part(chat.model(chat.base), 3)
+    monkeypatch.setattr("p2pdiloco.tasks.text.SAMPLE_TOKENS", 2)
+    score = Packaged(chat.spec, chat.task.files).evaluate_part(chat.model(chat.base), 3)
     assert score.nats_per_token == 100 and score.reported_examples() == ()
 
 
@@ -189,9 +189,9 @@ def test_a_part_of_the_sample_is_fixed_and_costs_that_part_of_the_tokens(
     full = run.task.score(model).nats_per_token
     full_tokens = sum(passed)
     passed.clear()
-    part = run.task.score_part(model, 0.2).nats_per_token
+    part = run.task.evaluate_part(model, 0.2).nats_per_token
     assert 0.1 * full_tokens < sum(passed) < 0.3 * full_tokens
-    assert run.task.score_part(model, 0.2).nats_per_token == part != full
+    assert run.task.evaluate_part(model, 0.2).nats_per_token == part != full
     assert run.task.score(model).nats_per_token == full
 
 

@@ -82,15 +82,15 @@ class Examples:
 
 
 @dataclass
-class Scorer:
+class LossEvaluator:
     model: torch.nn.Module
 
-    def score(self, sample_share: float = 1.0, digest: str = "") -> Score:
+    def evaluate(self, sample_share: float = 1.0, digest: str = "") -> Score:
         loss = total_loss(self.model, Examples().next_batch(round(2 * sample_share)))
         return Score(loss, loss)
 
     def predictions(self) -> bytes:
-        return bytes([round(self.score().nats_per_token)])
+        return bytes([round(self.evaluate().nats_per_token)])
 
 
 def _llama() -> Any:
@@ -132,7 +132,7 @@ def _loop(model: Any, spec: InnerSpec, fit: Fit, is_sharded: bool | None = None)
 
 def _lead(loop: InnerLoop, script: Callable[[Group], None]) -> None:
     """Rank 0 runs the script while the other rank serves."""
-    group = Group(loop, Scorer(loop.model))
+    group = Group(loop, LossEvaluator(loop.model))
     if dist.get_rank() == 0:
         script(group)
         group._ranks.send(LEAVE)
@@ -162,11 +162,11 @@ def _step_alike(group: Group, alone: InnerLoop, folder: Path) -> None:
 
 def _live_alike(alone: InnerLoop, folder: Path, group: Group) -> None:
     _step_alike(group, alone, folder)
-    expected = Scorer(alone.model).score().nats_per_token
-    assert group.score().nats_per_token == pytest.approx(expected, rel=1e-4)
-    on_half = Scorer(alone.model).score(0.5).nats_per_token
-    assert group.score(0.5).nats_per_token == pytest.approx(on_half, rel=1e-4)
-    assert group.predictions() == Scorer(alone.model).predictions()
+    expected = LossEvaluator(alone.model).evaluate().nats_per_token
+    assert group.evaluate().nats_per_token == pytest.approx(expected, rel=1e-4)
+    on_half = LossEvaluator(alone.model).evaluate(0.5).nats_per_token
+    assert group.evaluate(0.5).nats_per_token == pytest.approx(on_half, rel=1e-4)
+    assert group.predictions() == LossEvaluator(alone.model).predictions()
     group.configure(LearnerSettings(progress=2, peaks=(0.003, 0.007)))
     alone.set_peaks(0.003, 0.007), alone.follow(2)
     for trainer in (group, alone):

@@ -252,11 +252,11 @@ def test_it_scores_another_model_and_keeps_its_own(play: Play) -> None:
 
     async def scene(stage: Stage) -> None:
         await stage.steps(2)
-        while_training = await stage.learner.score_of(stage.values)
+        while_training = await stage.learner.held_out_score(stage.values)
         stage.learner.pause()
         before = await own_values(stage)
         ruined = [np.full_like(values, np.nan) for values in stage.values]
-        scores = await asyncio.gather(*map(stage.learner.score_of, (ruined, stage.values)))
+        scores = await asyncio.gather(*map(stage.learner.held_out_score, (ruined, stage.values)))
         assert np.isnan(scores[0].loss) and 1 < scores[1].loss == while_training.loss < 7
         after = await own_values(stage)
         assert (after.values == before.values).all() and after.tokens == before.tokens

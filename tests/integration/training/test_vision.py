@@ -104,7 +104,7 @@ def test_a_folder_of_images_is_enough_for_a_classifier_that_pipeline_and_sample_
     assert "token" not in told and not run.spec.directions_agree
     loop = run.trained(8)
     assert run.task.score(loop.model).accuracy == 1 and loop.model.training
-    first, again = (run.task.score_once(loop.model, share, "digest") for share in (1 / 3, 1.0))
+    first, again = (run.task.evaluate_once(loop.model, share, "digest") for share in (1 / 3, 1.0))
     assert (first.num_examples, again.num_examples, again.accuracy) == (1, 3, 1)
     assert again.has_reused
     out, image = run.export(loop), photo(0, 99, (50, 70))

@@ -105,7 +105,7 @@ def test_who_returns_to_a_sealed_run_leaves_with_its_model_however_slowly_it_sco
 ) -> None:
     world, alone, (other, *_) = left_alone(WITH_BOOTSTRAP_PEER, end_tokens=40_000)
     world.run(until=300.0)
-    monkeypatch.setattr(model_checks, "SCORE_S", 10.0)
+    monkeypatch.setattr(model_checks, "EVALUATION_S", 10.0)
     world.start(other)
     world.run(until=360.0)
     assert world.final_models[other.name] == world.final_models[alone.name]
@@ -144,7 +144,7 @@ def test_a_refusal_is_shown_until_two_members_merge() -> None:
 def test_the_bootstrap_peer_scores_a_lone_member_for_a_tenth_of_the_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(model_checks, "SCORE_S", 10.0)
+    monkeypatch.setattr(model_checks, "EVALUATION_S", 10.0)
     world, *_ = left_alone(WITH_BOOTSTRAP_PEER)
     world.run(until=300.0)
     assert 2 <= world.model_checks.num_trials <= 3

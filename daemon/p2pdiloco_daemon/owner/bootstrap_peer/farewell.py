@@ -14,7 +14,7 @@ def farewell(
     options: BootstrapPeerOptions,
     tokens: int,
     how: str,
-    scores: Evaluation,
+    evaluation: Evaluation,
     width: int,
     by_member: Sequence[ResultRow] = (),
     general: GeneralResult | None = None,
@@ -26,33 +26,35 @@ def farewell(
     unit = options.signed.spec.traits.unit
     lines = [f"the run is finished after {tokens:,} {unit}s; {how}"]
     scale = Scale.of_run(options.signed.spec)
-    lines += sample_lines(scores.samples, general, scale.scored_on, width)
-    results = scores.comparison, scores.comparison_problem
+    lines += sample_lines(evaluation.samples, general, scale.scored_on, width)
+    results = evaluation.comparison, evaluation.comparison_problem
     lines += [printable_message(each) for each in results if each]
     lines += general_lines(general)
     lines += result_lines(by_member)
-    if scores.problem and not (scores.comparison or by_member):
-        lines.append(f"there is no final {scale.title}: {printable_message(scores.problem)}")
-    return "\n".join([*lines, *_models(options, scores)])
+    if evaluation.problem and not (evaluation.comparison or by_member):
+        lines.append(f"there is no final {scale.title}: {printable_message(evaluation.problem)}")
+    return "\n".join([*lines, *_models(options, evaluation)])
 
 
-def _models(options: BootstrapPeerOptions, scores: Evaluation) -> list[str]:
+def _models(options: BootstrapPeerOptions, evaluation: Evaluation) -> list[str]:
     """Describes the final and the best model, with the export commands that the owner needs."""
     unit = options.signed.spec.traits.unit
     command = options.export_command
     scale = Scale.of_run(options.signed.spec)
-    final_value = scores.reward if scale.is_reward else scores.loss
-    best_value = scores.best_reward if scale.is_reward else scores.best_loss
-    sample = on_sample(scores.num_examples or 0)
+    final_value = evaluation.reward if scale.is_reward else evaluation.loss
+    best_value = evaluation.best_reward if scale.is_reward else evaluation.best_loss
+    sample = on_sample(evaluation.num_examples or 0)
     score = ""
-    if final_value is not None and not scores.problem:
-        score = f" ({scale.title} {final_value:.4f}{scale.and_accuracy(scores.accuracy)}{sample})"
+    if final_value is not None and not evaluation.problem:
+        score = (
+            f" ({scale.title} {final_value:.4f}{scale.and_accuracy(evaluation.accuracy)}{sample})"
+        )
     lines = [] if options.exports else [f"the final model{score}: {command}"]
-    if scores.earlier_model:
+    if evaluation.earlier_model:
         how = "" if options.exports else f": {command}"
-        lines = [f"{scores.earlier_model}{how}", f"the final model{score}: {command} --newest"]
+        lines = [f"{evaluation.earlier_model}{how}", f"the final model{score}: {command} --newest"]
     elif best_value is not None and best_value != final_value:
-        best = f"{best_value:.4f}{sample}, at {scores.best_tokens:,} {unit}s"
+        best = f"{best_value:.4f}{sample}, at {evaluation.best_tokens:,} {unit}s"
         lines.append(f"the best model ({best}): {command} --best")
     if not options.exports:
         lines.append("this peer serves late members until you press Ctrl-C")

@@ -23,7 +23,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.signed.orders import Amendment, Order, Rollback, Target
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
@@ -87,7 +87,7 @@ class CheckpointRetention:
         self._unwritten: KeptState | None = None
         """The best state or the last with all members, while it waits to be written."""
         self._lacks_room = False
-        self._has_score = False
+        self._has_evaluated = False
         """Whether an evaluated state has been offered in this period."""
         with logging_store_errors():
             # This removes what a crash has left of incomplete states.
@@ -128,7 +128,7 @@ class CheckpointRetention:
     def offer(self, candidate: Candidate, loss: float | None = None) -> None:
         """Keeps the candidate if it is the best so far, or if the write budget allows it now."""
         kept = candidate.kept.model_copy(update={"loss": loss})
-        self._has_score |= loss is not None
+        self._has_evaluated |= loss is not None
         same = [each for each in self._written if each.version == kept.version]
         disk = self._storage.disk
         candidate = replace(candidate, kept=kept)
@@ -160,9 +160,9 @@ class CheckpointRetention:
         """Offers a state in each period without an evaluation, since evaluation may be slow or
         off."""
         while True:
-            self._has_score = False
+            self._has_evaluated = False
             await asyncio.sleep(PERIOD_S)
-            candidate = None if self._has_score else self.candidate()
+            candidate = None if self._has_evaluated else self.candidate()
             if candidate:
                 self.offer(candidate)
 
@@ -180,7 +180,7 @@ class CheckpointRetention:
             await asyncio.sleep(WHOLE_POLL_S)
         self._storage.disk.save(KEPT, self._write_before, min(numbers), candidate)
 
-    async def reset_scores(self, best: ScoredModel | None) -> None:
+    async def reset_losses(self, best: EvaluatedModel | None) -> None:
         """Gives the best model's state its new loss, and clears the losses of all other states.
 
         The evaluator calls this when its precision or sample has changed, because the old losses

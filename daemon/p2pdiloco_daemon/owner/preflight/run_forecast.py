@@ -78,7 +78,7 @@ def forecast_run(
             trained_answers_s=_answers_s(
                 task, trained_answers_budget_s(pace.run_s), reading_s, step.token_s
             ),
-            standard_sample_s=target_s * task.score_tokens() if evaluates else 0.0,
+            standard_sample_s=target_s * task.num_sample_tokens() if evaluates else 0.0,
             held_out=task.held_out_size() if evaluates else UNKNOWN_SIZE,
             num_members=size,
             waits_for_members=size > 1 and spec.sync.wait_for > 1,

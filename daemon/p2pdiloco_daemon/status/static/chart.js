@@ -42,7 +42,7 @@ const RUN_REWARD_CHART = {
 
 const TRAIN_WORDS = { title: "Loss", training: "training, on this machine", empty: "The curve begins with the first merges." };
 const SCRIPT_WORDS = { why: "The training loss that the script reports.", heldOut: null, unit: "loss" };
-const AWAITS_SCORE = "There is no evaluation yet: it waits until it fits into its share of the training time.";
+const AWAITS_EVALUATION = "There is no evaluation yet: it waits until it fits into its share of the training time.";
 
 function sampleNote({ curve_sample_share: share, curve_num_examples: onCurve, num_examples: onResult, change_curve: changes }) {
   if (onCurve) {
@@ -77,7 +77,7 @@ export const chart = {
     setText("chart-title", this.words.title);
     this.training = status.learning ? [] : known(status.overview?.training_curve ?? status.loss_curve);
     this.heldOut = known(evaluation?.curve ?? (status.learning ? status.reward_curve : status.held_out_per_token_curve));
-    const wait = this.words.heldOut && !this.heldOut.length && learnerScores(status) && AWAITS_SCORE;
+    const wait = this.words.heldOut && !this.heldOut.length && learnerEvaluates(status) && AWAITS_EVALUATION;
     setText("chart-why", evaluation?.problem || [this.words.why, evaluation?.scorer, wait, sampleNote(evaluation ?? {}), precisionNote(evaluation?.precisions)].filter(Boolean).join(" "));
     const mayStayEmpty = status.run.is_script || status.learner?.is_script || onlyServes(status);
     byId("chart-card").hidden = Boolean(mayStayEmpty) && !this.training.length && !this.heldOut.length;
@@ -252,7 +252,7 @@ export const accuracy = lowChart("accuracy", (status) => {
 const known = (points) => points.filter(([, value]) => value !== null);
 
 /** Whether the points of the held-out curve come from a learner, and so wait for its budget. */
-function learnerScores({ overview, learning, state, loss_curve: losses }) {
+function learnerEvaluates({ overview, learning, state, loss_curve: losses }) {
   return !learning && state !== "finished" && (overview ? overview.evaluation.scorer : losses.length);
 }
 

@@ -47,7 +47,7 @@ class Activity(Enum):
     """A step of a plugin's own loop, which may run no passes, or one that awaits other ranks."""
     COMPILING = "compiling"
     SAVING = "saving"
-    SCORING = "evaluating"
+    EVALUATING = "evaluating"
     PLAYING = "playing held-out tasks"
     GENERATING = "generating"
     WAITING = "exchanging fragments or waiting"

@@ -223,10 +223,10 @@ class Evaluate:
 
 
 @dataclass(frozen=True, slots=True)
-class ScoreIncoming:
+class EvaluateIncoming:
     """Requests an evaluation of the model in `incoming`.
 
-    The learner owns all `incoming` vectors until it answers with `IncomingScored`.
+    The learner owns all `incoming` vectors until it answers with `IncomingEvaluated`.
     """
 
     wants_answers: bool = False
@@ -271,7 +271,7 @@ class Linger:
     is_merged: bool = False
 
 
-TrainingCommand = LearnerSettings | Evaluate | ScoreIncoming | Learn | Advise | Linger
+TrainingCommand = LearnerSettings | Evaluate | EvaluateIncoming | Learn | Advise | Linger
 """The commands that concern the trainer and not the exchange of fragments."""
 
 Command = (
@@ -421,12 +421,12 @@ class Evaluated:
 
 
 @dataclass(frozen=True, slots=True)
-class IncomingScored:
-    """Answers `ScoreIncoming`. The learner has its own values and counters again."""
+class IncomingEvaluated:
+    """Answers `EvaluateIncoming`. The learner has its own values and counters again."""
 
     loss: float
     """The loss in nats per token."""
-    was_scored: bool
+    was_evaluated: bool
     """Whether there is a result: the loss, or the answers if those were requested."""
     accuracy: float = math.nan
     answers: str = ""
@@ -443,7 +443,7 @@ class IncomingScored:
     @property
     def times_its_sample(self) -> bool:
         """Whether `seconds` is the time of the whole sample, and so predicts other evaluations."""
-        return self.was_scored and not self.has_reused
+        return self.was_evaluated and not self.has_reused
 
     @property
     def score(self) -> HeldOutScore:
@@ -599,7 +599,7 @@ Notice = (
     | SnapshotRefused
     | SampleCounted
     | Evaluated
-    | IncomingScored
+    | IncomingEvaluated
     | ShardOpened
     | Fitted
     | Remarked

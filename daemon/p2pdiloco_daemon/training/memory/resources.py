@@ -260,15 +260,15 @@ def write_cache_to_join(
     return _write_cache(spec, max(0, allowed - needs.host_bytes - room))
 
 
-def write_cache_to_follow(spec: RunSpec, scores: bool) -> WriteCache:
+def write_cache_to_follow(spec: RunSpec, evaluates: bool) -> WriteCache:
     """Sizes an observer's write cache. The call blocks.
 
-    If the observer evaluates (`scores`), room is left for the evaluation and for four copies of
+    If the observer evaluates, room is left for the evaluation and for four copies of
     the weights, one of which is their running average.
     """
     assert spec.genesis
     weights = VECTOR_BYTES_PER_PARAMETER * spec.genesis.num_parameters
-    evaluation = evaluation_bytes(spec) + 4 * weights if scores else 0
+    evaluation = evaluation_bytes(spec) + 4 * weights if evaluates else 0
     return _write_cache(spec, max(0, free_host_bytes() - daemon_bytes(spec) - evaluation))
 
 

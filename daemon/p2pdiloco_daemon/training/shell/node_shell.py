@@ -273,7 +273,7 @@ class NodeShell:
     async def _evaluate_in_learner(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         if self.learner is None:
             raise P2PDilocoError("the learner is not running")
-        return await self.learner.score_of(anchors)
+        return await self.learner.held_out_score(anchors)
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Runs `work` in a task that is cancelled when the node leaves."""

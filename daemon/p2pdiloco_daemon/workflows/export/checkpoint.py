@@ -47,15 +47,15 @@ from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, row_files, sh
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Score, Task
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
+    EvaluatedModel,
     Scale,
-    ScoredModel,
     describe_best,
     on_sample,
     read_best,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import read_history
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
 from p2pdiloco_daemon.owner.preflight.model_placement import (
     NoRoom,
     load_to_evaluate,
@@ -88,7 +88,7 @@ from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 from p2pdiloco_daemon.workflows.export.freshness import is_beaten, signed_spec_of
 
-SCORED_PARAMETERS_MAX = 500_000_000
+EVALUATED_PARAMETERS_MAX = 500_000_000
 """The largest model that an export evaluates. A CPU takes minutes for a larger model: one thread
 needs about six for 1.7 B parameters."""
 
@@ -107,7 +107,7 @@ class Exported:
 
     versions: tuple[int, ...]
     """The version of each fragment."""
-    scored: ScoredModel | None = None
+    evaluated: EvaluatedModel | None = None
     """The bootstrap peer's evaluation, if its best model was exported."""
     is_state_dict: bool = False
     """Whether only a member's script can build the model."""
@@ -324,7 +324,7 @@ def _best_model(spec: RunSpec, node_directory: Path) -> tuple[Exported, list[Vec
     """Returns the description and the values of the bootstrap peer's best model."""
     sizes = [fragment.size for fragment in fragments_of(spec)]
     evaluation, anchors = read_best(node_directory, sizes)
-    evaluation = read_scores(node_directory).fullest_score(evaluation)
+    evaluation = read_history(node_directory).fullest_score(evaluation)
     return Exported(evaluation.versions, evaluation, tokens=evaluation.tokens), anchors
 
 
@@ -393,7 +393,7 @@ def _general_chats(
         general = own.result if own.weights == digest_of(anchors) else None
     else:
         known = _evaluated_model(directory, exported, anchors)
-        general = read_scores(directory).general_of(known) if known else None
+        general = read_history(directory).general_of(known) if known else None
     return general_chats_of(general)
 
 
@@ -598,15 +598,15 @@ def _stored_evaluation(
     known = _evaluated_model(directory, exported, anchors)
     if known is None:
         return None
-    return exported.scale.describe(read_scores(directory).fullest_score(known))
+    return exported.scale.describe(read_history(directory).fullest_score(known))
 
 
 def _evaluated_model(
     directory: Path, exported: Exported, anchors: Sequence[Vector]
-) -> ScoredModel | None:
+) -> EvaluatedModel | None:
     """Returns the bootstrap peer's best or last evaluated model, if it has these weights."""
-    known = exported.scored or describe_best(directory, anchors)
-    last = read_scores(directory).newest
+    known = exported.evaluated or describe_best(directory, anchors)
+    last = read_history(directory).newest
     if last and not last.is_average and last.digests == exported.digests:
         return known or last
     return known
@@ -621,7 +621,7 @@ def _why_not_evaluated(task: Task) -> str | None:
     if not spec.shares_data:
         return NO_SHARED_DATA
     frozen = spec.footprint.num_frozen_parameters if spec.footprint else 0
-    if frozen + spec.genesis.num_parameters > SCORED_PARAMETERS_MAX:
+    if frozen + spec.genesis.num_parameters > EVALUATED_PARAMETERS_MAX:
         return "not measured: too slow at this size; `export --best` has the bootstrap peer's"
     if task.files.are_rows_deleted():
         return "not measured, since this node deleted the owner's data at the end of the run"
@@ -694,4 +694,4 @@ def _evaluate(
     set_weights(model, task.spec, anchors)
     with progress_bar("evaluating the model", EXAMPLE) as progress:
         task.evaluation_cache.on_progress = lambda done, total, _: progress(done, total)
-        return task.score_once(model, sample_share, digest_of(anchors))
+        return task.evaluate_once(model, sample_share, digest_of(anchors))

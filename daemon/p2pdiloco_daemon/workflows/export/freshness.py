@@ -12,9 +12,9 @@ from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.saved_progress import SavedProgress, has_node_finished, read_progress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, describe_best
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import read_history
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -61,7 +61,7 @@ def signed_spec_of(peer: LocalPeer) -> SignedSpec | None:
 
 def is_beaten(source: LocalPeer, run: LocalRun) -> bool:
     """Returns whether the run has ended with a model that is clearly worse than the peer's best."""
-    beaten = read_scores(source.directory).beaten
+    beaten = read_history(source.directory).beaten
     if not (beaten and best_path(source.directory).exists()):
         return False
     last = saved_progress(source, run)

@@ -59,8 +59,8 @@ def _rewrite_card(task: Task, folder: Path, outcome: Outcome) -> None:
 
 
 def _outcome(task: Task, request: WriteRequest) -> Outcome:
-    if request.scored:
-        held_out = Scale.of_run(task.spec).describe(request.scored)
+    if request.evaluated:
+        held_out = Scale.of_run(task.spec).describe(request.evaluated)
     else:
         held_out = checkpoint.NOT_EVALUATED if task.spec.shares_data else checkpoint.NO_SHARED_DATA
     return Outcome(

@@ -9,7 +9,7 @@ from types import NoneType
 from typing import NamedTuple
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
 from p2pdiloco_daemon.status.whole_run import GeneralResult
 from p2pdiloco_daemon.system.processes.call import ChildFunction
 from p2pdiloco_daemon.system.progress import Count
@@ -41,7 +41,7 @@ class WriteRequest:
     gguf: str | None
     num_merges: int
     tokens: int
-    scored: ScoredModel | None
+    evaluated: EvaluatedModel | None
     general: GeneralResult | None
 
 

@@ -12,7 +12,7 @@ from p2pdiloco.strategies.quorum.model_check import RISE_MAX, relative_rise
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.member.saved_progress import unchecked_work_in
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import describe_best
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import read_scores
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import read_history
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress, signed_spec_of
@@ -71,14 +71,14 @@ def solo_work_in(source: LocalPeer, run: LocalRun, *, is_best: bool) -> SoloWork
             names.pop(Identity.load_or_create(key).peer_id, None)
     if not names:
         return None
-    scores = read_scores(source.directory)
-    scored = best or scores.newest
+    history = read_history(source.directory)
+    evaluated = best or history.newest
     losses = None
     has_held_out = _has_held_out(source)
-    if has_held_out and scored and sum(scored.versions) == num_merges:
-        scored = scores.fullest_score(scored)
-        base = scores.base_for(scored)
-        losses = (base.loss, scored.loss) if base else None
+    if has_held_out and evaluated and sum(evaluated.versions) == num_merges:
+        evaluated = history.fullest_score(evaluated)
+        base = history.base_for(evaluated)
+        losses = (base.loss, evaluated.loss) if base else None
     return SoloWork(sorted(names.values()), has_held_out, losses)
 
 

@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 import msgpack
 
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import MEMBERS_FILE, SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE, MEMBERS_FILE
 from p2pdiloco_daemon.storage.export_log import Export, exports_of, known_exports
 from p2pdiloco_daemon.storage.local_runs import DAMAGE, LocalPeer, LocalRun, Need, local_runs
 from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE, RESULT_FILE, is_undelivered
@@ -143,7 +143,7 @@ def _score_of(run: LocalRun, spec: Values) -> Score | None:
             return _checked(**{name: summary[name] for name in Score.__dataclass_fields__})
     owners = run.peer(Need.BOOTSTRAP_PEER)
     with suppress(*_DAMAGE):
-        scores = _read(owners.directory / SCORES_FILE) if owners else {}
+        scores = _read(owners.directory / HISTORY_FILE) if owners else {}
         result = scores.get("result") or {}
         last = result.get("best" if scores.get("beaten") else "final") or scores["newest"]
         is_reward = "rl.group_size" in spec  # A reward is stored as a negative loss.

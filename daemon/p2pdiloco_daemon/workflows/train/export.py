@@ -323,6 +323,6 @@ def _solo_work_in(result: RunResult, spec: RunSpec) -> SoloWork | None:
         return None
     has_held_out = spec.traits.has_held_out and spec.shares_data
     losses = None
-    if has_held_out and result.scored and result.base_loss is not None:
-        losses = (result.base_loss, result.scored.loss)
+    if has_held_out and result.evaluated and result.base_loss is not None:
+        losses = (result.base_loss, result.evaluated.loss)
     return SoloWork(result.unchecked, has_held_out, losses)

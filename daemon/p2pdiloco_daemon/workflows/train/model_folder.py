@@ -71,7 +71,7 @@ class Writer:
             gguf=gguf,
             num_merges=result.num_merges,
             tokens=result.tokens,
-            scored=result.scored and result.scored.model_copy(update={"examples": ()}),
+            evaluated=result.evaluated and result.evaluated.model_copy(update={"examples": ()}),
             general=result.general,
         )
         watchdog = Watchdog()

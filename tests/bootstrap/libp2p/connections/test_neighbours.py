@@ -110,7 +110,7 @@ def test_contacts_are_dialed_only_while_nobody_else_answers() -> None:
         assert len(host.dialed_at) == (FIRST not in up)
 
 
-def test_only_the_first_peer_is_called_the_bootstrap_peer() -> None:
+def test_only_the_owners_peer_is_called_the_bootstrap_peer() -> None:
     host = Hosted()
     first, other = Neighbours({FIRST: AT, OTHER: AT}, host, host.dial, None, AsyncMock()).statuses()
     assert first.sentence().startswith("cannot reach owner")

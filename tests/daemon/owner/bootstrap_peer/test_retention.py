@@ -252,7 +252,7 @@ def test_after_a_change_of_precision_no_earlier_score_is_left(run: Run) -> None:
     run.merge(2)
     best = SimpleNamespace(digests=(run.state.digest,), loss=5.0)
     run.merge(3)
-    asyncio.run(run.retention.reset_scores(best))
+    asyncio.run(run.retention.reset_losses(best))
     newer, older = run.say().splitlines()[1:]
     assert newer.endswith("-") and older.endswith("5.0000  best") and run.retention.best.loss == 5
 

@@ -46,7 +46,7 @@ def killed_after(
 
 @pytest.mark.parametrize("activity", Activity)
 def test_every_activity_has_a_deadline(activity: Activity) -> None:
-    beating = ("WARMING_UP", "TRAINING", "SCORING", "GENERATING", "WAITING")
+    beating = ("WARMING_UP", "TRAINING", "EVALUATING", "GENERATING", "WAITING")
     spinning_s = 300 if activity.name in beating else 3900
     rates = (STOPPED, ASLEEP, SPINNING, DOWNLOADING)
     found = [killed_after([(activity, FOREVER)], rate) for rate in rates]

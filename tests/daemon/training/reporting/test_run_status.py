@@ -373,7 +373,7 @@ def test_a_learner_that_has_loaded_the_model_is_not_said_to_be_awaited() -> None
     assert node.text().startswith("Waiting for the learner to start.")
     learner.take(messages.Ready(5, "cpu", 0), node.now)
     assert node.text().startswith("The learner has loaded the model, and has yet to finish its")
-    learner.take(messages.Alive(activity=Activity.SCORING.name), node.now)
+    learner.take(messages.Alive(activity=Activity.EVALUATING.name), node.now)
     assert node.text().startswith("The learner has loaded the model, and evaluates it before")
     assert not node.reporter.status().findings[0].advice
 

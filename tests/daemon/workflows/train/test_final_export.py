@@ -15,7 +15,7 @@ from saved_runs import SavedRun
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.status.whole_run import SavedModel
 from p2pdiloco_daemon.storage.files import write_json
@@ -26,9 +26,9 @@ from p2pdiloco_daemon.workflows.train.export import FinalExport
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote
 
 CARD = "---\ntags:\n- p2pdiloco\n---\n"
-SCORE = ScoredModel(versions=(5,), digests=("0",), tokens=500, loss=1.5)
+SCORE = EvaluatedModel(versions=(5,), digests=("0",), tokens=500, loss=1.5)
 UNSCORED = RunResult(anchors=[np.ones(1, np.float32)], end=(0, 5), end_tokens=500)
-FINAL = replace(UNSCORED, scored=SCORE, base_loss=2.0)
+FINAL = replace(UNSCORED, evaluated=SCORE, base_loss=2.0)
 EARLIER = replace(FINAL, anchors=[np.zeros(1, np.float32)], is_earlier=True)
 EXTENDED = replace(FINAL, anchors=[np.full(1, 2, np.float32)], end=(0, 9), end_tokens=900)
 
@@ -54,7 +54,7 @@ class Owner:
         return await self.write_card(result, folder)
 
     async def write_card(self, result: RunResult, folder: Path) -> Written:
-        (folder / "README.md").write_text(f"{CARD}{result.scored and result.scored.loss}")
+        (folder / "README.md").write_text(f"{CARD}{result.evaluated and result.evaluated.loss}")
         return Written()
 
     def train(

@@ -228,9 +228,9 @@ class Conclusion:
         how = self._shell.node.read.progress().end_explanation
         width = shutil.get_terminal_size().columns
         results = self._peer.status.results()
-        scores = self._evaluator.status()
+        evaluation = self._evaluator.status()
         general = self._peer.status.general()
-        self._say(farewell(self._peer.options, tokens, how, scores, width, results, general))
+        self._say(farewell(self._peer.options, tokens, how, evaluation, width, results, general))
         self._told_at_tokens = tokens
         self.after_result()
 

@@ -2,7 +2,7 @@
 
 Its arguments are CONTROL_FD MEMORY_FD, and it speaks the learner's messages. After `Start` it loads
 the model and reports `Ready`, or `Refused` if the model does not fit. It then answers each
-`ScoreIncoming`, until `Stop`. It builds no trainer, and so holds no gradients and no optimizer.
+`EvaluateIncoming`, until `Stop`. It builds no trainer, and so holds no gradients and no optimizer.
 """
 
 import signal
@@ -39,10 +39,10 @@ from p2pdiloco_daemon.training.learner.child.process import counting_load, open_
 from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
 from p2pdiloco_daemon.training.learner.example_results import keep_example_results
 from p2pdiloco_daemon.training.learner.handshake import Refused
-from p2pdiloco_daemon.training.learner.messages import IncomingScored, ScoreIncoming
+from p2pdiloco_daemon.training.learner.messages import EvaluateIncoming, IncomingEvaluated
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 
-_Answer = Callable[[Sequence[Vector], ScoreIncoming], IncomingScored]
+_Answer = Callable[[Sequence[Vector], EvaluateIncoming], IncomingEvaluated]
 """Evaluates these weights as the command asks."""
 
 
@@ -65,7 +65,9 @@ def main(control_fd: int, memory_fd: int) -> None:
         else:
             answer = _load(control, task, placement)
         memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments_of(spec)])
-        control.post(messages.SampleCounted(task.score_tokens(), astuple(task.held_out_size())))
+        control.post(
+            messages.SampleCounted(task.num_sample_tokens(), astuple(task.held_out_size()))
+        )
         control.post(messages.Ready(sum(map(len, memory.incoming)), placement.device, step=0))
         _serve(control, memory.incoming, answer)
 
@@ -76,9 +78,9 @@ def _serve(control: LearnerSocket, incoming: Sequence[Vector], answer: _Answer) 
         control.beat()
         control.wait(HEARTBEAT_S)
         for command in control.commands():
-            if not isinstance(command, ScoreIncoming):
+            if not isinstance(command, EvaluateIncoming):
                 return
-            control.announce(Activity.SCORING)
+            control.announce(Activity.EVALUATING)
             began_at = time.perf_counter()
             reply = answer(incoming, command)
             control.counts = (0, 0)
@@ -92,7 +94,7 @@ def _load(control: LearnerSocket, task: Task, placement: ModelPlacement) -> _Ans
     keep_example_results(task, placement.precision, control.count)
     evaluator = TaskEvaluator(control, task, model)
 
-    def answer(anchors: Sequence[Vector], command: ScoreIncoming) -> IncomingScored:
+    def answer(anchors: Sequence[Vector], command: EvaluateIncoming) -> IncomingEvaluated:
         set_weights(model, task.spec, anchors)
         return reply_to(command, evaluator, digest_of(anchors))
 
@@ -104,8 +106,8 @@ def _play(
     task: Task,
     placement: ModelPlacement,
     anchors: Sequence[Vector],
-    command: ScoreIncoming,
-) -> IncomingScored:
+    command: EvaluateIncoming,
+) -> IncomingEvaluated:
     """Plays an RL run's held-out tasks, and returns the negated mean reward as the loss.
 
     Each call loads a new policy, because a generation engine takes over the model that it is given.
@@ -113,15 +115,15 @@ def _play(
     from p2pdiloco_daemon.training.rl.held_out import HELD_OUT_TASKS, play_unseen
 
     if command.wants_answers:
-        return IncomingScored(0.0, was_scored=True, answers="[]")
+        return IncomingEvaluated(0.0, was_evaluated=True, answers="[]")
     control.announce(Activity.PLAYING)
     with avoiding_fp16():
         policy = task.policy(placement.precision, placement.device)
     set_weights(policy, task.spec, anchors)
     played = play_unseen(task.spec, task.files, policy, HELD_OUT_TASKS)
-    return IncomingScored(
+    return IncomingEvaluated(
         -played.reward,
-        was_scored=True,
+        was_evaluated=True,
         precision=placement.precision,
         num_examples=played.num_tasks,
     )

@@ -114,7 +114,7 @@ class EvaluationLoop:
     @property
     def has_small_curve(self) -> bool:
         """Whether the curve's sample is below the minimum for a final result."""
-        return self._evaluator.scores.sample_share < self._model.held_out.least_result_share
+        return self._evaluator.history.sample_share < self._model.held_out.least_result_share
 
     def expected_result_s(self) -> float:
         """Estimates how long the evaluation at the end of a run with a deadline will take."""
@@ -205,7 +205,7 @@ class EvaluationLoop:
             has_new_model=evaluator.has_new_model,
             is_rolled_back=progress.epoch != self._last_point_epoch,
             sample_share=self._sizes.for_curve(),
-            lacks_base=evaluator.scores.base is None and not self._has_base_failed,
+            lacks_base=evaluator.history.base is None and not self._has_base_failed,
             last_point_at=self._last_point_at,
             progress=new_tokens / (progress.end_tokens or math.inf),
         )
@@ -260,7 +260,7 @@ class EvaluationLoop:
 
     async def _add_base(self, sample_share: float) -> None:
         await self._evaluator.evaluate_base(self._model.evaluate, sample_share)
-        self._has_base_failed = self._evaluator.scores.base is None
+        self._has_base_failed = self._evaluator.history.base is None
         self._sizes.save_speed()
 
     async def _add_point(self, sample_share: float) -> None:

@@ -29,12 +29,12 @@ from p2pdiloco_daemon.training.learner.messages import (
     UNLIMITED,
     Alive,
     Command,
-    IncomingScored,
+    EvaluateIncoming,
+    IncomingEvaluated,
     Message,
     Ready,
     Remarked,
     SampleCounted,
-    ScoreIncoming,
     Start,
     Stop,
 )
@@ -134,18 +134,18 @@ class EvaluationProcess(Supervisor[Command, Message | Refused]):
 
     async def evaluate_anchors(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
-    ) -> IncomingScored:
+    ) -> IncomingEvaluated:
         """Evaluates as `Learner.evaluate_anchors` does, once the model is loaded."""
         await self.until_up()
-        command = ScoreIncoming(wants_answers, sample_share, answers_s)
+        command = EvaluateIncoming(wants_answers, sample_share, answers_s)
         reply = await self._transfers.lend(anchors, command)  # The watchdog bounds this wait.
         if reply is None:
             await self._changes.until(lambda: self.failure)
             assert self.failure
             raise self.failure
         self.evaluations.charge(command, reply)
-        if not reply.was_scored:
-            raise UserError(f"{self.name} gave no {'answers' if wants_answers else 'score'}")
+        if not reply.was_evaluated:
+            raise UserError(f"{self.name} gave no {'answers' if wants_answers else 'loss'}")
         return reply
 
     def _start_command(self) -> Start:
@@ -170,7 +170,7 @@ class EvaluationProcess(Supervisor[Command, Message | Refused]):
                     )
             case SampleCounted():
                 self.evaluations.note_progress(message)
-            case IncomingScored():
+            case IncomingEvaluated():
                 self._transfers.finish_evaluation(child, message)
 
     async def _run_alongside(self, child: Child[Command]) -> None:

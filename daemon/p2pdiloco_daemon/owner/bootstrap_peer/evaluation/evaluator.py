@@ -1,7 +1,7 @@
 """Evaluates the merged model, and records each result in the curves and the best model.
 
 `evaluation_loop.py` decides when to evaluate, and supplies the function that computes the loss. If
-the model with the lowest held-out loss so far is clearly better than the final model, the scores
+the model with the lowest held-out loss so far is clearly better than the final model, the history
 file tells `export` to use it instead. Evaluated models are also offered to `retention.py`, which
 keeps states to which the owner can roll the run back.
 
@@ -44,15 +44,15 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import
     Findings,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel, on_sample
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel, Scale, on_sample
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import (
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import (
     EarlierAnswers,
+    EvaluationHistory,
     Result,
     ResultTiming,
-    Scores,
-    read_scores,
+    read_history,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import KEPT_SHARE, CheckpointRetention
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, LossJump
@@ -64,7 +64,7 @@ from p2pdiloco_daemon.training.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
 
 SAVE_RETRY_S = 60.0
-"""The wait before a failed write of the scores file is tried again."""
+"""The wait before a failed write of the history file is tried again."""
 JUMP_SHARE = 0.1
 """A loss has jumped if it exceeds that of the best kept state by this share and by `JUMP_MIN`."""
 JUMP_MIN = 0.05
@@ -102,11 +102,11 @@ class Evaluator:
         self._node = node
         self._storage = storage
         self._curves = curves
-        self._path = directory / SCORES_FILE
-        self._scores = read_scores(directory)
-        self.trained_s = self._scores.trained_s
+        self._path = directory / HISTORY_FILE
+        self._history = read_history(directory)
+        self.trained_s = self._history.trained_s
         """How long this peer has seen members train. The loop adds to it, and results save it."""
-        self.result_timing = self._scores.result_timing
+        self.result_timing = self._history.result_timing
         # The best model and the kept states divide one share of the disk's write budget.
         share = CHECKPOINT_SHARE - (KEPT_SHARE if retention else 0.0)
         self._keeper = BestKeeper(directory, storage, share)
@@ -122,12 +122,12 @@ class Evaluator:
         """Whether the final result is being computed, which may take several evaluations."""
 
     @property
-    def best(self) -> ScoredModel | None:
-        return self._keeper.scored
+    def best(self) -> EvaluatedModel | None:
+        return self._keeper.evaluated
 
     @property
-    def scores(self) -> Scores:
-        return self._scores
+    def history(self) -> EvaluationHistory:
+        return self._history
 
     @property
     def has_new_model(self) -> bool:
@@ -153,8 +153,8 @@ class Evaluator:
         """The number of evaluations since the best model that count towards early stopping."""
         if not self.best:
             return 0
-        inconclusive = set(self._scores.inconclusive)
-        evaluated_at = (tokens for tokens, _ in self._scores.curve if tokens not in inconclusive)
+        inconclusive = set(self._history.inconclusive)
+        evaluated_at = (tokens for tokens, _ in self._history.curve if tokens not in inconclusive)
         return evaluations_since(
             self.best.tokens, evaluated_at, self._node.read.progress().end_tokens
         )
@@ -162,7 +162,7 @@ class Evaluator:
     def status(self) -> Evaluation:
         """Returns the results so far, for the status page and the final message."""
         return replace(
-            self._scores.status(self.best, self._scale, self._has_result),
+            self._history.status(self.best, self._scale, self._has_result),
             problem=self.problem,
             jump=self._jump(),
             earlier_model=self._earlier_model(),
@@ -171,7 +171,7 @@ class Evaluator:
 
     def general(self) -> GeneralResult | None:
         """Returns the exported model's result on the general chats, once the run has one."""
-        return self._scores.exported_general() if self._has_result else None
+        return self._history.exported_general() if self._has_result else None
 
     @property
     def _has_result(self) -> bool:
@@ -187,27 +187,27 @@ class Evaluator:
         states = list(filter(None, (replica.state(p.index) for p in replica.fragments)))
         if len(states) < len(replica.fragments):
             raise UserError("this node does not hold the whole model")
-        scored = self._scores.newest if self._is_evaluated(states) else None
+        evaluated = self._history.newest if self._is_evaluated(states) else None
         is_earlier = self._is_beaten_on_curve if is_evaluating else self._is_beaten
         is_average = False
         if is_earlier:
-            scored, anchors = await self._keeper.read()
-            if scored is None:
+            evaluated, anchors = await self._keeper.read()
+            if evaluated is None:
                 raise UserError("the best model's file is damaged; `export --newest` has the last")
         else:
             anchors, is_average = await self._anchors_of(states)
-        scored = self._scores.fullest_score(scored) if scored else None
-        base = self._scores.base_for(scored) if scored else None
+        evaluated = self._history.fullest_score(evaluated) if evaluated else None
+        base = self._history.base_for(evaluated) if evaluated else None
         return RunResult(
             anchors=anchors,
             end=self._position_of(states),
             end_tokens=self._node.read.progress().tokens_merged,
             is_earlier=is_earlier,
             is_average=is_average,
-            scored=scored,
+            evaluated=evaluated,
             base_loss=base.loss if base else None,
             base_accuracy=base.accuracy if base else None,
-            general=self._scores.general_of(scored) if scored else None,
+            general=self._history.general_of(evaluated) if evaluated else None,
         )
 
     @property
@@ -216,21 +216,21 @@ class Evaluator:
         if not (self.best and self._is_finished) or self._is_concluding:
             return False
         # `beaten` names the model that lost to the best one, which may not be the final model.
-        return self._scores.beaten == self._position_of(self._held_states())
+        return self._history.beaten == self._position_of(self._held_states())
 
     @property
     def _is_beaten_on_curve(self) -> bool:
-        newest = self._scores.newest
+        newest = self._history.newest
         return bool(newest and self._is_clearly_better(self.best, newest))
 
     async def save_choice(self) -> None:
-        """Waits until the scores file says that an earlier model is to be exported, if one is.
+        """Waits until the history file says that an earlier model is to be exported, if one is.
 
         A failed write is retried here, because no later evaluation would write the file again.
         """
         while self._earlier_model():
             try:
-                await self._storage.disk.run(write_json, self._path, self._scores)
+                await self._storage.disk.run(write_json, self._path, self._history)
                 return
             except StoreError as error:
                 logger.warning("the export waits for the evaluation: %s", error)
@@ -242,7 +242,7 @@ class Evaluator:
         scale = self._scale
         if not (best and self._is_beaten):
             return None
-        best = self._scores.fullest_score(best)
+        best = self._history.fullest_score(best)
         score = scale.words(best.loss) + scale.and_accuracy(best.accuracy)
         score += best.sample_words
         share = best.tokens / max(1, self._node.read.progress().tokens_merged)
@@ -253,31 +253,31 @@ class Evaluator:
         return self._node.read.progress().epoch, sum(state.version for state in states)
 
     def _compare_with_best(
-        self, states: Sequence[FragmentState], best: ScoredModel | None, last: Evaluated
+        self, states: Sequence[FragmentState], best: EvaluatedModel | None, last: Evaluated
     ) -> None:
         """Records for `export` if the best model is clearly better than the model in `states`."""
         if self._is_clearly_better(best, last):
-            self._scores = self._scores.model_copy(update={"beaten": self._position_of(states)})
-            self._storage.disk.save("scores", write_json, self._path, self._scores)
+            self._history = self._history.model_copy(update={"beaten": self._position_of(states)})
+            self._storage.disk.save("history", write_json, self._path, self._history)
 
-    def _is_clearly_better(self, best: ScoredModel | None, last: Evaluated) -> bool:
+    def _is_clearly_better(self, best: EvaluatedModel | None, last: Evaluated) -> bool:
         """Compares two models by their losses. Rewards are too noisy for this.
 
         A best model from before a rollback is ignored, since it may be what the owner has undone.
         """
         if not best or best.epoch != self._node.read.progress().epoch or self._scale.is_reward:
             return False
-        return is_clearly_better(best, last, len(self._scores.curve) - 1)
+        return is_clearly_better(best, last, len(self._history.curve) - 1)
 
     def _jump(self) -> LossJump | None:
         """Describes the rise of the loss above the best kept state's, if it counts as a jump."""
         kept = self._retention.best if self._retention else None
-        newest = self._scores.newest
+        newest = self._history.newest
         if kept is None or kept.loss is None or self._scale.is_reward:
             return None
         epoch = self._node.read.progress().epoch
         # A part of the standard sample is noisier.
-        noise_factor = 1 / math.sqrt(min(STANDARD_SAMPLE, self._scores.sample_share))
+        noise_factor = 1 / math.sqrt(min(STANDARD_SAMPLE, self._history.sample_share))
         margin = noise_factor * max(JUMP_MIN, JUMP_SHARE * kept.loss)
         jump = partial(LossJump, kept_version=kept.version, kept_loss=kept.loss)
         if self._diverged_epoch == epoch:
@@ -319,7 +319,7 @@ class Evaluator:
         try:
             await self._evaluate(evaluate, self._options(sample_share))
             states = self._held_states()
-            newest = self._scores.newest
+            newest = self._history.newest
             if not (newest and self._is_evaluated(states)):
                 return
             try:
@@ -331,7 +331,7 @@ class Evaluator:
             except Expected as error:
                 self._record_failure(states, error)
                 return
-            if self._scores.beaten == self._position_of(states):
+            if self._history.beaten == self._position_of(states):
                 await self._add_earlier_answers(evaluate)
         finally:
             self._is_concluding = False
@@ -343,9 +343,9 @@ class Evaluator:
         anchors, _ = await self._anchors_of(states)
         findings = await self._answers_of(anchors, evaluate)
         answers = {"samples": findings.samples, "general": findings.general}
-        self._scores = self._scores.model_copy(update=answers)
+        self._history = self._history.model_copy(update=answers)
         self._compared_digests = _digests(states)
-        self._storage.disk.save("scores", write_json, self._path, self._scores)
+        self._storage.disk.save("history", write_json, self._path, self._history)
 
     async def _answers_of(
         self, anchors: Sequence[Vector], evaluate: EvaluationFunction
@@ -358,7 +358,7 @@ class Evaluator:
 
     async def _add_earlier_answers(self, evaluate: EvaluationFunction) -> None:
         """Has the best model answer too, since it is exported in place of the final one."""
-        of_final = {"samples": self._scores.samples, "general": self._scores.general}
+        of_final = {"samples": self._history.samples, "general": self._history.general}
         compared_digests = self._compared_digests
         self._withdraw_answers()
         earlier = None
@@ -371,28 +371,28 @@ class Evaluator:
         except Expected as error:
             self._report_comparison_failure(reason_of(error))
         self._compared_digests = compared_digests
-        self._scores = self._scores.model_copy(update={**of_final, "earlier": earlier})
-        self._storage.disk.save("scores", write_json, self._path, self._scores)
+        self._history = self._history.model_copy(update={**of_final, "earlier": earlier})
+        self._storage.disk.save("history", write_json, self._path, self._history)
 
     def _withdraw_answers(self) -> None:
         """Makes the result count as missing, so that it is begun again if it is interrupted."""
         self._compared_digests = ()
-        self._scores = self._scores.model_copy(update={"samples": None, "general": None})
-        self._storage.disk.save("scores", write_json, self._path, self._scores)
+        self._history = self._history.model_copy(update={"samples": None, "general": None})
+        self._storage.disk.save("history", write_json, self._path, self._history)
 
     @property
     def has_contender(self) -> bool:
         """Whether an earlier model leads the newest one, so that a result evaluates it too."""
         best = self.best
-        newest = self._scores.newest
+        newest = self._history.newest
         return bool(best and newest and is_contender(best, newest))
 
     def save_timing(self, timing: ResultTiming) -> None:
         """Saves what sizes the result, so that a restart expects and chooses the same sample."""
         if timing != self.result_timing:
             self.result_timing = timing
-            self._scores = self._scores.model_copy(update=self._timing)
-            self._storage.disk.save("scores", write_json, self._path, self._scores)
+            self._history = self._history.model_copy(update=self._timing)
+            self._storage.disk.save("history", write_json, self._path, self._history)
 
     async def evaluate_briefly(self, evaluate: EvaluationFunction) -> None:
         """Compares the final model with the base and the best one, on the curve's sample.
@@ -401,16 +401,16 @@ class Evaluator:
         """
         states = self._held_states()
         if not self._is_evaluated(states):
-            await self.evaluate_model(evaluate, self._scores.sample_share)
-        if self._scores.newest and self._is_evaluated(states):
-            self._compare_with_best(states, self.best, self._scores.newest)
+            await self.evaluate_model(evaluate, self._history.sample_share)
+        if self._history.newest and self._is_evaluated(states):
+            self._compare_with_best(states, self.best, self._history.newest)
 
     def cut_short(self) -> None:
         """Leaves the final model with the results that it has, until the peer's next start."""
         if not self._is_finished or self.is_up_to_date:
             return
         states = self._held_states()
-        newest = self._scores.newest
+        newest = self._history.newest
         if self._is_evaluated(states):
             self._compared_digests = _digests(states)
             self._comparison_problem = f"{CUT_SHORT}, so the comparison with the base is incomplete"
@@ -459,13 +459,15 @@ class Evaluator:
         A final model also needs one while its answers to the held-out prompts are missing.
         """
         states = self._held_states()
-        is_compared = self._scores.samples is not None or self._compared_digests == _digests(states)
+        is_compared = self._history.samples is not None or self._compared_digests == _digests(
+            states
+        )
         lacks_answers = self._is_finished and not is_compared
         return states if lacks_answers or not self._is_evaluated(states) else []
 
     def _is_evaluated(self, states: Sequence[FragmentState]) -> bool:
         """Whether the newest result is that of these states, and there is a best model."""
-        newest = self._scores.newest
+        newest = self._history.newest
         if not (self.best and newest and newest.digests == _digests(states)):
             return False
         return not newest.is_average or bool(self._average and self._average.is_in_use)
@@ -475,21 +477,21 @@ class Evaluator:
         if not math.isfinite(base.loss):
             self._report_comparison_failure(f"its loss is {base.loss}")
             return
-        self._record(self._scores.model_copy(update={"base": base}), 0, base)
-        sample = on_sample(base.num_examples, self._scores.sample_share)
+        self._record(self._history.model_copy(update={"base": base}), 0, base)
+        sample = on_sample(base.num_examples, self._history.sample_share)
         logger.info("the curve starts at %s%s", self._scale.words(base.loss), sample)
 
     def _report_comparison_failure(self, reason: str) -> None:
         self._comparison_problem = f"the comparison with the base model failed: {reason}"
         logger.warning("%s", self._comparison_problem)
 
-    def _record(self, scores: Scores, tokens: int, score: HeldOutScore) -> None:
-        """Adopts `scores` and saves them, and adds the new result to the TensorBoard curves."""
-        scores = scores.model_copy(update=self._timing)
-        self._scores = scores.with_precision(score)
+    def _record(self, history: EvaluationHistory, tokens: int, score: HeldOutScore) -> None:
+        """Adopts `history` and saves them, and adds the new result to the TensorBoard curves."""
+        history = history.model_copy(update=self._timing)
+        self._history = history.with_precision(score)
         disk = self._storage.disk
-        disk.save("scores", write_json, self._path, self._scores)
-        disk.save("curves", self._curves.add, tokens, self._scores.scalars(score, self._scale))
+        disk.save("history", write_json, self._path, self._history)
+        disk.save("curves", self._curves.add, tokens, self._history.scalars(score, self._scale))
 
     async def _evaluate(self, evaluate: EvaluationFunction, wanted: EvaluationOptions) -> None:
         """Evaluates the held model, and updates the curve, the best model and the kept states.
@@ -500,7 +502,7 @@ class Evaluator:
         tokens = self._node.read.progress().tokens_merged
         epoch = self._node.read.progress().epoch
         candidate = self._retention.candidate() if self._retention else None
-        lacks_base = self._scores.on_sample(wanted.sample_share).base is None
+        lacks_base = self._history.on_sample(wanted.sample_share).base is None
         try:
             anchors, is_average = await self._anchors_of(states)
             findings = await self._findings_of(anchors, evaluate, wanted._replace(base=lacks_base))
@@ -512,7 +514,7 @@ class Evaluator:
                 self._diverged_epoch = epoch
                 self._compare_with_best(states, self.best, score)
                 raise UserError(f"its loss is {score.loss}")
-            scored = ScoredModel(
+            evaluated = EvaluatedModel(
                 versions=tuple(state.version for state in states),
                 digests=_digests(states),
                 tokens=tokens,
@@ -521,25 +523,25 @@ class Evaluator:
                 epoch=epoch,
                 sample_share=findings.sample_share,
             )
-            if is_tainted(scored, self._node) or epoch != self._node.read.progress().epoch:
+            if is_tainted(evaluated, self._node) or epoch != self._node.read.progress().epoch:
                 return
-            if self.best is None or scored.loss < self.best.loss:
-                await self._keeper.keep(scored, anchors, at_once=self._is_finished)
+            if self.best is None or evaluated.loss < self.best.loss:
+                await self._keeper.keep(evaluated, anchors, at_once=self._is_finished)
         except Expected as error:
             self._record_failure(states, error)
             return
         assert self.best
-        num_candidates = sum(at <= self.best.tokens for at, _ in self._scores.curve)
-        is_inconclusive = may_have_improved(self.best, scored, num_candidates)
-        scores = self._scores.followed_by(scored, is_inconclusive)
+        num_candidates = sum(at <= self.best.tokens for at, _ in self._history.curve)
+        is_inconclusive = may_have_improved(self.best, evaluated, num_candidates)
+        history = self._history.followed_by(evaluated, is_inconclusive)
         self._diverged_epoch = None
         self.problem = None
         self._compared_digests = ()
-        self._record(scores, tokens, score)
+        self._record(history, tokens, score)
         # No wait may lie between these two, or the last loss would look like a jump from this one.
         if self._retention and candidate:
-            self._retention.offer(candidate, scored.loss)
-        self._log(scored)
+            self._retention.offer(candidate, evaluated.loss)
+        self._log(evaluated)
 
     async def _anchors_of(self, states: Sequence[FragmentState]) -> tuple[list[Vector], bool]:
         """Returns the weights to evaluate, and whether they are an average of several models."""
@@ -549,12 +551,12 @@ class Evaluator:
         is_average = any(each.average.num_samples > 1 for each in averaged)
         return [each.values for each in averaged], is_average
 
-    def _log(self, scored: ScoredModel) -> None:
+    def _log(self, evaluated: EvaluatedModel) -> None:
         assert self.best
-        words = self._scale.words(scored.loss) + self._scale.and_accuracy(scored.accuracy)
+        words = self._scale.words(evaluated.loss) + self._scale.and_accuracy(evaluated.accuracy)
         best = self._scale.of(self.best.loss)
-        sample = scored.sample_words
-        logger.info("%s at %d tokens; best %.4f%s", words, scored.tokens, best, sample)
+        sample = evaluated.sample_words
+        logger.info("%s at %d tokens; best %.4f%s", words, evaluated.tokens, best, sample)
         if self._jump():
             logger.warning("the loss has jumped; `p2pdiloco rollback --best` takes the run back")
 
@@ -566,7 +568,7 @@ class Evaluator:
         It stores them as the run's result. The final model becomes the best one unless the earlier
         best also beats it on that sample.
         """
-        newest = self._scores.newest
+        newest = self._history.newest
         assert newest
         anchors, _ = await self._anchors_of(states)
         wanted = self._options(sample_share)._replace(base=True)
@@ -595,15 +597,15 @@ class Evaluator:
         if findings.problem:
             self._report_comparison_failure(findings.problem)
         result = Result(base=base, final=final, best=best)
-        self._scores = self._scores.model_copy(
+        self._history = self._history.model_copy(
             update={"result": result, "beaten": None, "earlier": None}
         )
-        self._storage.disk.save("scores", write_json, self._path, self._scores)
+        self._storage.disk.save("history", write_json, self._path, self._history)
         self._compare_with_best(states, best, score)
 
     async def _reevaluate_best(
         self, evaluate: EvaluationFunction, precision: str, sample_share: float
-    ) -> tuple[ScoredModel | None, Sequence[Vector]]:
+    ) -> tuple[EvaluatedModel | None, Sequence[Vector]]:
         """Evaluates the best model again, and returns it with the new result, and its weights.
 
         The returned model is None if its file is damaged, or if its loss is not finite.
@@ -624,8 +626,8 @@ class Evaluator:
 
         A result is comparable if it has this precision, and the curve's sample.
         """
-        sample_share = self._scores.sample_share
-        earlier = [each for each in (self.best, self._scores.newest) if each]
+        sample_share = self._history.sample_share
+        earlier = [each for each in (self.best, self._history.newest) if each]
         is_comparable = all(
             each.precision == precision and each.sample_share == sample_share for each in earlier
         )
@@ -634,15 +636,15 @@ class Evaluator:
             basis = f"in {precision}" if is_same_sample else "of another sample"
             logger.warning("results are %s now, so the best model is evaluated again", basis)
             best, anchors = await self._reevaluate_best(evaluate, precision, sample_share)
-            self._scores = self._scores.model_copy(update={"newest": None})
+            self._history = self._history.model_copy(update={"newest": None})
             if self._retention:
-                await self._retention.reset_scores(best)
+                await self._retention.reset_losses(best)
             if best:
                 await self._keeper.keep(best, anchors, at_once=self._is_finished)
             else:
-                self._keeper.scored = None
-        if self._scores.base and self._scores.base.precision != precision:
-            self._scores = self._scores.model_copy(update={"base": None})
+                self._keeper.evaluated = None
+        if self._history.base and self._history.base.precision != precision:
+            self._history = self._history.model_copy(update={"base": None})
             await self.evaluate_base(evaluate, sample_share)
 
     def _record_failure(self, states: Sequence[FragmentState], error: Exception) -> None:
@@ -669,7 +671,7 @@ class Evaluator:
         findings = await evaluate(anchors, wanted)
         self._comparison_problem = None
         if findings.merged or findings.base:
-            self._scores = self._scores.on_sample(findings.sample_share)
+            self._history = self._history.on_sample(findings.sample_share)
         if findings.base:
             self._take_base(findings.base)
         if findings.problem:

@@ -95,7 +95,7 @@ class FinalEvaluation:
         self._deadline_share = math.inf
         await self._measure_speed_if_needed()
         planned_share = self._sizes.for_result()
-        curve_share = self._evaluator.scores.sample_share
+        curve_share = self._evaluator.history.sample_share
         point_share = curve_share if self._can_continue_curve() else planned_share
         is_plan_a_guess = not self._sizes.standard_sample_s or self._model.held_out == UNKNOWN_SIZE
 
@@ -113,13 +113,13 @@ class FinalEvaluation:
         If not, the last point begins a new curve, since losses on different samples do not compare.
         An unknown speed counts as fast enough.
         """
-        scores = self._evaluator.scores
-        point_s = scores.sample_share * self._sizes.standard_sample_s
-        return bool(scores.curve) and point_s <= RESULT_S_MAX
+        history = self._evaluator.history
+        point_s = history.sample_share * self._sizes.standard_sample_s
+        return bool(history.curve) and point_s <= RESULT_S_MAX
 
     async def _measure_speed_if_needed(self) -> None:
         """Times a process of unknown speed on the base, before it is given a large sample."""
-        is_curve_large = self._evaluator.scores.sample_share > STANDARD_SAMPLE
+        is_curve_large = self._evaluator.history.sample_share > STANDARD_SAMPLE
         if is_curve_large and not self._sizes.standard_sample_s:
             base_only = EvaluationOptions(base=True, sample_share=STANDARD_SAMPLE)
             with suppress(*Expected):  # The result then meets the same failure, and reports it.
@@ -157,8 +157,8 @@ class FinalEvaluation:
         rest. Each stage's measured speed therefore sizes the next. The last stage is left to the
         caller. No work is lost, because the process remembers each example's loss.
         """
-        scores = self._evaluator.scores
-        evaluated_share = scores.sample_share if scores.curve else 0.0
+        history = self._evaluator.history
+        evaluated_share = history.sample_share if history.curve else 0.0
         standard_sample_s = self._sizes.standard_sample_s
         least_gain = min(STANDARD_SAMPLE, self._model.held_out.least_result_share / 8)
         while True:
@@ -210,8 +210,8 @@ class FinalEvaluation:
 
     def _evaluated_base_share(self) -> float:
         """Returns the size of the sample on which the base has been evaluated so far."""
-        scores = self._evaluator.scores
-        return max(self._preparation.share, scores.sample_share if scores.base else 0.0)
+        history = self._evaluator.history
+        return max(self._preparation.share, history.sample_share if history.base else 0.0)
 
     def _expected_answers_s(self) -> float:
         """Returns the forecast for the sample answers of all models, or 0 if there is none."""

@@ -82,5 +82,5 @@ class Preparation:
         # A drained run has merged its last work, so its learner has nothing left to train. Before
         # the start, an evaluation process would take memory from a node that starts beside it.
         is_idle = progress.is_drained or (progress.awaits_start and self._model.has_learner)
-        has_final_answers = self._evaluator.scores.samples is not None
+        has_final_answers = self._evaluator.history.samples is not None
         return is_idle and not self._has_failed and not has_final_answers

@@ -59,15 +59,15 @@ class ResultPublisher:
         weights = [] if is_final_state else await asyncio.to_thread(_by_digest, chosen.anchors)
         scale = Scale.of_run(run.spec)
         # In a run on own data, any score here is of the owner's data.
-        scored = chosen.scored if run.spec.shares_data else None
+        evaluated = chosen.evaluated if run.spec.shares_data else None
         result = Result(
             run_id=run.run_id,
             end=end,
             weights=tuple(digest for digest, _ in weights),
             num_merges=chosen.num_merges,
             tokens=chosen.tokens,
-            held_out=scale.describe(scored) if scored else None,
-            summary=summary_of(chosen, evaluation, scale, has_scores=scored is not None),
+            held_out=scale.describe(evaluated) if evaluated else None,
+            summary=summary_of(chosen, evaluation, scale, has_scores=evaluated is not None),
         )
         signed = SignedResult.of(result, self._options.owner)
         with logging_store_errors():
@@ -112,16 +112,16 @@ def summary_of(
     chosen: RunResult, evaluation: Evaluation, scale: Scale, *, has_scores: bool
 ) -> ResultSummary:
     """Returns what every member may know of the chosen model."""
-    scored = chosen.scored
-    if not (scored and has_scores):
+    evaluated = chosen.evaluated
+    if not (evaluated and has_scores):
         return ResultSummary(general=chosen.general)
     return ResultSummary(
         measure=scale.title,
         before=None if chosen.base_loss is None else scale.of(chosen.base_loss),
-        after=scale.of(scored.loss),
+        after=scale.of(evaluated.loss),
         accuracy_before=chosen.base_accuracy,
-        accuracy=scored.accuracy,
-        num_examples=scored.num_examples or None,
+        accuracy=evaluated.accuracy,
+        num_examples=evaluated.num_examples or None,
         comparison=evaluation.comparison,
         earlier_model=evaluation.earlier_model,
         general=chosen.general,

@@ -32,7 +32,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.result_publisher import Re
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import with_changes
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import with_changes
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.rl import RlBootstrapWorkload

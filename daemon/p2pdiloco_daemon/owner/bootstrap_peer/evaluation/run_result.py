@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import ScoredModel
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
 from p2pdiloco_daemon.status.whole_run import GeneralResult
 
 
@@ -21,7 +21,7 @@ class RunResult:
     """Whether this is not the final model, but an earlier one that was clearly better."""
     is_average: bool = False
     """Whether these are the average of recent models."""
-    scored: ScoredModel | None = None
+    evaluated: EvaluatedModel | None = None
     """The model's evaluation on the largest sample, if it has one. An earlier model always has."""
     base_loss: float | None = None
     """The base's loss on the same sample."""
@@ -34,8 +34,8 @@ class RunResult:
 
     @property
     def num_merges(self) -> int:
-        return sum(self.scored.versions) if self.is_earlier and self.scored else self.end[1]
+        return sum(self.evaluated.versions) if self.is_earlier and self.evaluated else self.end[1]
 
     @property
     def tokens(self) -> int:
-        return self.scored.tokens if self.is_earlier and self.scored else self.end_tokens
+        return self.evaluated.tokens if self.is_earlier and self.evaluated else self.end_tokens

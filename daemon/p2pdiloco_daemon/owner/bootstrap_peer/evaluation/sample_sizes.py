@@ -23,7 +23,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     ModelProcess,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import ResultTiming
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import ResultTiming
 
 
 class SampleSizes:
@@ -69,7 +69,7 @@ class SampleSizes:
         Returns None if the run's length is unknown, or leaves no time for a point.
         """
         if self._is_curve_fixed():
-            return self._evaluator.scores.sample_share
+            return self._evaluator.history.sample_share
         standard_sample_s = self.standard_sample_s
         if not standard_sample_s or self._node.config.rolls_out:
             return STANDARD_SAMPLE
@@ -99,8 +99,8 @@ class SampleSizes:
         With a learner, the base model's loss begins it. Without one, the first merged model's loss
         begins it, because no steps tell the speed before the base has been evaluated.
         """
-        scores = self._evaluator.scores
-        return bool(scores.curve or (scores.base and self._model.has_learner))
+        history = self._evaluator.history
+        return bool(history.curve or (history.base and self._model.has_learner))
 
     def _expected_run_s(self) -> float | None:
         """Estimates the run's length, or returns None while nothing tells it."""

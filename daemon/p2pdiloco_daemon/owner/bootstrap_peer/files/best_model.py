@@ -33,7 +33,7 @@ from p2pdiloco_daemon.storage.files import (
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 
 
-class ScoredModel(BaseModel, frozen=True):
+class EvaluatedModel(BaseModel, frozen=True):
     """Identifies a merged model, and holds the result of its evaluation."""
 
     versions: tuple[int, ...]
@@ -57,7 +57,7 @@ class ScoredModel(BaseModel, frozen=True):
     sample_share: float = STANDARD_SAMPLE
     """The size of the sample, relative to the standard one."""
 
-    def with_score(self, score: HeldOutScore, sample_share: float) -> ScoredModel:
+    def with_score(self, score: HeldOutScore, sample_share: float) -> EvaluatedModel:
         """Returns the same model with the result of another evaluation."""
         return self.model_copy(update={**score._asdict(), "sample_share": sample_share})
 
@@ -65,7 +65,7 @@ class ScoredModel(BaseModel, frozen=True):
     def sample_words(self) -> str:
         return on_sample(self.num_examples, self.sample_share)
 
-    def has_weights_of(self, other: ScoredModel) -> bool:
+    def has_weights_of(self, other: EvaluatedModel) -> bool:
         return self.digests == other.digests and self.is_average == other.is_average
 
 
@@ -104,10 +104,10 @@ class Scale(NamedTuple):
     def with_unit(self, loss: float) -> str:
         return f"{self.of(loss):.4f}" if self.is_reward else f"{loss:.4f} nats per {self.loss_per}"
 
-    def describe(self, scored: ScoredModel) -> str:
+    def describe(self, evaluated: EvaluatedModel) -> str:
         """Formats a model's evaluation for its card."""
-        words = self.on_card(scored.loss, scored.accuracy, scored.sample_words)
-        return words if scored.precision == "float32" else f"{words}, in {scored.precision}"
+        words = self.on_card(evaluated.loss, evaluated.accuracy, evaluated.sample_words)
+        return words if evaluated.precision == "float32" else f"{words}, in {evaluated.precision}"
 
     def on_card(self, loss: float, accuracy: float | None, sample: str) -> str:
         sample = sample or ", on a fixed sample"
@@ -129,11 +129,11 @@ def best_path(directory: Path) -> Path:
     return directory / FOLDER / "best.model"
 
 
-def write_best(directory: Path, scored: ScoredModel, anchors: Sequence[Vector]) -> None:
+def write_best(directory: Path, evaluated: EvaluatedModel, anchors: Sequence[Vector]) -> None:
     """Replaces the best model's file. Raises StoreError if the disk fails, and keeps the old
     file."""
     body = [anchor.data.cast("B") for anchor in anchors]
-    head = pack_head(0, 0, scored.model_dump_json().encode(), body, _digest(anchors))
+    head = pack_head(0, 0, evaluated.model_dump_json().encode(), body, _digest(anchors))
     write_whole(best_path(directory), head, body)
 
 
@@ -150,7 +150,7 @@ def remove_best(directory: Path) -> None:
         best_path(directory).unlink(missing_ok=True)
 
 
-def describe_best(directory: Path, anchors: Sequence[Vector] = ()) -> ScoredModel | None:
+def describe_best(directory: Path, anchors: Sequence[Vector] = ()) -> EvaluatedModel | None:
     """Returns the best model's description, or None if its file is missing or damaged.
 
     If `anchors` are given, it also returns None unless they are that model's weights.
@@ -159,11 +159,11 @@ def describe_best(directory: Path, anchors: Sequence[Vector] = ()) -> ScoredMode
         with logging_store_errors():
             entry = read_head(best_path(directory), 0, 0)
             if not anchors or entry.digest == _digest(anchors):
-                return ScoredModel.model_validate_json(entry.record)
+                return EvaluatedModel.model_validate_json(entry.record)
     return None
 
 
-def read_best(directory: Path, sizes: Sequence[int]) -> tuple[ScoredModel, list[Vector]]:
+def read_best(directory: Path, sizes: Sequence[int]) -> tuple[EvaluatedModel, list[Vector]]:
     """Returns the best model and its anchors. Raises StoreError if the file is missing or
     damaged."""
     path = best_path(directory)
@@ -172,7 +172,7 @@ def read_best(directory: Path, sizes: Sequence[int]) -> tuple[ScoredModel, list[
         body = read_body(entry)
         if body and payload_digest(body) == entry.digest and len(body) == 4 * sum(sizes):
             anchors = split_anchors(np.frombuffer(body, np.float32), sizes)
-            return ScoredModel.model_validate_json(entry.record), anchors
+            return EvaluatedModel.model_validate_json(entry.record), anchors
         if read_head(path, 0, 0) == entry:  # Otherwise a better model has just replaced the file.
             raise StoreError(f"{path} is damaged; remove it, or export without --best")
 

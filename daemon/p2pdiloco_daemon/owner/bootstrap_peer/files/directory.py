@@ -26,7 +26,7 @@ from p2pdiloco_daemon.storage.export_log import EXPORTED_FILE as EXPORTED_FILE
 from p2pdiloco_daemon.storage.run_contents import OWNERS_FOLDER
 
 FOLDER = OWNERS_FOLDER
-SCORES_FILE = f"{FOLDER}/scores.json"
+HISTORY_FILE = f"{FOLDER}/scores.json"
 MEMBERS_FILE = f"{FOLDER}/members.json"
 SKIP_FILE = f"{FOLDER}/skip-evaluation"
 OLLAMA_FILE = f"{FOLDER}/ollama.json"

@@ -120,11 +120,11 @@ class Group(LocalFragments):
         self._send_if_sharded(_Signal.SAVE)
         self._trainer.save(path)
 
-    def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
+    def evaluate(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
         if self._is_sharded:
             self._ranks.send(_Signal.EVALUATE)
             self._ranks.shared_bytes(msgpack.packb((sample_share, digest)))
-        return self._run_evaluation(partial(self._evaluator.score, sample_share, digest))
+        return self._run_evaluation(partial(self._evaluator.evaluate, sample_share, digest))
 
     def answers(self, budget_s: float) -> Responses | None:
         """Returns rank 0's answers, or None if the model is sharded.
@@ -151,7 +151,7 @@ class Group(LocalFragments):
                     self._trainer.help_to_save()
                 case _Signal.EVALUATE:
                     share, digest = msgpack.unpackb(self._ranks.shared_bytes(b""))
-                    self._run_evaluation(partial(self._evaluator.score, share, digest))
+                    self._run_evaluation(partial(self._evaluator.evaluate, share, digest))
                 case _Signal.PREDICT:
                     self._run_evaluation(self._evaluator.predictions)
 

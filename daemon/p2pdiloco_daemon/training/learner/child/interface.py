@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Protocol
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 from p2pdiloco_daemon.training.learner.messages import (
-    IncomingScored,
+    EvaluateIncoming,
+    IncomingEvaluated,
     LearnerSettings,
     Responses,
-    ScoreIncoming,
 )
 
 if TYPE_CHECKING:  # these import transformers, which an attached script may not need
@@ -57,7 +57,7 @@ class Trainer(Fragments, Protocol):
 class Evaluator(Protocol):
     """Evaluates the model between steps."""
 
-    def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
+    def evaluate(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
         """Evaluates this multiple of the standard sample. Returns None if there is no result.
 
         `digest` names weights that may be evaluated again, on a sample of another size.
@@ -69,25 +69,25 @@ class Evaluator(Protocol):
     def predictions(self) -> bytes: ...
 
 
-def reply_to(command: ScoreIncoming, evaluator: Evaluator, digest: str) -> IncomingScored:
+def reply_to(command: EvaluateIncoming, evaluator: Evaluator, digest: str) -> IncomingEvaluated:
     """Evaluates the weights that the model holds, whose name is `digest`, as the command asks."""
     if command.wants_answers:
         responses = evaluator.answers(command.answers_s)
         if responses is None:
-            return IncomingScored(math.nan, was_scored=False)
+            return IncomingEvaluated(math.nan, was_evaluated=False)
         # A request for answers computes no held-out loss, so NaN stands in for it.
-        return IncomingScored(
+        return IncomingEvaluated(
             math.nan,
-            was_scored=True,
+            was_evaluated=True,
             answers=json.dumps(responses.answers),
             examples=json.dumps(responses.general_losses),
         )
-    score = evaluator.score(command.sample_share, digest)
+    score = evaluator.evaluate(command.sample_share, digest)
     if score is None:
-        return IncomingScored(math.nan, was_scored=False)
-    return IncomingScored(
+        return IncomingEvaluated(math.nan, was_evaluated=False)
+    return IncomingEvaluated(
         score.nats_per_token,
-        was_scored=True,
+        was_evaluated=True,
         accuracy=score.accuracy,
         num_examples=score.num_examples,
         examples=json.dumps(score.reported_examples()),

@@ -79,7 +79,7 @@ class LearnerProcess:
         self._stepping = stepping
         self._after_step = after_step
         self._configure = configure
-        self._evaluations: list[messages.Evaluate | messages.ScoreIncoming] = []
+        self._evaluations: list[messages.Evaluate | messages.EvaluateIncoming] = []
         """The evaluations that the daemon has asked for."""
         checkpoint_bytes = MOMENTS * sum(vector.nbytes for vector in memory.incoming)
         budgeted_s = seconds_to_earn(checkpoint_bytes, CHECKPOINT_SHARE, write_limit)
@@ -149,7 +149,7 @@ class LearnerProcess:
         match command:
             case messages.LearnerSettings():
                 self._configure(command)
-            case messages.Evaluate() | messages.ScoreIncoming():
+            case messages.Evaluate() | messages.EvaluateIncoming():
                 if command not in self._evaluations:
                     self._evaluations.append(command)
             case messages.Learn():
@@ -182,10 +182,10 @@ class LearnerProcess:
             if isinstance(command, messages.Evaluate) and not self._server.has_model:
                 continue
             self._evaluations.remove(command)
-            self._control.activity = Activity.SCORING
+            self._control.activity = Activity.EVALUATING
             self._control.beat()
             started = self._clock()
-            result: messages.Evaluated | messages.IncomingScored | None
+            result: messages.Evaluated | messages.IncomingEvaluated | None
             if isinstance(command, messages.Evaluate):
                 result = self._evaluate_local()
             else:
@@ -194,7 +194,7 @@ class LearnerProcess:
                 self._control.post(replace(result, seconds=self._clock() - started))
 
     def _evaluate_local(self) -> messages.Evaluated | None:
-        score = self._evaluator.score()
+        score = self._evaluator.evaluate()
         if score is None:
             return None
         return messages.Evaluated(
@@ -207,7 +207,7 @@ class LearnerProcess:
             num_examples=score.num_examples,
         )
 
-    def _evaluate_incoming(self, command: messages.ScoreIncoming) -> messages.IncomingScored:
+    def _evaluate_incoming(self, command: messages.EvaluateIncoming) -> messages.IncomingEvaluated:
         """Evaluates the weights in `incoming` by swapping them in, which needs no second model."""
         digest = self._server.incoming_digest()
         self._server.swap_with_incoming()

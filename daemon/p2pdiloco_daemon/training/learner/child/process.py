@@ -361,7 +361,7 @@ def _lead(
     has_rows = not local.task.files.are_rows_deleted()
     if has_rows:
         held_out = astuple(local.task.held_out_size())
-        control.post(messages.SampleCounted(local.task.score_tokens(), held_out))
+        control.post(messages.SampleCounted(local.task.num_sample_tokens(), held_out))
     changes = ChangeReporter(control, local.task, local.trainer, local.why_fit, local.compiled)
     changes.report()
     _announce_compilations(control)

@@ -24,9 +24,9 @@ class TaskEvaluator:
     _task: Task
     _model: torch.nn.Module
 
-    def score(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
-        score = partial(self._task.score_once, sample_share=sample_share, digest=digest)
-        return self._if_it_fits("held-out evaluation", score)
+    def evaluate(self, sample_share: float = 1.0, digest: str = "") -> Score | None:
+        evaluate = partial(self._task.evaluate_once, sample_share=sample_share, digest=digest)
+        return self._if_it_fits("held-out evaluation", evaluate)
 
     def answers(self, budget_s: float) -> messages.Responses | None:
         answer = partial(responses_of, self._task, budget_s=budget_s)

@@ -135,7 +135,7 @@ class AttachedLearner(Learner):
     def evaluate(self) -> None:
         """Does nothing, because a script decides for itself when to evaluate."""
 
-    async def score_of(self, anchors: Sequence[Vector]) -> None:
+    async def held_out_score(self, anchors: Sequence[Vector]) -> None:
         """Returns None, because the daemon has no access to a script's held-out data."""
 
     def limit(self, tokens: int | None) -> None:

@@ -19,10 +19,10 @@ from p2pdiloco_daemon.training.learner.messages import (
     Blend,
     Command,
     EndRound,
-    IncomingScored,
+    EvaluateIncoming,
+    IncomingEvaluated,
     Install,
     ReleaseSnapshot,
-    ScoreIncoming,
 )
 
 LOOP_COPY_BYTES_MAX = 4 << 20
@@ -78,8 +78,8 @@ class _EvaluationRequest:
     """A request that the learner evaluate `anchors` in place of its own model."""
 
     anchors: Sequence[Vector]
-    command: ScoreIncoming
-    answer: asyncio.Future[IncomingScored | None]
+    command: EvaluateIncoming
+    answer: asyncio.Future[IncomingEvaluated | None]
     """Receives the learner's reply, or None if the process has ended."""
 
 
@@ -110,23 +110,25 @@ class Transfers:
         self._changed.set()
 
     async def lend(
-        self, anchors: Sequence[Vector], command: ScoreIncoming
-    ) -> IncomingScored | None:
+        self, anchors: Sequence[Vector], command: EvaluateIncoming
+    ) -> IncomingEvaluated | None:
         """Has the learner evaluate `anchors`, and returns its reply, or None if it has ended."""
-        answer: asyncio.Future[IncomingScored | None] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[IncomingEvaluated | None] = (
+            asyncio.get_running_loop().create_future()
+        )
         self.to_evaluate.append(_EvaluationRequest(anchors, command, answer))
         self._changed.set()
         return await answer
 
-    def answer(self, scored: IncomingScored | None) -> None:
+    def answer(self, evaluated: IncomingEvaluated | None) -> None:
         """Completes the oldest requested evaluation with this reply."""
         request = self.to_evaluate.popleft()
         if not request.answer.cancelled():
-            request.answer.set_result(scored)
+            request.answer.set_result(evaluated)
 
-    def finish_evaluation(self, child: Connection[Command], scored: IncomingScored) -> None:
+    def finish_evaluation(self, child: Connection[Command], evaluated: IncomingEvaluated) -> None:
         """Answers the oldest requested evaluation, and frees the `incoming` vectors."""
-        self.answer(scored)
+        self.answer(evaluated)
         for p in range(len(self._memory.incoming)):
             self.was_read(child, p)
 

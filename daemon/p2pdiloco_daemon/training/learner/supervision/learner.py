@@ -43,13 +43,13 @@ from p2pdiloco_daemon.training.learner.messages import (
     Blend,
     Command,
     EndRound,
+    EvaluateIncoming,
     HeldOutScore,
-    IncomingScored,
+    IncomingEvaluated,
     Install,
     Message,
     Notice,
     Ready,
-    ScoreIncoming,
     SnapshotRefused,
     SnapshotTaken,
     Start,
@@ -367,7 +367,7 @@ class Learner(Supervisor[Command, Message]):
         """Requests an evaluation. `Evaluated` answers, unless the learner is not running."""
         self._send(messages.Evaluate())
 
-    async def score_of(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
+    async def held_out_score(self, anchors: Sequence[Vector]) -> HeldOutScore | None:
         """Evaluates these anchors. Returns None if the run has no held-out data."""
         if not self._options.spec.traits.has_held_out:
             return None
@@ -380,7 +380,7 @@ class Learner(Supervisor[Command, Message]):
         wants_answers: bool,
         sample_share: float = STANDARD_SAMPLE,
         answers_s: float = ANSWERS_S_MAX,
-    ) -> IncomingScored:
+    ) -> IncomingEvaluated:
         """Has the learner evaluate these anchors, or answer held-out prompts with them.
 
         Afterwards, training resumes from the learner's own values. A paused learner responds too.
@@ -389,15 +389,15 @@ class Learner(Supervisor[Command, Message]):
         if not self.is_up:
             self._raise_if_stopped()
             raise P2PDilocoError("the learner is not running")
-        command = ScoreIncoming(wants_answers, sample_share, answers_s)
+        command = EvaluateIncoming(wants_answers, sample_share, answers_s)
         # The watchdog bounds this wait.
         reply = await self._transfers.lend(anchors, command)
-        if reply and reply.was_scored:
+        if reply and reply.was_evaluated:
             return reply
         self._raise_if_stopped()
         if reply is None:
             raise P2PDilocoError("the learner died")
-        missing = "answers" if wants_answers else "score"
+        missing = "answers" if wants_answers else "loss"
         raise P2PDilocoError(f"the learner gave no {missing}")
 
     def _raise_if_stopped(self) -> None:
@@ -515,7 +515,7 @@ class Learner(Supervisor[Command, Message]):
                 self._transfers.was_read(child, p)
                 self._on_event(RoundLeft(p, version, steps, tokens, values))
                 return
-            case IncomingScored():
+            case IncomingEvaluated():
                 if self._transfers.to_evaluate:  # an attached script may send this unasked
                     self._finish_evaluation(child, message)
                 return
@@ -530,7 +530,7 @@ class Learner(Supervisor[Command, Message]):
         self._evaluate_if_due(message)
         self._on_event(message)
 
-    def _finish_evaluation(self, child: Connection[Command], reply: IncomingScored) -> None:
+    def _finish_evaluation(self, child: Connection[Command], reply: IncomingEvaluated) -> None:
         """Answers the oldest requested evaluation, and frees the `incoming` vectors."""
         self.evaluations.charge(self._transfers.to_evaluate[0].command, reply)
         self._transfers.finish_evaluation(
@@ -559,7 +559,7 @@ class Learner(Supervisor[Command, Message]):
             # An evaluation at step 0 does not show that the learner can train.
             case messages.Evaluated() if message.step:
                 self._forget_failures()
-            case IncomingScored() if message.was_scored:
+            case IncomingEvaluated() if message.was_evaluated:
                 self._forget_failures()
             case messages.Fitted() if self._options.spec.adapter:
                 self._evaluation_precision = message.precision

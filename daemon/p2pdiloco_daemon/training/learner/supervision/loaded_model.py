@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
-from p2pdiloco_daemon.training.learner.messages import IncomingScored
+from p2pdiloco_daemon.training.learner.messages import IncomingEvaluated
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 
 
@@ -24,4 +24,4 @@ class LoadedModel(Protocol):
 
     async def evaluate_anchors(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
-    ) -> IncomingScored: ...
+    ) -> IncomingEvaluated: ...

@@ -66,10 +66,10 @@ class LocalEvaluations:
                 self.account.sample_tokens = message.num_tokens
                 self.held_out = HeldOutSize(*message.held_out)
                 self.is_counted = True
-            case messages.Alive(activity=Activity.SCORING.name):
+            case messages.Alive(activity=Activity.EVALUATING.name):
                 self.counts = (message.num_done, message.num_total)
 
-    def charge(self, command: messages.ScoreIncoming, reply: messages.IncomingScored) -> None:
+    def charge(self, command: messages.EvaluateIncoming, reply: messages.IncomingEvaluated) -> None:
         """Charges the time of a requested evaluation, which has ended, to the budget."""
         is_timed = reply.times_its_sample and not command.wants_answers
         self.account.charge(reply.seconds, command.sample_share if is_timed else None)

@@ -21,7 +21,7 @@ from p2pdiloco_daemon.system.processes.watchdog import STARTING, Activity
 from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Count, CountFollower, Meter
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.learner import messages
-from p2pdiloco_daemon.training.learner.messages import IncomingScored
+from p2pdiloco_daemon.training.learner.messages import IncomingEvaluated
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 
 logger = logging.getLogger(__name__)
@@ -184,7 +184,9 @@ class LearnerReport(view.Learner):
         self.work.take(None)
 
     def take(self, event: learners.LearnerEvent, now: float) -> None:
-        if isinstance(event, messages.Ready | messages.Evaluated | IncomingScored | learners.Died):
+        if isinstance(
+            event, messages.Ready | messages.Evaluated | IncomingEvaluated | learners.Died
+        ):
             self.work.take(None)
         match event:
             case messages.Ready():
@@ -268,7 +270,7 @@ class LearnerReport(view.Learner):
                 if not isnan(event.accuracy):
                     self.held_out_accuracy = event.accuracy
                     self.accuracies.add(event.step, event.accuracy)
-            case IncomingScored():
+            case IncomingEvaluated():
                 self.evaluation_s += event.seconds
             case messages.Routed():
                 self._take_routing(event)
@@ -314,7 +316,7 @@ def _count_of(beat: messages.Alive) -> Count | None:
     total = beat.num_total or None
     if activity in STARTING:
         return Count("Loading the model", TENSOR, beat.num_done, total)
-    if activity is Activity.SCORING:
+    if activity is Activity.EVALUATING:
         return Count(_EVALUATING, EXAMPLE, beat.num_done, total)
     return None
 

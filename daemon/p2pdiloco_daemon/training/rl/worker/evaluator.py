@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
-from p2pdiloco_daemon.training.learner.messages import IncomingScored
+from p2pdiloco_daemon.training.learner.messages import IncomingEvaluated
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, StoppedError
 from p2pdiloco_daemon.training.rl.worker.messages import Evaluating
 from p2pdiloco_daemon.training.rl.worker.worker import RolloutEvent, Rollouts
@@ -33,11 +33,11 @@ class WorkerEvaluator:
 
     async def evaluate_anchors(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
-    ) -> IncomingScored:
+    ) -> IncomingEvaluated:
         """Returns the negated mean reward as the loss. There is one sample, and there are no sample
         answers. Raises P2PDilocoError."""
         if wants_answers:
-            return IncomingScored(0.0, was_scored=True, answers="[]")
+            return IncomingEvaluated(0.0, was_evaluated=True, answers="[]")
         try:
             evaluated = await self._rollouts.evaluate(anchors)
         except P2PDilocoError as error:
@@ -49,9 +49,9 @@ class WorkerEvaluator:
         has_reused = not evaluated.seconds
         if not has_reused:
             self.evaluations.account.charge(evaluated.seconds, STANDARD_SAMPLE)
-        return IncomingScored(
+        return IncomingEvaluated(
             -evaluated.reward,
-            was_scored=True,
+            was_evaluated=True,
             precision=evaluated.precision,
             num_examples=evaluated.num_tasks,
             seconds=evaluated.seconds,

@@ -14,7 +14,7 @@ from p2pdiloco_daemon.training.learner.supervision.delivery import Weights
 from p2pdiloco_daemon.training.learner.supervision.rollout_speed import RolloutSpeed
 from p2pdiloco_daemon.training.shell.interface import Shell
 
-_EVALUATING = Activity.SCORING.name
+_EVALUATING = Activity.EVALUATING.name
 
 
 class StrategyHandlers(ABC):

@@ -42,7 +42,10 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
-from p2pdiloco_daemon.owner.bootstrap_peer.files.scores import Scores, read_scores
+from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import (
+    EvaluationHistory,
+    read_history,
+)
 from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
 from p2pdiloco_daemon.status.progress_line import losses_of
 from p2pdiloco_daemon.status.whole_run import Overview
@@ -223,7 +226,7 @@ def test_a_short_run_that_overfits_uses_up_its_patience_and_exports_its_best_mod
     _, [best] = read_best(run.directory, [1])
     assert best[0] < 3.5 and status.best_loss == best[0]
     assert f"clearly better (held-out loss {best[0]:.4f})," in status.earlier_model
-    assert read_scores(run.directory).beaten == (0, 51)
+    assert read_history(run.directory).beaten == (0, 51)
 
 
 def test_a_model_that_is_better_only_on_a_part_of_the_sample_replaces_nothing(
@@ -231,7 +234,7 @@ def test_a_model_that_is_better_only_on_a_part_of_the_sample_replaces_nothing(
 ) -> None:
     run.loss_on_part = lambda loss: 10 - loss
     status = run.train(falling(60)).status()
-    assert not status.earlier_model and read_scores(run.directory).beaten is None
+    assert not status.earlier_model and read_history(run.directory).beaten is None
     assert read_best(run.directory, [1])[1][0][0] == status.best_loss == 2
 
 
@@ -460,9 +463,9 @@ def finish(run: TrainingRun, within_s: float) -> Evaluator:
 def test_only_a_complete_result_has_an_earlier_model_exported(chats: LongChats) -> None:
     chats.train([1.0] * 225 + [5.0] * 225, ends=False)
     interrupted = finish(chats, within_s=25)
-    assert interrupted.scores.newest.tokens == chats.progress.tokens_merged
-    assert interrupted.scores.sample_share >= 1
-    assert read_scores(chats.directory).beaten is None
+    assert interrupted.history.newest.tokens == chats.progress.tokens_merged
+    assert interrupted.history.sample_share >= 1
+    assert read_history(chats.directory).beaten is None
     assert "on 16 examples" in finish(chats, within_s=200).status().earlier_model
 
 
@@ -545,7 +548,7 @@ def test_the_answers_get_a_share_of_the_run_even_after_a_restart(
 def test_scores_of_0_6_open() -> None:
     stored = """{"base": [9.0, null, "float32", 4], "curve": [[100, 2.0]], "sample_share": 0.5,
         "newest": {"versions": [1], "digests": ["a"], "tokens": 100, "loss": 2.0}}"""
-    scores = Scores.model_validate_json(stored)
+    scores = EvaluationHistory.model_validate_json(stored)
     assert scores.base == HeldOutScore(9.0, num_examples=4) and scores.newest.examples == ()
 
 

@@ -41,7 +41,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     GaveWay,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files import scores
+from p2pdiloco_daemon.owner.bootstrap_peer.files import evaluation_history
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, best_path, read_best
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter, curves_path
 from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample
@@ -49,7 +49,7 @@ from p2pdiloco_daemon.storage import write_budget
 from p2pdiloco_daemon.storage.average_files import Averaged
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 
-SCORE_S = 10.0
+EVALUATION_S = 10.0
 BASE_LOSS = 9
 SAMPLES = (Sample("2+2?", Answer("5", is_cut=True), Answer("4", is_cut=False)),)
 
@@ -151,10 +151,10 @@ class Run:
         return evaluator
 
     def lend_learner(self) -> None:
-        """Scores go to a learner that trains, and that foresees their time."""
+        """EvaluationHistory go to a learner that trains, and that foresees their time."""
         self.members = [(None, SimpleNamespace(step_s=1, tokens_per_s=50))]
         self.has_learner = True
-        self.account.sample_tokens = round(2 * SCORE_S)
+        self.account.sample_tokens = round(2 * EVALUATION_S)
 
     def loading_s(self, _forecast_s: float) -> float:
         return 0.0
@@ -172,9 +172,9 @@ class Run:
     async def evaluate(self, anchors: Sequence[Vector], wanted: EvaluationOptions) -> Findings:
         self.num_scores += wanted.loss
         self.num_base_scores += wanted.base
-        await asyncio.sleep(SCORE_S * wanted.loss)
+        await asyncio.sleep(EVALUATION_S * wanted.loss)
         for _ in range(bool(anchors) + wanted.base):
-            self.account.charge(SCORE_S, sample_share=1.0)
+            self.account.charge(EVALUATION_S, sample_share=1.0)
         if self.fails_at == "start" or (anchors and anchors[0][0] < 0):
             raise UserError("no memory")
         if self.fails_at == "node":
@@ -211,12 +211,12 @@ def test_nothing_is_scored_before_a_merge_or_in_the_first_minute(run: Run) -> No
 
 def test_a_process_keeps_to_the_budget_and_pays_for_each_score_afterwards(run: Run) -> None:
     run.follow([3] * 210, every_s=10)
-    assert run.num_scores + run.num_base_scores == 1 + TIME_SHARE * 2100 // SCORE_S
+    assert run.num_scores + run.num_base_scores == 1 + TIME_SHARE * 2100 // EVALUATION_S
 
 
 def test_the_final_model_is_scored_at_once_and_only_once(run: Run) -> None:
     run.node.condition = Condition.FINISHED
-    assert run.follow([3], every_s=SCORE_S + 2).status().loss == 3
+    assert run.follow([3], every_s=EVALUATION_S + 2).status().loss == 3
     assert run.follow([None]).is_up_to_date and run.num_scores == 1
 
 
@@ -339,7 +339,7 @@ def test_the_base_is_scored_once_when_members_are_ready_and_is_never_the_best(
     run.members = [(None, SimpleNamespace(step_s=0, is_loaded=False, tokens_per_s=0))]
     assert run.follow([None]).status().curve == ()
     run.members = [(None, SimpleNamespace(step_s=step_s, is_loaded=not step_s, tokens_per_s=0))]
-    status = run.follow([None], every_s=SCORE_S + 2).status()
+    status = run.follow([None], every_s=EVALUATION_S + 2).status()
     assert (status.curve, status.base_loss) == (((0, BASE_LOSS),), BASE_LOSS)
     assert status.loss is status.best_loss is None
     assert run.follow([12, 11]).status().best_loss == 11 and run.num_base_scores == 1
@@ -357,7 +357,7 @@ def test_a_base_that_could_not_be_scored_goes_with_the_next_model(run: Run) -> N
 def test_neither_thinning_nor_a_rollback_drops_the_start(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scores, "CURVE_POINTS_MAX", 4)
+    monkeypatch.setattr(evaluation_history, "CURVE_POINTS_MAX", 4)
     curve = run.follow([8, 7, 6, 5, 4]).status().curve
     assert (len(curve), curve[0], curve[-1]) == (4, (0, BASE_LOSS), (500, 4))
     run.progress.tokens_merged = -50
@@ -492,7 +492,7 @@ def test_a_clearly_better_earlier_model_replaces_the_final_one(
     run.follow([last])
     words = run.follow([None]).status().earlier_model or ""
     assert ("at 50% of the run was clearly better (held-out loss 2.0000)" in words) == is_beaten
-    assert scores.read_scores(run.directory).beaten == ((0, 4) if is_beaten else None)
+    assert evaluation_history.read_history(run.directory).beaten == ((0, 4) if is_beaten else None)
 
 
 @pytest.mark.parametrize(
@@ -507,10 +507,10 @@ def test_the_curve_chooses_the_model_to_save_first_and_only_the_result_the_one_t
     run.node.condition = Condition.FINISHED
     assert run_virtual(evaluator.result(is_evaluating=True)).anchors == [first_saved]
     unevaluated = run_virtual(evaluator.result(is_evaluating=False))
-    assert unevaluated.anchors == [last] and unevaluated.scored is None
+    assert unevaluated.anchors == [last] and unevaluated.evaluated is None
     result = run_virtual(run.follow([None]).result(is_evaluating=False))
     assert result.anchors == [exported] and result.is_earlier == (exported != last)
-    assert result.scored and (result.base_loss, result.scored.loss) == (BASE_LOSS, exported)
+    assert result.evaluated and (result.base_loss, result.evaluated.loss) == (BASE_LOSS, exported)
 
 
 @pytest.mark.parametrize(("last", "exported", "earlier"), [(1.5, 1.5, None), (4, 2, "2")])
@@ -522,8 +522,8 @@ def test_the_general_chats_are_those_of_the_exported_model(
     run.follow([last])
     evaluator = run.follow([None])  # It has been started again.
     general = evaluator.general()
-    assert general.loss == exported == evaluator.scores.general_of(evaluator.best).loss
-    assert evaluator.scores.general_of(evaluator.scores.newest).loss == last
+    assert general.loss == exported == evaluator.history.general_of(evaluator.best).loss
+    assert evaluator.history.general_of(evaluator.history.newest).loss == last
     assert general.sample.after.text == f"{last:g}"
     assert (general.sample.earlier and general.sample.earlier.text) == earlier
     assert bool(evaluator.status().samples[0].earlier) == bool(earlier)
@@ -539,10 +539,10 @@ def test_the_final_models_general_loss_does_not_stand_in_for_the_exported_ones(r
 
 
 def test_a_small_curve_is_a_change_from_the_base_until_the_result(run: Run) -> None:
-    during = scores.with_changes(run.follow([3]).status())
+    during = evaluation_history.with_changes(run.follow([3]).status())
     assert (during.change_curve, during.loss_change) == ([(0, 0), (100, -6)], -6)
     run.node.condition = Condition.FINISHED
-    final = scores.with_changes(run.follow([2]).status())
+    final = evaluation_history.with_changes(run.follow([2]).status())
     assert (final.change_curve[-1], final.loss_change, final.loss) == ((200, -7), None, 2)
 
 
@@ -558,7 +558,7 @@ def test_the_choice_of_an_earlier_model_is_written_once_the_disk_works_again(run
         await evaluator.save_choice()
 
     run_virtual(end())
-    assert scores.read_scores(run.directory).beaten == (0, 2)
+    assert evaluation_history.read_history(run.directory).beaten == (0, 2)
 
 
 def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None:
@@ -569,7 +569,7 @@ def test_scores_without_a_new_best_are_counted_across_restarts(run: Run) -> None
 def test_a_learner_scores_the_base_and_each_tenth_of_a_short_run_within_its_budget(
     run: Run, monkeypatch: pytest.MonkeyPatch, score_s: float, num_scores: int
 ) -> None:
-    monkeypatch.setitem(globals(), "SCORE_S", score_s)
+    monkeypatch.setitem(globals(), "EVALUATION_S", score_s)
     run.lend_learner()
     run.progress.end_tokens = 2000
     run.follow([None, *[3] * 20], every_s=2)
@@ -600,7 +600,7 @@ def test_a_skip_ends_the_result_after_any_check_and_says_so(run: Run, is_paused:
         await asyncio.sleep(1)
         assert not evaluator.is_up_to_date and loop.has_check
         loop.skipping.set()
-        async with asyncio.timeout(2 if is_paused else SCORE_S + 2):
+        async with asyncio.timeout(2 if is_paused else EVALUATION_S + 2):
             assert (await check is None) == is_paused
         await asyncio.sleep(1)
         assert evaluator.is_up_to_date
@@ -622,7 +622,7 @@ def test_a_restart_keeps_the_results_sample_although_saved_examples_tell_no_spee
 
     async def scene(evaluator: Evaluator, loop: EvaluationLoop) -> None:
         evaluator.trained_s = evaluator.trained_s or 3600.0
-        await asyncio.sleep(SCORE_S / 2)
+        await asyncio.sleep(EVALUATION_S / 2)
         shares.append(loop._sizes.for_result())
 
     run.merge(3)

@@ -33,10 +33,10 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
 )
 from p2pdiloco_daemon.training.learner.messages import (
     Alive,
+    EvaluateIncoming,
     HeldOutScore,
-    IncomingScored,
+    IncomingEvaluated,
     SampleCounted,
-    ScoreIncoming,
 )
 from p2pdiloco_daemon.training.learner.supervision.learner import StoppedError
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
@@ -59,22 +59,22 @@ class Model:
         self.precision = precision
         self.examples = "[]"
         self.error: Exception | None = None
-        self.asked: list[ScoreIncoming] = []
+        self.asked: list[EvaluateIncoming] = []
 
     async def until_up(self) -> None:
         await asyncio.sleep(LOAD_S)
 
     async def evaluate_anchors(
         self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
-    ) -> IncomingScored:
-        self.asked.append(ScoreIncoming(wants_answers, sample_share, answers_s))
+    ) -> IncomingEvaluated:
+        self.asked.append(EvaluateIncoming(wants_answers, sample_share, answers_s))
         await asyncio.sleep(EVALUATION_S)
         if self.error:
             raise self.error
         loss = float(anchors[0][0])
-        reply = IncomingScored(
+        reply = IncomingEvaluated(
             loss,
-            was_scored=True,
+            was_evaluated=True,
             examples=self.examples,
             answers=json.dumps([("?", str(loss), False)]),
             precision=self.precision,
@@ -202,7 +202,7 @@ def test_the_examples_are_counted_with_those_of_the_base_to_come(play: Play) -> 
         await machine.model.use(machine.learner)
         evaluating = asyncio.create_task(machine.model.evaluate(MODEL, FINAL._replace(base=True)))
         await asyncio.sleep(1)
-        machine.learner.evaluations.take(Alive("SCORING", 5, 16), 0.0)
+        machine.learner.evaluations.take(Alive("EVALUATING", 5, 16), 0.0)
         count = machine.model.count()
         assert (count.done, count.total, count.num_parts) == (5, 16, 2)
         await evaluating

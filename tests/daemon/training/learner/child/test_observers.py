@@ -61,12 +61,12 @@ def test_a_score_is_made_of_smaller_pieces_or_else_skipped_with_a_reason(
     scene: Scene, caplog: pytest.LogCaptureFixture
 ) -> None:
     evaluator = TaskEvaluator(scene.control, scene.task, scene.model)
-    roomy = evaluator.score()
+    roomy = evaluator.evaluate()
     scene.rows_max = 5
-    tight = evaluator.score()
+    tight = evaluator.evaluate()
     assert roomy and tight and tight.nats_per_token == pytest.approx(roomy.nats_per_token)
     scene.rows_max = 0
-    assert evaluator.score() is None and scene.model.training
+    assert evaluator.evaluate() is None and scene.model.training
     (remark,) = scene.heard()
     LearnerReport().take(remark, 0.0)
     assert "held-out evaluation is skipped: it ran out of memory" in caplog.text

@@ -118,7 +118,7 @@ class FakeTrainer:
 
 
 class FakeJudge:
-    def score(self, sample_share: float = 1.0, digest: str = "") -> Score:
+    def evaluate(self, sample_share: float = 1.0, digest: str = "") -> Score:
         return Score(nats_per_token=5.0 * sample_share, nats_per_byte=1.25)
 
     def predictions(self) -> bytes:
@@ -368,8 +368,8 @@ def test_an_evaluation_comes_between_steps(scene: Scene) -> None:
 
 
 def test_another_model_is_evaluated_at_once_on_the_part_that_is_asked_for(scene: Scene) -> None:
-    heard = scene.run({0: BOTH, 1: [messages.ScoreIncoming(sample_share=0.5)], 2: [Stop()]})
-    assert [type(each) for each in heard[2:]] == [StepsDone, messages.IncomingScored, StepsDone]
+    heard = scene.run({0: BOTH, 1: [messages.EvaluateIncoming(sample_share=0.5)], 2: [Stop()]})
+    assert [type(each) for each in heard[2:]] == [StepsDone, messages.IncomingEvaluated, StepsDone]
     assert heard[3].loss == 2.5 and heard[3].seconds > 0
 
 
@@ -535,7 +535,7 @@ def test_a_share_in_a_run_that_learns_from_text_breaks_the_channel(scene: Scene)
 
 
 def test_nothing_is_evaluated_where_nothing_is_held_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FakeJudge, "score", lambda self: None)
+    monkeypatch.setattr(FakeJudge, "evaluate", lambda self: None)
     scene = Scene()
     heard = scene.run({0: BOTH, 3: [Evaluate()], 5: [Stop()]})
     scene.close()
@@ -566,7 +566,7 @@ def test_an_announced_install_that_never_comes_does_not_stop_training(scene: Sce
 
 def test_the_watchdog_hears_of_each_change_of_activity(scene: Scene) -> None:
     scene.run({0: BOTH, 3: [Evaluate()], 6: [Stop()]})
-    assert scene.activities == ["WAITING", "FIRST_STEP", "TRAINING", "SCORING", "TRAINING"]
+    assert scene.activities == ["WAITING", "FIRST_STEP", "TRAINING", "EVALUATING", "TRAINING"]
 
 
 @pytest.mark.parametrize("commands", [[], [SetPaused(True), *BOTH], [messages.Limit(0), *BOTH]])

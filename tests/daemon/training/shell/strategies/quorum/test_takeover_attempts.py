@@ -34,7 +34,7 @@ def loss_of(anchors: Sequence[Vector]) -> float:
     return 1.5 + float(np.mean((np.concatenate(anchors) - TARGET) ** 2))
 
 
-async def score_of(anchors: Sequence[Vector]) -> HeldOutScore:
+async def held_out_score(anchors: Sequence[Vector]) -> HeldOutScore:
     return HeldOutScore(loss_of(anchors))
 
 
@@ -99,7 +99,7 @@ class Run(Swarm):
             assert self.nodes[name].node.state.faulty.keys().isdisjoint(map(self.peer, names))
 
     def _equip(self, name: str, shell: NodeShell) -> None:
-        shell.held_out_loss = score_of
+        shell.held_out_loss = held_out_score
         if name != "first":
             state = shell.node.state
             state.config = replace(state.config, genesis_donors=(self.peer("first"),))

@@ -62,7 +62,7 @@ def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
 def test_the_others_hear_that_a_learner_scores(tmp_path: Path) -> None:
     swarm = drifting_swarm(tmp_path, **SCALED_RUN)
 
-    async def is_heard_scoring(activity: Activity) -> bool:
+    async def is_heard_evaluating(activity: Activity) -> bool:
         swarm.shells["anna"].strategy.on_learner(Alive(activity.name))
         await swarm.train(5)
         members = swarm.shells["bert"].node.state.membership.members
@@ -71,8 +71,8 @@ def test_the_others_hear_that_a_learner_scores(tmp_path: Path) -> None:
     async def scenario() -> None:
         swarm.start(member(swarm, "anna"), member(swarm, "bert"))
         await swarm.train(5)
-        assert await is_heard_scoring(Activity.SCORING)
-        await is_heard_scoring(Activity.TRAINING)
-        assert not await is_heard_scoring(Activity.TRAINING)
+        assert await is_heard_evaluating(Activity.EVALUATING)
+        await is_heard_evaluating(Activity.TRAINING)
+        assert not await is_heard_evaluating(Activity.TRAINING)
 
     swarm.play(scenario)

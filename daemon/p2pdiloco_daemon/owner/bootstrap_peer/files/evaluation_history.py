@@ -8,8 +8,8 @@ from pydantic import BaseModel
 
 from p2pdiloco.learn.early_stopping import NEGLIGIBLE_NATS
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
-from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale, ScoredModel
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SCORES_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel, Scale
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
 from p2pdiloco_daemon.status.view import CURVE_POINTS_MAX
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, Sample
 from p2pdiloco_daemon.storage.files import read_json
@@ -23,15 +23,15 @@ class Result(BaseModel, frozen=True):
     """The final results of a run whose curve used a smaller sample."""
 
     base: HeldOutScore | None
-    final: ScoredModel
-    best: ScoredModel | None
+    final: EvaluatedModel
+    best: EvaluatedModel | None
     """The better of the final model and the curve's best model."""
 
 
 class EarlierAnswers(BaseModel, frozen=True):
     """The responses of an earlier model that is exported in place of the final one."""
 
-    model: ScoredModel
+    model: EvaluatedModel
     samples: tuple[Sample, ...]
     general: GeneralResult | None
 
@@ -43,10 +43,10 @@ class ResultTiming(BaseModel, frozen=True):
     has_learner: bool = True
 
 
-class Scores(BaseModel, frozen=True):
-    """The content of the scores file: all evaluation results of the run so far."""
+class EvaluationHistory(BaseModel, frozen=True):
+    """The content of the history file: all evaluation results of the run so far."""
 
-    newest: ScoredModel | None = None
+    newest: EvaluatedModel | None = None
     """The model that was evaluated last."""
     curve: _Curve = ()
     accuracy_curve: _Curve = ()
@@ -73,30 +73,30 @@ class Scores(BaseModel, frozen=True):
     result_timing: ResultTiming | None = None
     """After a restart, it keeps the result's sample and the time that a deadline leaves for it."""
 
-    def on_sample(self, sample_share: float) -> Scores:
+    def on_sample(self, sample_share: float) -> EvaluationHistory:
         """Returns these results if they are of this sample, and otherwise empty ones."""
         if sample_share == self.sample_share:
             return self
-        return Scores(sample_share=sample_share)
+        return EvaluationHistory(sample_share=sample_share)
 
-    def fullest_score(self, scored: ScoredModel) -> ScoredModel:
+    def fullest_score(self, evaluated: EvaluatedModel) -> EvaluatedModel:
         """Returns the model with its result on the largest sample that is known."""
         known = (self.result.final, self.result.best) if self.result else ()
-        return next((each for each in known if each and each.has_weights_of(scored)), scored)
+        return next((each for each in known if each and each.has_weights_of(evaluated)), evaluated)
 
-    def base_for(self, scored: ScoredModel) -> HeldOutScore | None:
+    def base_for(self, evaluated: EvaluatedModel) -> HeldOutScore | None:
         """Returns the base's result that has this model's sample and precision, if there is one."""
         by_sample = {self.sample_share: self.base}
         if self.result:
             by_sample[self.result.final.sample_share] = self.result.base
-        base = by_sample.get(scored.sample_share)
-        return base if base and base.precision == scored.precision else None
+        base = by_sample.get(evaluated.sample_share)
+        return base if base and base.precision == evaluated.precision else None
 
-    def general_of(self, scored: ScoredModel) -> GeneralResult | None:
+    def general_of(self, evaluated: EvaluatedModel) -> GeneralResult | None:
         """Returns this model's own result on the general chats, if there is one."""
-        if self.earlier and self.earlier.model.has_weights_of(scored):
+        if self.earlier and self.earlier.model.has_weights_of(evaluated):
             return self.earlier.general
-        return self.general if self.newest and self.newest.has_weights_of(scored) else None
+        return self.general if self.newest and self.newest.has_weights_of(evaluated) else None
 
     def exported_general(self) -> GeneralResult | None:
         """Returns the exported model's result on the general chats, with all models' answers."""
@@ -108,24 +108,26 @@ class Scores(BaseModel, frozen=True):
         sample = replace(self.general.sample, earlier=earlier.sample.after)
         return replace(earlier, sample=sample, words=f"the best model shows {earlier.words}")
 
-    def followed_by(self, scored: ScoredModel, is_inconclusive: bool = False) -> Scores:
+    def followed_by(
+        self, evaluated: EvaluatedModel, is_inconclusive: bool = False
+    ) -> EvaluationHistory:
         """Returns the results with a new model added, and without what described the previous
         one."""
-        curve = _extended(self.curve, scored.tokens, scored.loss)
+        curve = _extended(self.curve, evaluated.tokens, evaluated.loss)
         inconclusive = [tokens for tokens, _ in curve[:-1] if tokens in self.inconclusive]
         if is_inconclusive:
-            inconclusive.append(scored.tokens)
-        return Scores(
-            newest=scored,
+            inconclusive.append(evaluated.tokens)
+        return EvaluationHistory(
+            newest=evaluated,
             base=self.base,
             sample_share=self.sample_share,
             precisions=self.precisions,
             curve=curve,
             inconclusive=tuple(inconclusive),
-            accuracy_curve=_extended(self.accuracy_curve, scored.tokens, scored.accuracy),
+            accuracy_curve=_extended(self.accuracy_curve, evaluated.tokens, evaluated.accuracy),
         )
 
-    def with_precision(self, score: HeldOutScore) -> Scores:
+    def with_precision(self, score: HeldOutScore) -> EvaluationHistory:
         """Adds the precision of a new evaluation to `precisions`."""
         precisions = tuple(dict.fromkeys((*self.precisions, score.precision)))
         return self.model_copy(update={"precisions": precisions})
@@ -139,7 +141,7 @@ class Scores(BaseModel, frozen=True):
         accuracies = {} if score.accuracy is None else {f"accuracy/{name}": score.accuracy}
         return {f"{scale.name}/{name}": scale.of(score.loss)} | accuracies
 
-    def status(self, best: ScoredModel | None, scale: Scale, is_final: bool) -> Evaluation:
+    def status(self, best: EvaluatedModel | None, scale: Scale, is_final: bool) -> Evaluation:
         """Summarizes the results for the status page. A final model shows its `result`."""
         newest = self.newest
         base = self.base
@@ -195,11 +197,11 @@ def with_changes(evaluation: Evaluation) -> Evaluation:
     return replace(evaluation, change_curve=changes, loss_change=newest)
 
 
-def read_scores(directory: Path) -> Scores:
-    return read_json(directory / SCORES_FILE, Scores) or Scores()
+def read_history(directory: Path) -> EvaluationHistory:
+    return read_json(directory / HISTORY_FILE, EvaluationHistory) or EvaluationHistory()
 
 
-def _num_examples(score: ScoredModel | HeldOutScore | None) -> int | None:
+def _num_examples(score: EvaluatedModel | HeldOutScore | None) -> int | None:
     return score.num_examples if score and score.num_examples else None
 
 
@@ -220,7 +222,7 @@ def _as_rewards(losses: Evaluation) -> Evaluation:
     )
 
 
-def _comparison(base: HeldOutScore | None, final: ScoredModel, scale: Scale) -> str:
+def _comparison(base: HeldOutScore | None, final: EvaluatedModel, scale: Scale) -> str:
     what = scale.title if final.precision == "float32" else f"{scale.title} in {final.precision}"
     if base is None:
         return f"{what}: {scale.of(final.loss):.4f} after training{final.sample_words}"
