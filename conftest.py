@@ -14,7 +14,7 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 
 from p2pdiloco_daemon.system import terminal
-from p2pdiloco_daemon.system.lasting_import import freeze_objects
+from p2pdiloco_daemon.system.imports import freeze_objects
 from p2pdiloco_daemon.system.log_file import close_log_file
 
 # No node of a test asks the real logind to keep this machine awake.

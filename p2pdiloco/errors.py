@@ -6,6 +6,7 @@
     │   ├── DirectoryInUseError   another daemon has locked the directory
     │   ├── OutdatedError         this p2pdiloco may be too old for a run or an invite
     │   ├── TooLittleMemoryError  even the smallest way to run a model does not fit the device
+    │   ├── ShortageError         the machine has too little free memory or disk space for now
     │   ├── NotConvertibleError   only llama.cpp's own converter may write this model as GGUF
     │   ├── UnsupportedModelError a rollout engine would decode the model wrongly
     │   └── NotFiniteError        a model's logits or gradients are infinite or NaN
@@ -24,6 +25,10 @@ import shlex
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
+from typing import Literal
+
+Obstacle = Literal["disk", "free_memory", "port"]
+"""What a machine can lack for a while."""
 
 
 class P2PDilocoError(Exception):
@@ -48,6 +53,14 @@ class OutdatedError(UserError):
 
 class TooLittleMemoryError(UserError):
     """Even the smallest way to run a model has run out of memory."""
+
+
+class ShortageError(UserError):
+    """This machine has less free memory or disk space than the run needs."""
+
+    def __init__(self, message: str, obstacle: Obstacle) -> None:
+        super().__init__(message)
+        self.obstacle = obstacle
 
 
 class NotConvertibleError(UserError):

@@ -59,7 +59,7 @@ from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.preflight import draft_check, signing
 from p2pdiloco_daemon.owner.preflight.machines import CARD_TAKEN_BYTES
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
+from p2pdiloco_daemon.system.sensors import MAC_FREE_SHARE
 
 OUTPUT = RESULTS / "eight_b"
 SHARD_BYTES = 5 * 10**9

@@ -32,7 +32,7 @@ from benchmarks.finetuning.preparation_data import SEED, TOKENIZER, write_data, 
 from benchmarks.harness.daemons import Daemon, PagedDaemon, free_port
 from benchmarks.harness.launchers import EXECUTED, Executed
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
-from p2pdiloco_daemon.system.processes.forkserver import adopt_orphans
+from p2pdiloco_daemon.system.kernel import adopt_orphans
 from p2pdiloco_daemon.system.sensors import tree_bytes
 
 ROWS = {"chats": 5_000, "csv": 100_000, "parquet": 100_000}

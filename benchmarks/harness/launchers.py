@@ -20,15 +20,10 @@ from pathlib import Path
 from typing import Protocol
 
 from benchmarks.harness import no_public_relays  # noqa: F401
+from p2pdiloco_daemon.system.kernel import adopt_orphans, pidfd_open
+from p2pdiloco_daemon.system.processes.child_command import invocation_file
 from p2pdiloco_daemon.system.processes.command import cli_command
-from p2pdiloco_daemon.system.processes.forked_command import invocation_file
-from p2pdiloco_daemon.system.processes.forkserver import (
-    ForkRequest,
-    Forkserver,
-    adopt_orphans,
-    pidfd_open,
-    request_sockets,
-)
+from p2pdiloco_daemon.system.processes.forkserver import ForkRequest, Forkserver, request_sockets
 
 _SERVER = """
 import pkgutil, socket, sys

@@ -19,7 +19,7 @@ from benchmarks.links.probe import Probe, start_clock
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.learning.steering import decay_at
-from p2pdiloco_daemon.system.processes.forked_command import enter_network
+from p2pdiloco_daemon.system.processes.child_command import enter_network
 
 type Train = Callable[[int, Probe], AbstractContextManager[Vector]]
 """Trains the peer of a rank from the probe's start, yields its travel, and stays reachable."""

@@ -36,7 +36,7 @@ from benchmarks.harness.swarm import Swarm
 from benchmarks.harness.timed_node import Job, read_jobs
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
+from p2pdiloco_daemon.system.disk import tree_written_bytes
 
 UPLINK_MBIT = 20
 SAMPLE_S = 1.0

@@ -49,7 +49,7 @@ from benchmarks.node.soak_report import (
     summarize,
 )
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
-from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
+from p2pdiloco_daemon.system.disk import tree_written_bytes
 
 STAYING = "ann"
 RETURNING = ("bob", "cyd")

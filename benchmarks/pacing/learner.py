@@ -3,7 +3,7 @@
 import sys
 
 from benchmarks.links.learner import main
-from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.system.kernel import work_in_background
 
 if __name__ == "__main__":
     work_in_background()

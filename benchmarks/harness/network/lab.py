@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from benchmarks.harness import delay_line
-from p2pdiloco_daemon.system.processes.forked_command import enter_network
+from p2pdiloco_daemon.system.processes.child_command import enter_network
 
 SUBNETS_MAX = 255
 """Of 44.128.0.0/16, one for each link to the internet; a host that moves takes another one."""

@@ -50,7 +50,7 @@ from p2pdiloco_daemon.storage.local_runs import (
     run_of,
 )
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.training.result.files import saved_result

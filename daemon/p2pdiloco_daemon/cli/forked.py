@@ -10,7 +10,7 @@ from setproctitle import setproctitle
 
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.system.output import finish_output
-from p2pdiloco_daemon.system.processes.forked_command import receive_invocation
+from p2pdiloco_daemon.system.processes.child_command import receive_invocation
 
 if __name__ == "__main__":
     arguments = receive_invocation(*map(int, sys.argv[1:]))

@@ -25,11 +25,10 @@ from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
 from p2pdiloco_daemon.member.options import CHECKPOINTING, PRECISIONS, JoinOptions, hours_to_serve
 from p2pdiloco_daemon.network.ports import listen_host_and_port, port_number
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
-from p2pdiloco_daemon.system.json_events import add_json_option
 from p2pdiloco_daemon.system.number_arguments import count_of, token_count
 from p2pdiloco_daemon.system.processes.command import take_invite
 from p2pdiloco_daemon.system.signals import add_supervisor_option
-from p2pdiloco_daemon.system.terminal import add_verbose_option
+from p2pdiloco_daemon.system.terminal import add_json_option, add_verbose_option
 from p2pdiloco_daemon.training.rollout_backends import BACKENDS, TORCH
 
 PREFIX_DIGITS_MIN = 12

@@ -21,17 +21,17 @@ from p2pdiloco.errors import OutdatedError, P2PDilocoError, UserError
 from p2pdiloco.installation import advice_to_update
 from p2pdiloco_daemon.cli.catalog import COMMANDS
 from p2pdiloco_daemon.cli.help_pages import PROGRAM_USAGE, all_commands, short_help, usage_of
-from p2pdiloco_daemon.system.import_failures import import_failure
-from p2pdiloco_daemon.system.json_events import print_event, printing_events
-from p2pdiloco_daemon.system.lasting_import import import_lasting
-from p2pdiloco_daemon.system.libraries import erase_finished_bars, keep_no_kernels
+from p2pdiloco_daemon.system.imports import import_failure, import_lasting
+from p2pdiloco_daemon.system.libraries import (
+    erase_finished_bars,
+    keep_no_kernels,
+    limit_kernel_caches,
+    prefer_fork,
+)
 from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
 from p2pdiloco_daemon.system.output import queue_output
-from p2pdiloco_daemon.system.processes.allocator import limit_kernel_caches
-from p2pdiloco_daemon.system.processes.command import enable_events, send_event
-from p2pdiloco_daemon.system.processes.start_method import prefer_fork
-from p2pdiloco_daemon.system.processes.title import hide_secrets
-from p2pdiloco_daemon.system.terminal import as_printed, choose_output
+from p2pdiloco_daemon.system.processes.command import enable_events, hide_secrets, send_event
+from p2pdiloco_daemon.system.terminal import as_printed, choose_output, print_event, printing_events
 
 _READ_INVITES = {"doctor", "join", "relay", "revoke", "service"}
 """The commands whose arguments may contain an invite, which the shell may have split."""

@@ -15,9 +15,8 @@ from p2pdiloco_daemon.cli.invite import invite_name
 from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.draft_flags import add_draft_options
 from p2pdiloco_daemon.cli.options.limit_flags import add_limit_flags
-from p2pdiloco_daemon.system.json_events import add_json_option
 from p2pdiloco_daemon.system.signals import add_supervisor_option
-from p2pdiloco_daemon.system.terminal import add_verbose_option
+from p2pdiloco_daemon.system.terminal import add_json_option, add_verbose_option
 from p2pdiloco_daemon.workflows.train.job import run_train
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 

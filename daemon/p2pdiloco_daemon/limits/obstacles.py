@@ -13,10 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import get_args
 
-from p2pdiloco.errors import P2PDilocoError, StoreError, one_line
+from p2pdiloco.errors import Obstacle, P2PDilocoError, ShortageError, StoreError, one_line
 from p2pdiloco_daemon.status.control import Pause
-from p2pdiloco_daemon.system.disk_space import advice_for_space, is_disk_full
-from p2pdiloco_daemon.system.shortage import Obstacle, ShortageError
+from p2pdiloco_daemon.system.disk import advice_for_space, is_disk_full
 
 OBSTACLES = get_args(Obstacle)
 """The status lists these as causes of a pause, beside the causes that come from limits."""

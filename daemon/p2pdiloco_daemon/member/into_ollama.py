@@ -17,10 +17,9 @@ from p2pdiloco_daemon.storage.export_hints import ollama_command
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
-from p2pdiloco_daemon.system.json_events import print_event
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.signals import stop_signals
-from p2pdiloco_daemon.system.terminal import ESSENTIAL
+from p2pdiloco_daemon.system.terminal import ESSENTIAL, print_event
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.result.files import has_result
 

@@ -61,7 +61,7 @@ from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.storage.page_file import note_page
-from p2pdiloco_daemon.system.lasting_import import freeze_objects
+from p2pdiloco_daemon.system.imports import freeze_objects
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 from p2pdiloco_daemon.system.sensors import this_machine

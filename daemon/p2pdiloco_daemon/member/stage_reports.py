@@ -12,7 +12,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
 
-from p2pdiloco.errors import NoConsentError, StoreError, TooLittleMemoryError, UnsupportedRunError
+from p2pdiloco.errors import (
+    NoConsentError,
+    ShortageError,
+    StoreError,
+    TooLittleMemoryError,
+    UnsupportedRunError,
+)
 from p2pdiloco.learn.member_result import MemberResult
 from p2pdiloco_daemon.member.context import NodeContext
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
@@ -30,9 +36,8 @@ from p2pdiloco_daemon.status.stages import (
     MemberStage,
     StageReport,
 )
-from p2pdiloco_daemon.system.disk_space import is_disk_full
+from p2pdiloco_daemon.system.disk import is_disk_full
 from p2pdiloco_daemon.system.progress import Meter
-from p2pdiloco_daemon.system.shortage import ShortageError
 from p2pdiloco_daemon.system.waiting import in_background
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 

@@ -20,8 +20,7 @@ from p2pdiloco_daemon.service.log_files import leave_note, open_log
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.private_text import redacted
-from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command
-from p2pdiloco_daemon.system.processes.title import hide_secrets
+from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command, hide_secrets
 from p2pdiloco_daemon.system.signals import interruptible
 
 USAGE_ERROR = 2

@@ -1,11 +1,11 @@
-"""Turns a node's status into the events of `--json`; see `system/json_events.py`."""
+"""Turns a node's status into the events of `--json`; see `system/terminal.py`."""
 
 import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from p2pdiloco_daemon.status.view import JsonObject, Status
-from p2pdiloco_daemon.system.json_events import is_printing_events, print_event
+from p2pdiloco_daemon.system.terminal import is_printing_events, print_event
 
 POLL_S = 2.0
 """A night then has at most 15,000 events of progress."""

@@ -10,7 +10,7 @@ from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from functools import partial
 
 from p2pdiloco.errors import StoreError
 from p2pdiloco_daemon.storage.write_budget import Clock, TokenBucket
-from p2pdiloco_daemon.system.disk_space import SaveFailure, is_disk_full
+from p2pdiloco_daemon.system.disk import SaveFailure, is_disk_full
 
 WRITES_WAITING_MAX = 64
 """The most saves that may wait for the disk. Further ones are skipped, and a later snapshot makes

@@ -20,7 +20,7 @@ from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.patching import patch
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,

@@ -1,6 +1,12 @@
-"""Configures the Hugging Face libraries and torch, in the processes that load models."""
+"""Configures the libraries of a process: Hugging Face's, torch, multiprocessing and glibc.
 
+By default they print much, download and compile kernels, and hold memory that no tensor needs.
+"""
+
+import ctypes
+import multiprocessing
 import os
+import platform
 import shutil
 import sys
 import warnings
@@ -18,6 +24,16 @@ NO_CACHE = os.sep
 """The cache directory that stands for none. torch creates that directory on import, so it must be
 one that already exists."""
 _KERNELS_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
+
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_LARGE_BYTES = 1 << 20
+_WORKING_BYTES = 8 << 20
+"""The most that the arithmetic on one piece of a vector allocates."""
+
+_CPU_KERNELS_MAX = 64
+"""The most kernels that each cache keeps. A transformer's forward and backward pass multiplies
+matrices of about 30 shapes."""
 
 
 def erase_finished_bars() -> None:
@@ -65,6 +81,50 @@ def keep_kernels_in(directory: Path) -> None:
     os.environ.setdefault("VLLM_CACHE_ROOT", str(directory / KERNELS_NAME / "vllm"))
 
 
+def prefer_fork() -> None:
+    """Makes `fork` the start method of `multiprocessing` on Linux.
+
+    Call it before hivemind or tqdm makes a lock. Under Python's default, each lock is a file in
+    /dev/shm, and the first starts a process that tracks them. That process warns of leaks, and
+    stays as a zombie of a paused node.
+    """
+    if sys.platform == "linux":
+        multiprocessing.set_start_method("fork", force=True)
+
+
+def limit_kernel_caches() -> None:
+    """Limits the CPU kernels that this process and its children cache.
+
+    Call it before the first matrix product. A CPU multiplies in bf16 with a kernel of about 1 MB
+    for each shape. oneDNN and torch's wrapper of it each keep 1,024 of them by default, and every
+    new sequence length brings new shapes.
+    """
+    for name in ("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "LRU_CACHE_CAPACITY"):
+        os.environ.setdefault(name, str(_CPU_KERNELS_MAX))
+
+
+def unmap_large_blocks() -> None:
+    """Makes glibc return large freed blocks to the system at once, at the price of page faults."""
+    if _has_glibc():
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
+
+
+def unmap_whole_vectors() -> None:
+    """Makes glibc return freed vectors to the system, but reuse the memory of their pieces.
+
+    By default, vectors of up to 32 MB leave holes in the heap.
+    """
+    if _has_glibc():
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, _WORKING_BYTES)
+        ctypes.CDLL(None).mallopt(_M_TRIM_THRESHOLD, 2 * _WORKING_BYTES)
+
+
+def trim_heap() -> None:
+    """Gives freed blocks back to the system now."""
+    if _has_glibc():
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def _without_loading_bar(
     make_bar: Callable[..., object], arguments: tuple[object, ...], options: dict[str, object]
 ) -> object:
@@ -98,3 +158,7 @@ def _refuse_hub_kernels() -> None:
 
     patch(kernels, "get_kernel", refuse)
     patch(hub_kernels, "get_kernel_hub", refuse)
+
+
+def _has_glibc() -> bool:
+    return platform.libc_ver()[0] == "glibc"

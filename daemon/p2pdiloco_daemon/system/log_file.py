@@ -11,7 +11,7 @@ import re
 import time
 from pathlib import Path
 
-from p2pdiloco_daemon.system.output_queue import OutputQueue
+from p2pdiloco_daemon.system.output import OutputQueue
 from p2pdiloco_daemon.system.private_text import redacted
 
 LOG_FILE = "activity.log"

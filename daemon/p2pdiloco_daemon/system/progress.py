@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache
 from math import inf
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from rich import progress as bars
@@ -49,8 +48,6 @@ BYTE: Final = "byte"
 TENSOR: Final = "tensor"
 EXAMPLE: Final = "example"
 BAR_COLUMNS = 20
-
-_count_file: Path | None = None
 
 
 class LiveBar(NamedTuple):

@@ -1,15 +1,22 @@
-"""Decides how much `train` and `join` print.
+"""Decides what `train` and `join` print.
 
 By default they print only warnings, and what a person needs in order to act. With `--verbose`,
 under a supervisor, and in every other command, everything is printed. The log file gets everything
 but what may quote the data.
+
+With `--json`, stdout has only events, one JSON object per line, and all other output goes to
+stderr. docs/reference/events.md lists the events.
 """
 
 import argparse
+import json
 import sys
-from typing import TextIO
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, redirect_stdout
+from typing import Literal, TextIO
 
 from p2pdiloco_daemon.system.log_file import write_to_log_file
+from p2pdiloco_daemon.system.output import write_output
 from p2pdiloco_daemon.system.private_text import redacted, unmarked
 from p2pdiloco_daemon.system.processes.command import sends_events
 
@@ -22,6 +29,10 @@ REPORTED_CAUSE = "reported_cause"
 full, so that `ProblemLog` does not report it again."""
 
 _is_brief = False
+
+type EventName = Literal["invite", "progress", "result", "ollama", "error"]
+
+_is_printing_events = False
 
 
 class Detail(str):
@@ -91,3 +102,30 @@ def styled(text: str, style: str) -> str:
     if console.no_color or console.color_system is None:
         return text
     return Style.parse(style).render(text)
+
+
+def add_json_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--json",
+        action="store_true",
+        help="print invites, the progress and the result as lines of JSON, and all else on stderr",
+    )
+
+
+@contextmanager
+def printing_events(is_wanted: bool) -> Iterator[None]:
+    """Keeps stdout for the events during the block. An error after it is still an event."""
+    global _is_printing_events
+    _is_printing_events = is_wanted
+    with redirect_stdout(sys.stderr) if is_wanted else nullcontext():
+        yield
+
+
+def is_printing_events() -> bool:
+    return _is_printing_events
+
+
+def print_event(event: EventName, **fields: object) -> None:
+    """Prints the event if the command was asked for events. It never blocks a daemon."""
+    if _is_printing_events:
+        write_output(1, json.dumps({"event": event, **fields}).encode() + b"\n")

@@ -37,9 +37,9 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
+from p2pdiloco_daemon.system.libraries import unmap_whole_vectors
 from p2pdiloco_daemon.system.log import naming_members
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
-from p2pdiloco_daemon.system.processes.allocator import unmap_whole_vectors
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.memory.estimates import WriteCache, save_period_s
 from p2pdiloco_daemon.training.reporting.reporter import Reporter

@@ -10,7 +10,7 @@ import pytest
 from costly_cases import exhaustive
 from saved_runs import END_TOKENS, MERGE_TOKENS, SavedRun
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import ShortageError, UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_bootstrap.membership.rendezvous import Answer, Offer, Rendezvous
@@ -35,7 +35,6 @@ from p2pdiloco_daemon.storage.removal import remove_run
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.sensors import this_machine
-from p2pdiloco_daemon.system.shortage import ShortageError
 from p2pdiloco_daemon.training.result.files import write_result
 from p2pdiloco_daemon.training.result.signed import Result, SignedResult
 

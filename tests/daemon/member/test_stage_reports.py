@@ -9,7 +9,13 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco.errors import NoConsentError, StoreError, UnsupportedRunError, UserError
+from p2pdiloco.errors import (
+    NoConsentError,
+    ShortageError,
+    StoreError,
+    UnsupportedRunError,
+    UserError,
+)
 from p2pdiloco_daemon.member.stage_reports import StageSender, obstacle_of, report_of
 from p2pdiloco_daemon.network.client import Refused
 from p2pdiloco_daemon.status.findings import Cause
@@ -19,7 +25,6 @@ from p2pdiloco_daemon.status.stages import (
     MemberStage,
     StageReport,
 )
-from p2pdiloco_daemon.system.shortage import ShortageError
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 FETCHING = StageReport(stage=MemberStage.FETCHING_BASE)

@@ -15,7 +15,7 @@ from p2pdiloco_daemon.member.context import act_and_warn
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.page_file import note_page
-from p2pdiloco_daemon.system.disk_space import SaveFailure
+from p2pdiloco_daemon.system.disk import SaveFailure
 from tests.daemon.training.reporting.test_run_status import Reported
 
 FULL = SaveFailure("No space left on device", is_disk_full=True)

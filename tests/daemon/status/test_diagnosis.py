@@ -18,7 +18,7 @@ from p2pdiloco_daemon.status.rules.machine import REASON_CHARACTERS_MAX
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 
 NO_FILE = Death(
     "exit code 1",

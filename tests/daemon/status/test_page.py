@@ -27,7 +27,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.results import result_rows
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.worker.messages import Finished
 from tests.daemon.status.test_diagnosis import facts_of

@@ -6,7 +6,7 @@ import tempfile
 
 import pytest
 
-from p2pdiloco_daemon.system.disk_writes import tree_written_bytes
+from p2pdiloco_daemon.system.disk import tree_written_bytes
 
 WRITER = """
 import mmap, sys

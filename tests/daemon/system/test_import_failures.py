@@ -11,13 +11,13 @@ import pytest
 
 from p2pdiloco import installation
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.system.import_failures import command_for_tested_versions, import_failure
+from p2pdiloco_daemon.system.imports import command_for_tested_versions, import_failure
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 CALLER = """
 import asyncio, sys
 from contextlib import nullcontext
-from p2pdiloco_daemon.system.import_failures import import_failure
+from p2pdiloco_daemon.system.imports import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, ChildFunction, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import running_forkserver
 

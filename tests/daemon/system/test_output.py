@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco_daemon.system.output_queue import QUEUE_BYTES_MAX, OutputQueue
+from p2pdiloco_daemon.system.output import QUEUE_BYTES_MAX, OutputQueue
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 PATIENCE_S = 60
 PRELUDE = """
 import logging, os, subprocess, sys, threading
-from p2pdiloco_daemon.system import output, output_queue
+from p2pdiloco_daemon.system import output
 output.DRAIN_S = float(sys.argv[1])
 output.queue_output()
 logging.basicConfig(format="%(message)s")
@@ -143,7 +143,7 @@ with output.queuing_children():
     subprocess.run(["test", "-t", "2"], check=True)
 with progress.live_line() as show:
     assert show("a frame")
-    output_queue.BEHIND_S = 0
+    output.BEHIND_S = 0
     for _ in range(100): progress._display().refresh()
     print("a line")
 """

@@ -11,7 +11,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.system import wsl
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.workflows.doctor.disk_check import disk_finding, examine_disk
 from p2pdiloco_daemon.workflows.doctor.finding import Level

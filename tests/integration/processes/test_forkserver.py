@@ -37,7 +37,7 @@ if __name__ == "__main__":
 
 DAEMON = """
 import asyncio, os, sys
-from p2pdiloco_daemon.system.memfd import memfd_create
+from p2pdiloco_daemon.system.kernel import memfd_create
 from p2pdiloco_daemon.system.processes import forkserver
 from p2pdiloco_daemon.system.processes.child import start_child
 
@@ -74,7 +74,7 @@ if __name__ == "__main__":
 
 COMPUTING_DAEMON = """
 import asyncio, sys, torch
-from p2pdiloco_daemon.system.memfd import memfd_create
+from p2pdiloco_daemon.system.kernel import memfd_create
 from p2pdiloco_daemon.system.processes import forkserver
 from p2pdiloco_daemon.system.processes.child import start_child
 

@@ -25,8 +25,8 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.protocol.spans import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
+from p2pdiloco_daemon.system.kernel import NICENESS
 from p2pdiloco_daemon.system.libraries import KERNELS_NAME
-from p2pdiloco_daemon.system.processes.priority import NICENESS
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME
 from p2pdiloco_daemon.training.learner.messages import (

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from dataclasses import dataclass, replace
 
-from p2pdiloco.errors import P2PDilocoError, UserError
+from p2pdiloco.errors import P2PDilocoError, ShortageError, UserError
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
 from p2pdiloco_daemon.limits.controller import Controller
@@ -18,8 +18,7 @@ from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
-from p2pdiloco_daemon.system.disk_space import advice_for_space
-from p2pdiloco_daemon.system.shortage import ShortageError
+from p2pdiloco_daemon.system.disk import advice_for_space
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, say
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.result.files import saved_result

@@ -11,9 +11,9 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.provision.child_calls import FIRST_STATES, FirstStatesRequest
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
+from p2pdiloco_daemon.system.kernel import work_in_background
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
-from p2pdiloco_daemon.system.processes.priority import work_in_background
 
 
 def write_first_states(request: FirstStatesRequest) -> list[int]:

@@ -25,7 +25,7 @@ from p2pdiloco_daemon.member.provision.child_calls import (
     Refusal,
     batched_progress,
 )
-from p2pdiloco_daemon.system.disk_space import is_disk_full
+from p2pdiloco_daemon.system.disk import is_disk_full
 from p2pdiloco_daemon.system.processes.call import serve
 
 

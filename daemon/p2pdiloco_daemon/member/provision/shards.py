@@ -10,7 +10,7 @@ from p2pdiloco.spec.files import SHARDS_AHEAD
 from p2pdiloco_daemon.member.provision.peers import PeerFetcher, Unavailable
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 BUDGET_BYTES = 2_000_000_000

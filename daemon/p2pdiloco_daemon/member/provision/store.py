@@ -18,7 +18,7 @@ from p2pdiloco.errors import StoreError
 from p2pdiloco.spec import RunFile
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.files import disk_access
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 BLOCK_BYTES = 8 << 20

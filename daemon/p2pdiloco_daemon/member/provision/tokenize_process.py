@@ -34,8 +34,8 @@ from p2pdiloco_daemon.member.provision.child_calls import (
 )
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
+from p2pdiloco_daemon.system.kernel import work_in_background
 from p2pdiloco_daemon.system.processes.call import displayable, serve
-from p2pdiloco_daemon.system.processes.priority import work_in_background
 from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool
 from p2pdiloco_daemon.training.preview import Preview
 from p2pdiloco_daemon.training.reading import reading_rows

@@ -19,7 +19,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     RELAY_INVITE,
     is_closed,
 )
-from p2pdiloco_daemon.system.json_events import print_event
+from p2pdiloco_daemon.system.terminal import print_event
 
 POLL_S = 2.0
 """How often the host is asked for its addresses."""

@@ -36,7 +36,7 @@ from p2pdiloco_daemon.storage.kept_states import (
 )
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 
 STATES_MAX = 8
 """The most states that are kept: enough for ages from minutes to days, in steps of about 4x."""

@@ -8,7 +8,7 @@ from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco_daemon.owner.drafting.facts import Merge
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.memory import free_host_bytes
+from p2pdiloco_daemon.system.sensors import free_host_bytes
 
 _UNFINISHED = ".p2pdiloco-merging-"
 """The prefix of the temporary folder in which an adapter is merged into its base model."""

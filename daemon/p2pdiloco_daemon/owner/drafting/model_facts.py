@@ -22,7 +22,7 @@ from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.owner.drafting.facts import Merge, ModelFacts
 from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of, hub_name_in, seen_from
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
-from p2pdiloco_daemon.system.import_failures import import_failure
+from p2pdiloco_daemon.system.imports import import_failure
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
 LISTING_TIMEOUT_S = 5.0

@@ -86,8 +86,7 @@ from p2pdiloco_daemon.owner.preflight.work_forecast import keep_work_forecast
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
-from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.processes.allocator import trim_heap
+from p2pdiloco_daemon.system.libraries import quiet_libraries, trim_heap
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.sensors import usable_cores

@@ -13,7 +13,7 @@ from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS, Device, Precision, 
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.system.memory import MAC_FREE_SHARE
+from p2pdiloco_daemon.system.sensors import MAC_FREE_SHARE
 from p2pdiloco_daemon.training.memory.estimates import estimate_memory
 from p2pdiloco_daemon.training.memory.worker_needs import num_rows_of, plan_learner
 from p2pdiloco_daemon.training.rollout_backends import TORCH

@@ -23,8 +23,8 @@ from p2pdiloco.models.loader import counting_tensors
 from p2pdiloco.models.memory.fit import USABLE_SHARE, Fit, Precision, stored_precision
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.system.memory import free_memory_bytes
 from p2pdiloco_daemon.system.progress import TENSOR, progress_bar
+from p2pdiloco_daemon.system.sensors import free_memory_bytes
 from p2pdiloco_daemon.training.learner.device import choose_device
 from p2pdiloco_daemon.training.learner.fitting import measure_device
 from p2pdiloco_daemon.training.memory.estimates import EVALUATION_FIXED_BYTES, evaluation_bytes

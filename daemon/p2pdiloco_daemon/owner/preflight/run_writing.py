@@ -36,8 +36,8 @@ from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files, write
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_placement import NoRoom, find_placement
 from p2pdiloco_daemon.owner.preflight.report import DataFacts, ImageFacts
-from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.progress import timer
+from p2pdiloco_daemon.system.sensors import free_host_bytes
 from p2pdiloco_daemon.training.memory.estimates import VECTOR_BYTES_PER_PARAMETER
 
 

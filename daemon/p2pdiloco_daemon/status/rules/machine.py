@@ -4,7 +4,7 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.rules.wording import as_sentence
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 
 REASON_CHARACTERS_MAX = 400
 """The most characters that are shown of a child's stderr. The status has all in `last_error`."""

@@ -20,12 +20,12 @@ from typing import IO, Any
 
 from pydantic import TypeAdapter
 
-from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco_daemon.system.import_failures import IMPORT_FAILED_CODE, LibraryError, import_failure
+from p2pdiloco.errors import LibraryError, P2PDilocoError, UserError
+from p2pdiloco_daemon.system.imports import IMPORT_FAILED_CODE, import_failure
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader, pack
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
+from p2pdiloco_daemon.system.processes.diagnostics import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.forkserver import FORK_S, Forkserver
-from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.watchdog import Watchdog
 
 TEXT_CHARACTERS_MAX = 4000

@@ -20,16 +20,17 @@ import psutil
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
-from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE, Death
-from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
-from p2pdiloco_daemon.system.processes.parent_death import bound_command
-from p2pdiloco_daemon.system.processes.stacks import (
+from p2pdiloco_daemon.system.processes.diagnostics import (
     DUMP_BYTES_MAX,
     DUMP_SIGNAL,
+    OUT_OF_MEMORY_CODE,
+    Death,
     innermost_frames,
     tracebacks_in,
 )
-from p2pdiloco_daemon.system.processes.watchdog import process_tree
+from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
+from p2pdiloco_daemon.system.processes.parent_death import bound_command
+from p2pdiloco_daemon.system.sensors import process_tree
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

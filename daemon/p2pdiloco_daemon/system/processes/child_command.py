@@ -1,26 +1,45 @@
-"""Supervises a `p2pdiloco` command from an event loop, as the demo does.
+"""Starts a `p2pdiloco` command from an event loop, and supervises it, as the demo does.
+
+If possible the command is forked from the forkserver, which saves it all of its imports. It then
+runs `cli.forked`, and reads its arguments, environment and network namespace from a file.
 
 The command runs in its own session, so that Ctrl-C reaches only the supervisor. A socket connects
-the two. It closes however the supervisor ends, and that tells the command to leave.
-
-A supervisor without an event loop uses `command.SupervisedCommand`.
+the two. It closes however the supervisor ends, and that tells the command to leave. A supervisor
+without an event loop uses `command.SupervisedCommand`.
 """
 
 import asyncio
+import json
+import logging
+import os
 import socket
+import sys
 from asyncio.subprocess import Process
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Self
+from pathlib import Path
+from typing import IO, Self
 
-from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG, LINE_BYTES_MAX, CommandOutput
-from p2pdiloco_daemon.system.processes.forked_command import start_command
+from p2pdiloco_daemon.system.processes.command import (
+    EVENTS_FLAG,
+    LINE_BYTES_MAX,
+    CommandOutput,
+    cli_command,
+    environment_with,
+)
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
+from p2pdiloco_daemon.system.processes.parent_death import unbind
+from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
 
 LEAVE_S = 10.0
 """The time that a peer has to exit, after a signal or after its supervisor's end."""
 DRAIN_S = 0.1
 """The longest wait for the end of the output, which the command's children may hold open."""
+
+_FORKED_MODULE = "p2pdiloco_daemon.cli.forked"
+
+
+logger = logging.getLogger(__name__)
 
 
 class ChildCommand:
@@ -107,3 +126,88 @@ class ChildCommand:
         while data := await asyncio.get_running_loop().sock_recv(self._link, LINE_BYTES_MAX):
             output.feed(data)
         output.feed_eof()
+
+
+async def start_command(
+    arguments: Sequence[str],
+    forkserver: Forkserver | None,
+    *,
+    stdout_fd: int = 1,
+    stderr_fd: int = 2,
+    supervisor_fd: int | None = None,
+    invite: str | None = None,
+    network: Path | None = None,
+    prefix: Sequence[str] = (),
+) -> Process | ForkedProcess:
+    """Runs `p2pdiloco ARGUMENTS` in its own session, which Ctrl-C does not reach. Raises OSError.
+
+    With `supervisor_fd`, the command shuts down cleanly when the other end of that pipe closes. A
+    forked command enters the namespace `network`. An executed one is instead wrapped in `prefix`,
+    such as `nsenter`. `invite` is for a supervised `join`, and stays off its command line.
+    """
+    supervisor_fds = () if supervisor_fd is None else (supervisor_fd,)
+    environment = environment_with(invite)
+    if forkserver:
+        try:
+            with invocation_file(arguments, network, environment) as invocation:
+                fds = (invocation.fileno(), stdout_fd, *supervisor_fds)
+                return await forkserver.fork(_FORKED_MODULE, stderr_fd, fds)
+        except OSError as error:
+            logger.warning("%s is executed, since it cannot be forked: %s", arguments[0], error)
+    return await asyncio.create_subprocess_exec(
+        *prefix,
+        *cli_command(*_supervised(arguments, supervisor_fd)),
+        pass_fds=supervisor_fds,
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=stdout_fd,
+        stderr=stderr_fd,
+        start_new_session=True,
+        env={**environment, "PYTHONUNBUFFERED": "1"},
+    )
+
+
+def invocation_file(
+    arguments: Sequence[str], network: Path | None, environment: Mapping[str, str]
+) -> IO[str]:
+    """Returns the file that `receive_invocation` reads. `network` is a namespace to enter, or
+    None."""
+    invocation = {
+        "arguments": arguments,
+        "environment": dict(environment),
+        "network": str(network) if network else None,
+    }
+    file = open(open_memory_file(0), "w+")  # noqa: SIM115  # the caller closes it
+    json.dump(invocation, file)
+    file.seek(0)
+    return file
+
+
+def enter_network(namespace: Path) -> None:
+    """Moves the calling thread into a network namespace, or raises OSError."""
+    with namespace.open("rb") as handle:
+        os.setns(handle, os.CLONE_NEWNET)
+
+
+def receive_invocation(
+    invocation_fd: int, output_fd: int, supervisor_fd: int | None = None
+) -> list[str]:
+    """Sets this process up as `invocation_file` describes, and returns the command's arguments."""
+    if supervisor_fd is not None:
+        unbind()  # The command shuts down cleanly when the supervisor's pipe closes.
+    with open(invocation_fd) as file:
+        invocation = json.load(file)
+    os.dup2(output_fd, 1)
+    os.close(output_fd)
+    # A command that is forked from this one replaces the stream, which must not close its output.
+    sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115  # until the process ends
+    os.environ.clear()
+    os.environ.update(invocation["environment"])
+    if invocation["network"]:
+        enter_network(Path(invocation["network"]))
+    return _supervised(invocation["arguments"], supervisor_fd)
+
+
+def _supervised(arguments: Sequence[str], supervisor_fd: int | None) -> list[str]:
+    if supervisor_fd is None:
+        return list(arguments)
+    return [*arguments, "--supervisor-fd", str(supervisor_fd)]

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES
 from p2pdiloco_daemon.system.processes.child import Child
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 if TYPE_CHECKING:

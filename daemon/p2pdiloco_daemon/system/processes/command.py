@@ -4,12 +4,13 @@ A supervised command shuts down cleanly when the pipe of `--supervisor-fd` close
 however the supervisor ends. With `--events`, the command mixes what the supervisor must know into
 its output, as a JSON text sequence (RFC 7464).
 
-This module imports no third-party library, because `service.supervisor` uses it.
+Importing this module imports no third-party library, because `service.supervisor` uses it.
 """
 
 import json
 import logging
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -41,6 +42,9 @@ EventKind = Literal["invite", "staying", "warning", "error"]
 """
 
 _sends_events = False
+
+_SECRET = re.compile(r"p2pdiloco\W*(?:relay\W*)?(?::|%3A).*", re.IGNORECASE | re.DOTALL)
+"""An invite or a ticket, however it was pasted or damaged, up to the end of its argument."""
 
 
 class Event(NamedTuple):
@@ -179,3 +183,20 @@ class SupervisedCommand(CommandOutput):
                 self.feed(data)
         self.feed_eof()
         self.process.wait()  # A bootstrap peer that has stayed has nobody else to reap it.
+
+
+def hide_secrets(command: Sequence[str]) -> None:
+    """Lists this process as `command` without its invites and relay tickets, if it has any.
+
+    Every account can read the process list. An invite that the shell has split must have been
+    joined into one argument.
+    """
+    shown = [_SECRET.sub("(hidden)", word) for word in command]
+    if shown == list(command):
+        return
+    import setproctitle  # imported late: most commands have no secret
+
+    name = setproctitle.getthreadtitle()  # `top` and `killall` know the process by this name.
+    # A path may have bytes that are not UTF-8, which a title cannot hold.
+    setproctitle.setproctitle(" ".join(shown).encode(errors="backslashreplace").decode())
+    setproctitle.setthreadtitle(name)

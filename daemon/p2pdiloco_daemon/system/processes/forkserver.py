@@ -29,10 +29,10 @@ from typing import NoReturn
 
 from setproctitle import setproctitle
 
-from p2pdiloco_daemon.system.import_failures import run_child_module
-from p2pdiloco_daemon.system.lasting_import import import_lasting
+from p2pdiloco_daemon.system.imports import import_lasting, run_child_module
+from p2pdiloco_daemon.system.kernel import adopt_orphans, has_pidfds, pidfd_open
+from p2pdiloco_daemon.system.libraries import prefer_fork
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
-from p2pdiloco_daemon.system.processes.start_method import prefer_fork
 
 FORK_S = 120.0
 """The time limit of a fork. It allows for the imports before it, on a busy machine."""
@@ -53,17 +53,11 @@ COMMANDS = (
     "p2pdiloco_daemon.owner.bootstrap_peer.app",
 )
 """The modules to preload for forking whole nodes and bootstrap peers."""
-
-_PR_SET_CHILD_SUBREAPER = 36
-"""The option of `prctl`, from <linux/prctl.h>."""
 _OMP_PAUSE_SOFT = 1
 """From <omp.h>. This kind of pause keeps the settings, such as the number of threads."""
 _MODULE_BYTES_MAX = 256
 _PID_BYTES = 16
 _FDS_MAX = 8
-
-_SYS_PIDFD_OPEN = 434
-"""The number of pidfd_open(2), which is the same on all architectures that torch supports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,11 +246,6 @@ def _fork_if_possible() -> int | None:
     return None
 
 
-def adopt_orphans() -> None:
-    """Makes this process the subreaper of its descendants."""
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
 def request_sockets() -> tuple[socket.socket, socket.socket]:
     """Returns a socket pair that keeps message boundaries."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -360,28 +349,3 @@ def run_and_exit(run: Callable[[], None]) -> NoReturn:
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code)
-
-
-def pidfd_open(pid: int) -> int:
-    """Opens a descriptor that becomes readable when the process ends, on Linux only.
-
-    It makes the system call directly, because a Python that was built for old kernels, such as
-    conda's, lacks `os.pidfd_open`. Raises ProcessLookupError if there is no such process.
-    """
-    syscall = ctypes.CDLL(None, use_errno=True).syscall
-    fd: int = syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
-    if fd < 0:
-        error = ctypes.get_errno()
-        raise OSError(error, os.strerror(error))
-    return fd
-
-
-def has_pidfds() -> bool:
-    """Returns whether pidfds work. They need Linux 5.3 or newer, and some sandboxes lack them."""
-    if sys.platform != "linux":
-        return False
-    try:
-        os.close(pidfd_open(os.getpid()))
-    except OSError:
-        return False
-    return True

@@ -12,9 +12,9 @@ import os
 import signal
 import sys
 
-from p2pdiloco_daemon.system.import_failures import run_child_module
-from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
-from p2pdiloco_daemon.system.processes.start_method import prefer_fork
+from p2pdiloco_daemon.system.imports import run_child_module
+from p2pdiloco_daemon.system.libraries import prefer_fork
+from p2pdiloco_daemon.system.processes.diagnostics import enable_stack_dumps
 
 _PR_SET_PDEATHSIG = 1
 

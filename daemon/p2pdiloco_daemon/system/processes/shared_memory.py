@@ -14,12 +14,15 @@ import tempfile
 import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from pathlib import Path
+from typing import IO
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pdiloco.optim.paging import buffer_of
-from p2pdiloco_daemon.system.memfd import memfd_create
+from p2pdiloco.optim.paging import buffer_of, pieces
+from p2pdiloco_daemon.system.kernel import memfd_create
+from p2pdiloco_daemon.system.sensors import free_host_bytes
 
 Vector = npt.NDArray[np.float32]
 
@@ -96,6 +99,35 @@ def open_memory_file(num_bytes: int) -> int:
             fd = os.dup(file.fileno())
     os.ftruncate(fd, num_bytes)
     return fd
+
+
+def open_weights_file(anchors: Sequence[Vector], directory: Path, spare_bytes: int) -> IO[bytes]:
+    """Returns an unnamed file that passes the anchors to a child. This blocks, and raises OSError.
+
+    The file is in memory, or in `directory` if less than `spare_bytes` of memory would stay free.
+    """
+    num_bytes = sum(anchor.nbytes for anchor in anchors)
+    parts = (piece.data for anchor in anchors for piece in pieces(anchor))
+    if free_host_bytes() >= spare_bytes + num_bytes:
+        fd = open_memory_file(num_bytes)
+        with mmap.mmap(fd, num_bytes) as memory:
+            for part in parts:
+                memory.write(part)
+        return open(fd, "rb", buffering=0)
+    file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # the caller closes it
+    try:
+        file.writelines(parts)
+        file.flush()
+    except OSError:
+        file.close()
+        raise
+    return file
+
+
+def mapped_anchors(fd: int, sizes: Sequence[int]) -> list[Vector]:
+    """Maps a file of `open_weights_file` as fragments of these sizes."""
+    weights = mmap.mmap(fd, 4 * sum(sizes), access=mmap.ACCESS_READ)
+    return np.split(np.frombuffer(weights, np.float32), np.cumsum(sizes)[:-1])
 
 
 class _Mapping(mmap.mmap):

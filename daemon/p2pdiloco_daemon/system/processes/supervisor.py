@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import EXIT_S, REAP_S, Child, start_child
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import psutil
 
 from p2pdiloco_bootstrap.silence import status_of
+from p2pdiloco_daemon.system.sensors import process_tree
 
 POLL_S = 2.0
 HEARTBEAT_S = 5.0
@@ -126,14 +127,6 @@ class Watchdog:
         self._silent_s += POLL_S
         self._stalled_s = 0.0 if has_progressed else self._stalled_s + POLL_S
         self._stopped_s = self._stopped_s + POLL_S if is_stopped else 0.0
-
-
-def process_tree(pid: int) -> list[psutil.Process]:
-    """Returns a process and then its descendants, or nothing if it has ended. This blocks."""
-    with suppress(psutil.Error):
-        leader = psutil.Process(pid)
-        return [leader, *leader.children(recursive=True)]
-    return []
 
 
 def usage_of(pid: int) -> Usage:

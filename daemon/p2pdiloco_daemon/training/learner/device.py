@@ -19,7 +19,7 @@ import torch
 
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.installation import torch_command
-from p2pdiloco_daemon.system.graphics_cards import Maker, card_makers
+from p2pdiloco_daemon.system.sensors import Maker, card_makers
 from p2pdiloco_daemon.training.memory.resources import free_gpu_bytes
 
 RANKS_MAX = 64

@@ -34,7 +34,7 @@ from p2pdiloco.models.memory.fit import (
 from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.gpu_allocator import expand_segments
-from p2pdiloco_daemon.system.memory import free_host_bytes, free_memory_bytes, total_host_bytes
+from p2pdiloco_daemon.system.sensors import free_host_bytes, free_memory_bytes, total_host_bytes
 from p2pdiloco_daemon.training.learner.fit_reason import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory.estimates import bytes_saved_by_sharding, daemon_bytes

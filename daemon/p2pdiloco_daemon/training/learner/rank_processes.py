@@ -23,12 +23,11 @@ import psutil
 from setproctitle import setproctitle
 
 from p2pdiloco.errors import NotFiniteError, P2PDilocoError, one_line
-from p2pdiloco_daemon.system.import_failures import import_failure
+from p2pdiloco_daemon.system.imports import import_failure
 from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
-from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE, enable_stack_dumps
 from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
-from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 
 OVERFLOW_CODE = 76
 """The exit code of a learner whose model overflows fp16, and must be loaded in another type."""

@@ -18,7 +18,7 @@ from types import NoneType
 
 from rich.filesize import decimal
 
-from p2pdiloco.errors import UserError, install_command
+from p2pdiloco.errors import Obstacle, ShortageError, UserError, install_command
 from p2pdiloco.models.hardware.devices import DeviceTraits, best_traits, hopeful_traits
 from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, MemoryEstimate, Shortage
 from p2pdiloco.models.memory.config_sizes import config_sizes
@@ -34,13 +34,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system import wsl
-from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.memory import (
-    free_host_bytes,
-    free_memory_bytes,
-    reclaimable_bytes,
-    system_makes_room,
-)
+from p2pdiloco_daemon.system.disk import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -49,7 +43,12 @@ from p2pdiloco_daemon.system.processes.call import (
     serve,
 )
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
-from p2pdiloco_daemon.system.shortage import Obstacle, ShortageError
+from p2pdiloco_daemon.system.sensors import (
+    free_host_bytes,
+    free_memory_bytes,
+    reclaimable_bytes,
+    system_makes_room,
+)
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory.estimates import (
     DAEMON_FIXED_BYTES,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from p2pdiloco.data.records import Progress
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
-from p2pdiloco_daemon.system.disk_space import is_disk_full
+from p2pdiloco_daemon.system.disk import is_disk_full
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.progress import BYTE, Meter, showing
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.merge_watch import MergeWatch
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
-from p2pdiloco_daemon.system.disk_writes import DayOfWrites
+from p2pdiloco_daemon.system.disk import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.reporting import (

@@ -27,9 +27,8 @@ from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.page_file import note_page, running_page
-from p2pdiloco_daemon.system.processes.child_command import ChildCommand
+from p2pdiloco_daemon.system.processes.child_command import ChildCommand, start_command
 from p2pdiloco_daemon.system.processes.command import CommandOutput, Event
-from p2pdiloco_daemon.system.processes.forked_command import start_command
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import calling_on_signals
 from p2pdiloco_daemon.system.terminal import say

@@ -18,8 +18,8 @@ from p2pdiloco_bootstrap.membership.relay_urls import (
 )
 from p2pdiloco_daemon.member.option_checks import compute_options
 from p2pdiloco_daemon.member.options import JoinOptions
-from p2pdiloco_daemon.system.import_failures import import_failure
-from p2pdiloco_daemon.system.memory import container_limit_bytes, free_host_bytes, total_host_bytes
+from p2pdiloco_daemon.system.imports import import_failure
+from p2pdiloco_daemon.system.sensors import container_limit_bytes, free_host_bytes, total_host_bytes
 from p2pdiloco_daemon.training.memory.estimates import disk_bytes, estimate_memory, first_files
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 from p2pdiloco_daemon.workflows.doctor.deadline import DISK_S, within

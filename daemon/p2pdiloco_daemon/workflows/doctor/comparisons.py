@@ -25,7 +25,7 @@ from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco.tasks.rl.rules import rulebook_of
-from p2pdiloco_daemon.system.processes.allocator import trim_heap
+from p2pdiloco_daemon.system.libraries import trim_heap
 from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun
 
 NUM_STEPS = 2

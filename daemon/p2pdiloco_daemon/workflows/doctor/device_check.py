@@ -13,7 +13,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 
-from p2pdiloco_daemon.system.memory import total_host_bytes
+from p2pdiloco_daemon.system.sensors import total_host_bytes
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, conclusion
 
 TITLE = "p2pdiloco doctor --device"

@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import holds_sockets
 from p2pdiloco_daemon.storage.ownership import RESERVED_NAMES, is_ours, require_absent
-from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
+from p2pdiloco_daemon.system.disk import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
 
 LOW_BYTES = 200_000_000

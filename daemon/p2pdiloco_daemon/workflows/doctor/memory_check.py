@@ -6,7 +6,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.models.memory.capacity import MemoryEstimate
 from p2pdiloco_daemon.system import wsl
-from p2pdiloco_daemon.system.memory import system_makes_room
+from p2pdiloco_daemon.system.sensors import system_makes_room
 from p2pdiloco_daemon.training.memory.estimates import (
     DAEMON_FIXED_BYTES,
     LEARNER_FIXED_BYTES,

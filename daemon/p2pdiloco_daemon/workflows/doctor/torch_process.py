@@ -6,8 +6,8 @@ import torch
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.hardware.devices import best_traits
-from p2pdiloco_daemon.system.memory import free_memory_bytes
 from p2pdiloco_daemon.system.processes.call import serve
+from p2pdiloco_daemon.system.sensors import free_memory_bytes
 from p2pdiloco_daemon.training.learner.device import (
     choose_device,
     choose_devices,

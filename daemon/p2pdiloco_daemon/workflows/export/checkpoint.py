@@ -76,7 +76,7 @@ from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.succession import earlier_folders, run_files_of
-from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
+from p2pdiloco_daemon.system.disk import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of

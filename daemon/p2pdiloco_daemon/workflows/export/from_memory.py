@@ -22,7 +22,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
-from p2pdiloco_daemon.system.processes.weights_file import mapped_anchors
+from p2pdiloco_daemon.system.processes.shared_memory import mapped_anchors
 from p2pdiloco_daemon.system.progress import BYTE, Count
 from p2pdiloco_daemon.workflows.export import checkpoint
 from p2pdiloco_daemon.workflows.export.hints import hints_for

@@ -37,9 +37,9 @@ from p2pdiloco_daemon.storage.files import (
 )
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.run_names import name_from
-from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
+from p2pdiloco_daemon.system.sensors import free_host_bytes
 from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.workflows.export.freshness import why_not_final
 from p2pdiloco_daemon.workflows.export.hints import how_far

@@ -24,8 +24,8 @@ from p2pdiloco_daemon.storage.files import (
 )
 from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
+from p2pdiloco_daemon.system.processes.shared_memory import open_weights_file
 from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
-from p2pdiloco_daemon.system.processes.weights_file import open_weights_file
 from p2pdiloco_daemon.system.progress import Count, CountFollower
 from p2pdiloco_daemon.workflows.export.launch import WRITE, WriteRequest, Written
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote

@@ -26,11 +26,10 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.owner.preflight.launch import require_gguf
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors, read_json, write_json
-from p2pdiloco_daemon.system.disk_space import advice_for_space, free_disk_bytes
-from p2pdiloco_daemon.system.json_events import print_event
+from p2pdiloco_daemon.system.disk import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.system.terminal import say, warn
+from p2pdiloco_daemon.system.terminal import print_event, say, warn
 from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.export.ollama_delivery import (
     choose_type,

@@ -14,7 +14,7 @@ import pytest
 from p2pdiloco_daemon.system.log_file import LOG_FILE, close_log_file, open_log_file
 from p2pdiloco_daemon.system.private_text import LEFT_OUT
 from p2pdiloco_daemon.system.processes.child import Child
-from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.training.learner.messages import Stop
 
 

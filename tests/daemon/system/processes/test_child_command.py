@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from p2pdiloco_daemon.system.processes import child_command, forked_command
+from p2pdiloco_daemon.system.processes import child_command
 from p2pdiloco_daemon.system.processes.child_command import ChildCommand
 from p2pdiloco_daemon.system.processes.command import CommandOutput
 
@@ -15,7 +15,7 @@ DEAF = "trap '' TERM; echo ready; read _ <&1"
 
 @pytest.fixture(autouse=True)
 def shell_scripts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forked_command, "cli_command", lambda script, *_: ["sh", "-c", script])
+    monkeypatch.setattr(child_command, "cli_command", lambda script, *_: ["sh", "-c", script])
 
 
 async def started(script: str) -> tuple[ChildCommand, CommandOutput]:

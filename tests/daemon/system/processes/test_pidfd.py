@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from p2pdiloco_daemon.system.processes.forkserver import has_pidfds, pidfd_open
+from p2pdiloco_daemon.system.kernel import has_pidfds, pidfd_open
 
 
 @pytest.mark.skipif(not has_pidfds(), reason="needs Linux 5.3")

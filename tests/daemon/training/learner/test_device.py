@@ -12,7 +12,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.member.option_checks import chosen_devices, node_options
 from p2pdiloco_daemon.system import wsl
-from p2pdiloco_daemon.system.graphics_cards import card_makers
+from p2pdiloco_daemon.system.sensors import card_makers
 from p2pdiloco_daemon.training.learner import device
 from p2pdiloco_daemon.training.learner.device import (
     available_devices,

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="ranks need Linux")

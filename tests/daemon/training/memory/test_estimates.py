@@ -19,7 +19,7 @@ from p2pdiloco.spec import EndSpec, GenesisSpec, Manifest, RunSpec, SyncSpec, Te
 from p2pdiloco_daemon.owner.preflight.forecast import Group, forecast
 from p2pdiloco_daemon.owner.preflight.report import writes_of
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED
-from p2pdiloco_daemon.system.memory import count_oom_kills, free_host_bytes
+from p2pdiloco_daemon.system.sensors import count_oom_kills, free_host_bytes
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory import estimates, resources
 
@@ -87,7 +87,7 @@ def test_a_mac_goes_by_its_memory_pressure_and_warns_where_it_can_make_room(
     memory = SimpleNamespace(total=32 * 10**9, available=10**9)
     monkeypatch.setattr(sys, "platform", "darwin")
     monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
-    monkeypatch.setattr("p2pdiloco_daemon.system.memory.container_limit_bytes", lambda: None)
+    monkeypatch.setattr("p2pdiloco_daemon.system.sensors.container_limit_bytes", lambda: None)
     assert free_host_bytes(tmp_path) == 24 * 10**9
     monkeypatch.setattr(resources, "_require_disk", lambda spec, directory: None)
     monkeypatch.setattr(resources, "free_host_bytes", lambda: memory.available)

@@ -26,7 +26,7 @@ from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.storage.files import disk_access
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
-from p2pdiloco_daemon.system.disk_space import SaveFailure
+from p2pdiloco_daemon.system.disk import SaveFailure
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners

@@ -14,7 +14,7 @@ from p2pdiloco.spec.genesis import Footprint, Manifest
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import OLLAMA_FILE
 from p2pdiloco_daemon.storage.files import write_json
-from p2pdiloco_daemon.system.disk_space import free_disk_bytes
+from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.workflows.export.ollama_api import server_url
 from p2pdiloco_daemon.workflows.export.ollama_delivery import describe_choice
 from p2pdiloco_daemon.workflows.train.ollama import (

@@ -15,7 +15,7 @@ from p2pdiloco.models.hardware.accelerators import (
     traits_of,
 )
 from p2pdiloco.models.hardware.devices import DeviceTraits
-from p2pdiloco_daemon.system import memory
+from p2pdiloco_daemon.system import sensors
 
 CARDS = {
     "GTX 1080": ("cuda", {"major": 6}),
@@ -154,8 +154,8 @@ def test_an_integrated_gpu_may_use_the_memory_of_cached_files(
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (2 << 30, 32 << 30))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: 0)
     monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", fractions.append)
-    monkeypatch.setattr(memory, "free_host_bytes", lambda: 16 << 30)
+    monkeypatch.setattr(sensors, "free_host_bytes", lambda: 16 << 30)
     activate("cuda")
-    limit_memory("cuda", memory.free_memory_bytes("cuda"))
+    limit_memory("cuda", sensors.free_memory_bytes("cuda"))
     assert fractions == [free_gib / 32]
     assert traits_of("cuda").shares_host_memory == is_integrated

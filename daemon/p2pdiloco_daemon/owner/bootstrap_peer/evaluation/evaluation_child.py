@@ -26,10 +26,10 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     load_to_evaluate,
     place_for_evaluation,
 )
+from p2pdiloco_daemon.system.kernel import work_in_background
 from p2pdiloco_daemon.system.processes.channel import pack
-from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.system.processes.diagnostics import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
-from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S, Activity
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket

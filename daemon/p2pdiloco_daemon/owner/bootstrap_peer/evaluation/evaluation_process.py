@@ -17,7 +17,7 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.processes.child import Child
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.fit import USABLE_SHARE
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.system.memory import free_host_bytes
 from p2pdiloco_daemon.system.processes.call import (
     ChildFailed,
     ChildFunction,
@@ -16,6 +15,7 @@ from p2pdiloco_daemon.system.processes.call import (
     call_in_child,
     serve,
 )
+from p2pdiloco_daemon.system.sensors import free_host_bytes
 from p2pdiloco_daemon.training.memory.estimates import evaluation_bytes
 
 TIMEOUTS = Timeouts(total_s=300.0)

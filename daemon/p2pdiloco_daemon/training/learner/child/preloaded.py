@@ -17,7 +17,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.models.hardware.accelerators import free_unused_memory
 from p2pdiloco.models.memory.fit import Device, Fit
-from p2pdiloco_daemon.system.processes.allocator import trim_heap
+from p2pdiloco_daemon.system.libraries import trim_heap
 
 _NUM_FDS = 3
 """The daemon sends a new stderr, and the learner's MEMORY_FD and THREADS_FD."""

@@ -45,14 +45,12 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
-from p2pdiloco_daemon.system.processes.allocator import unmap_large_blocks
+from p2pdiloco_daemon.system.kernel import work_in_background
+from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries, unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.child_thread import serve_in_thread
-from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
-from p2pdiloco_daemon.system.processes.priority import work_in_background
+from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE, enable_stack_dumps
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, open_memory_file
-from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.learner import messages

@@ -28,14 +28,14 @@ from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.system.memory import count_oom_kills
 from p2pdiloco_daemon.system.processes.child import Child, Connection, start_child
 from p2pdiloco_daemon.system.processes.child_thread import ThreadHost
-from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE, Death
+from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE, Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive
 from p2pdiloco_daemon.system.processes.watchdog import STARTING, Activity
+from p2pdiloco_daemon.system.sensors import count_oom_kills
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.messages import (

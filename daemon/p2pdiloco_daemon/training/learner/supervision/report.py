@@ -14,9 +14,9 @@ from math import isnan
 
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.curve import Curve
-from p2pdiloco_daemon.system.disk_space import SaveFailure
+from p2pdiloco_daemon.system.disk import SaveFailure
 from p2pdiloco_daemon.system.processes.channel import ChannelError
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.system.processes.watchdog import STARTING, Activity
 from p2pdiloco_daemon.system.progress import EXAMPLE, TENSOR, Count, CountFollower, Meter
 from p2pdiloco_daemon.system.terminal import ESSENTIAL

@@ -33,7 +33,7 @@ from p2pdiloco.tasks.base import Task
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, task_key
 from p2pdiloco_daemon.system.libraries import KERNELS_NAME
 from p2pdiloco_daemon.system.processes.child_thread import Exit
-from p2pdiloco_daemon.system.processes.death import OUT_OF_MEMORY_CODE
+from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.training.learner.child.heartbeat import beat_after_layers, heartbeats
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice

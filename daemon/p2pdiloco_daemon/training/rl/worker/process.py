@@ -27,9 +27,9 @@ from p2pdiloco.models.memory.fit import USABLE_SHARE, Preferences, product_type
 from p2pdiloco.models.probes import overflows_fp16
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.system.kernel import work_in_background
 from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries
-from p2pdiloco_daemon.system.processes.priority import work_in_background
-from p2pdiloco_daemon.system.processes.stacks import enable_stack_dumps
+from p2pdiloco_daemon.system.processes.diagnostics import enable_stack_dumps
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
 from p2pdiloco_daemon.training.learner.fitting import KERNEL_BYTES, measure_device
 from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan, plan_learner, plan_worker

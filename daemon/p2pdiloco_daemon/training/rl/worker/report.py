@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from p2pdiloco.pacing.completions import CompletionLog
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.training.rl.worker.messages import (
     EngineLoad,
     Finished,

@@ -24,7 +24,7 @@ from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.child_thread import ThreadHost
-from p2pdiloco_daemon.system.processes.death import CRASH_LOOP_DEATHS, Death
+from p2pdiloco_daemon.system.processes.diagnostics import CRASH_LOOP_DEATHS, Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector, fill
 from p2pdiloco_daemon.system.processes.supervisor import Supervisor, kept_alive

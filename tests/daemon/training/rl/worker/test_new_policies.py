@@ -17,7 +17,7 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import AdapterSpec, ModelSpec, RlSpec, RunSpec, SyncSpec
 from p2pdiloco.tasks.rl.dispatch.turns import TurnId
 from p2pdiloco_daemon.system.processes.child import Child
-from p2pdiloco_daemon.system.processes.death import Death
+from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
 from p2pdiloco_daemon.training.rl.worker.interface import RolloutsBusy
 from p2pdiloco_daemon.training.rl.worker.messages import (

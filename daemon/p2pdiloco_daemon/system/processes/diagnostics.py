@@ -1,7 +1,15 @@
-"""Describes why a supervised child has ended, for a warning and more briefly for the page."""
+"""Describes why a child has ended, and where one hangs.
 
+A parent can ask for a child's Python stacks even while a C call holds the GIL.
+"""
+
+import faulthandler
 import re
+import signal
 from dataclasses import dataclass
+from itertools import groupby, islice
+
+from p2pdiloco_daemon.system.private_text import private
 
 CRASH_LOOP_DEATHS = 3
 """After this many consecutive deaths, the description calls them a crash loop."""
@@ -10,6 +18,20 @@ OUT_OF_MEMORY_CODE = 75
 """The exit code of a child that has run out of memory, and must be restarted to use less."""
 
 _EXCEPTION_LINE = re.compile(r"[\w.]*(Error|Exception)\b")
+
+DUMP_SIGNAL = signal.SIGUSR2
+DUMP_BYTES_MAX = 1 << 18
+"""The most bytes of a dump that are kept. That is enough for eight ranks with 100 frames each."""
+FRAMES_SHOWN = 16
+
+_ABOUT_CODE = re.compile(
+    r"""^(
+        Traceback\ \(most\ recent\ call\ last\):
+        | \ \ File\ ".*",\ line\ \d+.* (?:\n\ {4}.*)*  # a frame and its source
+        | [\w.]*(?:Error|Exception)(?::\ |$)  # an exception's type, without its message
+    )""",
+    re.MULTILINE | re.VERBOSE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,3 +65,23 @@ class Death:
     def _crash_loop(self) -> str:
         is_loop = self.num_in_a_row >= CRASH_LOOP_DEATHS
         return f"crash loop, {self.num_in_a_row} deaths in a row: " if is_loop else ""
+
+
+def enable_stack_dumps(fd: int = 2) -> None:
+    """Makes this process write the stacks of all its threads to `fd` on `DUMP_SIGNAL`."""
+    faulthandler.register(DUMP_SIGNAL, fd)
+
+
+def innermost_frames(dump: str) -> str:
+    """Shortens each thread's stack in a dump to its `FRAMES_SHOWN` innermost frames."""
+    runs = groupby(filter(None, dump.splitlines()), key=lambda line: line.startswith(" "))
+    return "\n".join(line for _, lines in runs for line in islice(lines, FRAMES_SHOWN))
+
+
+def tracebacks_in(stderr: str) -> str:
+    """Returns stderr with all but its tracebacks' code marked as private, or "" if it has none."""
+    parts = _ABOUT_CODE.split(stderr.rstrip())
+    if len(parts) == 1:
+        return ""
+    parts[::2] = map(private, parts[::2])
+    return "".join(parts)

@@ -1,9 +1,12 @@
-"""Turns the failed import of a required library into one sentence that says how to fix it.
+"""Imports the large libraries quickly, and turns a failed import into a sentence with the remedy.
 
 A library may raise any error on import, so the traceback decides whether an import has failed, and
 not the error's type. This module imports no third-party library itself.
 """
 
+import atexit
+import gc
+import importlib
 import re
 import runpy
 import shlex
@@ -11,10 +14,10 @@ import sys
 import traceback
 from importlib.metadata import requires
 from pathlib import Path
+from types import ModuleType
 
 from p2pdiloco import installation
-from p2pdiloco.errors import LibraryError as LibraryError
-from p2pdiloco.errors import install_command, one_line
+from p2pdiloco.errors import LibraryError, install_command, one_line
 
 IMPORT_FAILED_CODE = 69
 """The exit code of a child whose import has failed, and whose last line on stderr is that sentence.
@@ -27,6 +30,29 @@ _DISTRIBUTIONS = {
     "yaml": "pyyaml",
 }
 """The distributions whose names differ from those of their packages."""
+
+
+def import_lasting(module: str) -> ModuleType:
+    """Imports the module without the garbage collector, and exempts all objects from it for good.
+
+    For torch and transformers, that saves a sixth of the import's time. It also keeps their pages
+    shared with forked children, because a collection writes to each object that it visits.
+    """
+    if module in sys.modules:
+        return sys.modules[module]
+    gc.disable()
+    try:
+        return importlib.import_module(module)
+    finally:
+        freeze_objects()
+        gc.enable()
+
+
+def freeze_objects() -> None:
+    """Hides all objects that exist now from the garbage collector."""
+    gc.freeze()
+    atexit.unregister(_unfreeze_for_triton)
+    atexit.register(_unfreeze_for_triton)
 
 
 def import_failure(error: BaseException, *effects: BaseException) -> LibraryError | None:
@@ -90,6 +116,15 @@ def command_for_tested_versions() -> str:
     if installation.is_editable():
         requirement = f"--editable={source}[tested]"
     return install_command(requirement)
+
+
+def _unfreeze_for_triton() -> None:
+    """Lets the exit collect all objects, but only if it must: for torch, that takes a second.
+
+    Triton, which comes with torch's CUDA build, would otherwise print dozens of lines about leaks.
+    """
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 def _being_imported(error: Exception) -> list[str]:
