@@ -12,16 +12,17 @@ from types import MappingProxyType
 
 from p2pdiloco import views
 from p2pdiloco.pacing.pauses import PauseAllowance
-from p2pdiloco.protocol.finish import seal
-from p2pdiloco.protocol.finish.ending import Ending
+from p2pdiloco.protocol.ending import Ending, lacks_model
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning.speed import speed_in
-from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
+from p2pdiloco.protocol.learning.speed import (
+    SpeedBounds,
+    is_behind,
+    learning_speed,
+    speed_in,
+)
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.protocol.membership import SAMPLE_MAX, Member
-from p2pdiloco.protocol.presence import share_speed
-from p2pdiloco.protocol.presence.attendance import Attendance
-from p2pdiloco.protocol.presence.roster import next_roster
+from p2pdiloco.protocol.presence.attendance import Attendance, next_roster
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Chain
@@ -68,7 +69,7 @@ class CoreReader:
             is_drained=state.end.is_drained,
             is_agreed=state.is_agreed,
             is_final=state.is_ending and self._ending.is_final,
-            lacks_final_model=seal.lacks_model(state),
+            lacks_final_model=lacks_model(state),
             was_here_before_end=state.end.was_here_before,
             awaits_partners=bool(self._ending.awaited),
             end_explanation=self._ending.explanation,
@@ -165,8 +166,8 @@ class CoreReader:
             step_s=state.step_s,
             update_s=state.least_steps * state.step_s,
             tokens_per_s=state.speed.tokens_per_s if state.speed else 0.0,
-            learning_speed=share_speed.learning_speed(state),
-            is_behind=share_speed.is_behind(state),
+            learning_speed=learning_speed(state),
+            is_behind=is_behind(state),
             uplink_mb_s=state.uplink_mb_s,
             is_uplink_too_slow=state.cannot_help,
             decay=decay_at(state.learner.run_tokens, state.end_tokens) if decays else None,

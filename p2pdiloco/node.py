@@ -23,18 +23,20 @@ from p2pdiloco.core_reader import CoreReader
 from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pacer import Pacer, policy_called
 from p2pdiloco.protocol import events, order_gossip
-from p2pdiloco.protocol.accounting.ledger import Ledger, Totals
 from p2pdiloco.protocol.actions import Action
 from p2pdiloco.protocol.config import NodeConfig
-from p2pdiloco.protocol.finish.ending import Ending
+from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.learning import learner, member_rates, standstill, steering
+from p2pdiloco.protocol.learning import learner, steering
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.learning.dealer import Dealer
-from p2pdiloco.protocol.learning.speed import SpeedMeter
-from p2pdiloco.protocol.learning.speed_bounds import SpeedBounds
+from p2pdiloco.protocol.learning.speed import (
+    SpeedBounds,
+    SpeedMeter,
+    measure_learning_speed,
+)
+from p2pdiloco.protocol.ledger import Ledger, Totals
 from p2pdiloco.protocol.membership import Membership
-from p2pdiloco.protocol.presence import share_speed
 from p2pdiloco.protocol.presence.attendance import Attendance
 from p2pdiloco.protocol.presence.common_start import CommonStart
 from p2pdiloco.protocol.register import FragmentProgress
@@ -348,7 +350,7 @@ class Node:
             heartbeats.deadline = state.now  # The last rounds are waiting for this news.
         if self.start.update(heartbeats.is_due):
             heartbeats.deadline = state.now
-        standstill.watch(state, event, self.strategy.holds_learner or state.awaits_start)
+        learner.watch_for_stall(state, event, self.strategy.holds_learner or state.awaits_start)
         learner.follow_amendments(state)
         if isinstance(event, _STEERING_EVENTS):
             # Steering scales the learner's batch size and learning rates.
@@ -473,8 +475,8 @@ class Node:
         learner.steps_done(state, event)
         self.allowance.steps_done(event.tokens)
         learner.update_speed_and_loss(state, event)
-        member_rates.steps_done(state, event)
-        share_speed.steps_done(state, event)
+        steering.update_member_factor(state, event)
+        measure_learning_speed(state, event)
         if self.dealer:
             self.dealer.blocks_read(event.blocks)
         # The strategy goes first, so that an announcement includes any new request for time.

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.planning.adaptive import RoundPlan
-from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.signed.lineage import Chain, Record
 from p2pdiloco.protocol.signed.orders import Amendment, Order, Roster, RosterEntry, Target

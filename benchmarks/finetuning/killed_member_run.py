@@ -24,7 +24,7 @@ from p2pdiloco.models.memory.fit import Device, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit
 from p2pdiloco.node import STOPPED
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.accounting.ledger import Totals
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.strategies.quorum import timing

@@ -11,7 +11,7 @@ from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from p2pdiloco.compress.norms import norm_of_parts
 from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.spans import Span
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.recipes.current import SCALED_ROUNDS, SCRIPT_ROUNDS, Recipe
 from p2pdiloco.spec import (
     GenesisSpec,

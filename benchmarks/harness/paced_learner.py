@@ -19,7 +19,7 @@ import numpy.typing as npt
 from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.learn.predictions import BUCKETS, POSITIONS
 from p2pdiloco.optim.fragments import Fragment, fragments_of
-from p2pdiloco.protocol.spans import Span
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Score
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors

@@ -50,7 +50,7 @@ from p2pdiloco.models.loader import repeat_grouped_heads
 from p2pdiloco.models.memory.fit import Fit, TokenBudget, product_type
 from p2pdiloco.models.presets import has_adapter
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.protocol.spans import Span
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.spec import InnerSpec
 
 DRAWS_MAX = 8

@@ -33,7 +33,7 @@ from p2pdiloco.models.fragment_tensors import FragmentTensors
 from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.protocol.spans import Span
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.spec import InnerSpec
 
 COSINE_FLOOR = 0.1

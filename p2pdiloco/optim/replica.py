@@ -65,8 +65,7 @@ from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import DENSE, merge_density
-from p2pdiloco.protocol.signed.group_record import GroupRecord
-from p2pdiloco.protocol.signed.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, GroupRecord, Record
 from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.spec import RunSpec
 

@@ -6,8 +6,8 @@ messages of `wire.py`. All parts share the settings in `config.py` and the state
 After those, read `signed/lineage.py`, which defines merge records and decides which chain of them
 wins.
 
-`accounting/` counts tokens, `presence/` knows who is there, and `trust/` whom to believe.
-`learning/` steers the learner, and `finish/` ends the run.
+`ledger.py` counts tokens, `presence/` knows who is there, and `trust/` whom to believe.
+`learning/` steers the learner, and `ending.py` ends the run.
 
 A few conventions hold throughout the core:
 

@@ -11,13 +11,12 @@ gossip, in which partners mix their parameters without a synchronizer.
 
 from dataclasses import dataclass
 
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.mixing_plan import Row
-from p2pdiloco.protocol.signed.group_record import GroupRecord
-from p2pdiloco.protocol.signed.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import Contributor, GroupRecord, Record
 from p2pdiloco.protocol.signed.orders import Amendment
-from p2pdiloco.protocol.spans import Span
 from p2pdiloco.protocol.wire import Message
 
 

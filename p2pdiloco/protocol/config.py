@@ -7,7 +7,7 @@ from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.planning.batch import BatchRule
-from p2pdiloco.protocol.deck import Deck
+from p2pdiloco.protocol.blocks import Deck
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.credentials import Credential

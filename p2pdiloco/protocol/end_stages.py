@@ -19,7 +19,7 @@ class EndStage(Enum):
     COMPARING = auto()
     """The node waits for the others to end with the same model."""
     FINISHED = auto()
-    """The node waits no longer. `finality.py` decides whether its model is final."""
+    """The node waits no longer. `ending.is_final_model` decides whether its model is final."""
 
 
 class EndCause(Enum):

@@ -11,11 +11,11 @@ from enum import StrEnum
 
 from p2pdiloco.pacing.pacer import Served
 from p2pdiloco.pacing.policies import Pressure
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import DataSize, Order
-from p2pdiloco.protocol.spans import Span
 from p2pdiloco.protocol.suspicion import Finding
 from p2pdiloco.protocol.wire import Message, Seal
 

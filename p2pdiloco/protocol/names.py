@@ -7,7 +7,7 @@ its short id instead.
 
 import re
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 
 from p2pdiloco.display import short_id
@@ -15,6 +15,9 @@ from p2pdiloco.errors import UserError
 
 NAME_LENGTH_MAX = 32
 """The longest name, which fits a table in a terminal and on a phone."""
+
+NAMES_SHOWN = 6
+"""The most names in one list, so that it fits a terminal. The status page lists all members."""
 
 DEFAULT_INVITE = "default"
 """The name of the invite that `bootstrap` prints, which is for nobody in particular."""
@@ -75,6 +78,15 @@ def with_names(text: str, names: Mapping[str, str]) -> str:
         return name_and_id(short, name)
 
     return _BARE_ID.sub(named, text) if names else text
+
+
+def name_list(names: Sequence[str]) -> str:
+    """Joins sorted names as in "Anna, Ben and Carla", ending a long list with "and 3 more"."""
+    shown = sorted(names)[:NAMES_SHOWN]
+    if len(names) > NAMES_SHOWN:
+        shown.append(f"{len(names) - NAMES_SHOWN} more")
+    *first, last = shown
+    return f"{', '.join(first)} and {last}" if first else last
 
 
 def _normalized(text: str) -> str:

@@ -23,12 +23,11 @@ from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.schedule import Clocks, SyncTimes
 from p2pdiloco.planning.adaptive import STEP_MIN_S, RoundPlan
 from p2pdiloco.planning.batch import UpdateCost
-from p2pdiloco.protocol.accounting.ledger import OTHER_REASONS, Ledger
-from p2pdiloco.protocol.accounting.tally import Tally
 from p2pdiloco.protocol.actions import Action, Note, Send
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.ledger import OTHER_REASONS, Ledger, Tally
 from p2pdiloco.protocol.membership import SUSPECT_MAX_S, Heard, Member, Membership
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.credentials import Credential

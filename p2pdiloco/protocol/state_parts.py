@@ -7,10 +7,10 @@ shared state because other components, the heartbeats and the status page read t
 from dataclasses import dataclass, field
 
 from p2pdiloco.pacing.schedule import Average
-from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.protocol.actions import SteerLearner
 from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
@@ -95,13 +95,13 @@ class LearnerView:
     net_step_s: Average = field(default_factory=lambda: Average(weight=NET_STEP_SMOOTHING))
     """The average time of a step without that fixed cost."""
     token_s: Average = field(default_factory=Average)
-    """In an RL run, the average time for each token that is learnt from; see `share_speed.py`."""
+    """In an RL run, the average time for each token learnt from; see `learning/speed.py`."""
     token_s_version: int = 0
     """The version at which that was last measured."""
     run_tokens: float = 0.0
     """The progress that the learning rates follow: merged plus estimated unmerged tokens."""
     gradient_norm: float = 0.0
-    """The average norm of the last gradients, or 0; see `learning/member_rates.py`."""
+    """The average norm of the last gradients, or 0; see `learning/steering.py`."""
     num_norms: int = 0
     """The number of norms that have entered that average."""
     member_factor: float = 1.0
@@ -110,7 +110,7 @@ class LearnerView:
 
 @dataclass
 class Standstill:
-    """Whether the learner is stalled, and its last sign of life. `standstill.py` maintains it."""
+    """Whether the learner is stalled, and its last sign of life. `learner.py` maintains it."""
 
     is_stalled: bool = False
     active_at: float = 0.0

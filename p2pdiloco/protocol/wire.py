@@ -34,8 +34,14 @@ from p2pdiloco.protocol.ids import (
     Sentence,
     sentence,
 )
-from p2pdiloco.protocol.signed.group_record import GROUP_MAX, GroupRecord
-from p2pdiloco.protocol.signed.lineage import Attestation, Chain, Record, Weight
+from p2pdiloco.protocol.signed.lineage import (
+    GROUP_MAX,
+    Attestation,
+    Chain,
+    GroupRecord,
+    Record,
+    Weight,
+)
 from p2pdiloco.protocol.signed.orders import (
     ROSTER_MAX,
     Amendment,
@@ -114,7 +120,7 @@ def head_of(chain: Chain | None) -> Head:
 
 
 class Seal(NamedTuple):
-    """The bootstrap peer's word that the run has ended with a model; see `finish/seal.py`."""
+    """The bootstrap peer's word that the run has ended with a model; see `ending.py`."""
 
     heads: Annotated[tuple[Head, ...], Field(max_length=FRAGMENTS_MAX)]
     last_order: Count
@@ -248,7 +254,7 @@ class Heartbeat:
     shares_cores: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether merges hold up the sender's learner; see `CpuBudget`."""
     data_size: Annotated[DataSize | None, OMITTED_IF_EMPTY] = None
-    """The size of the sender's own data; see `roster.py`."""
+    """The size of the sender's own data; see `presence/attendance.py`."""
     waits: Annotated[
         tuple[tuple[Count, Count], ...], Field(max_length=ROSTER_MAX), OMITTED_IF_EMPTY
     ] = ()
@@ -258,9 +264,9 @@ class Heartbeat:
     is_loading: Annotated[bool, OMITTED_IF_EMPTY] = False
     """Whether the sender fetches the model, or starts its learner."""
     gradient_norm: Annotated[float, Field(ge=0, le=GRADIENT_NORM_MAX), OMITTED_IF_EMPTY] = 0.0
-    """The norm of the sender's last gradients on its own data; see `learning/member_rates.py`."""
+    """The norm of the sender's last gradients on its own data; see `learning/steering.py`."""
     learning_speed: Annotated[Seconds, OMITTED_IF_EMPTY] = 0.0
-    """In an RL run, the tokens that the sender learns from in a second; see `share_speed.py`."""
+    """In an RL run, the tokens that the sender learns from in a second; see `learning/speed.py`."""
     is_behind: Annotated[bool, OMITTED_IF_EMPTY] = False
     """In an RL run, whether the sender's learner is still busy with an earlier version."""
 

@@ -16,8 +16,8 @@ from statistics import median
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.protocol.wire import Heartbeat

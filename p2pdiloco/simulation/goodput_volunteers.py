@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean, median
 
-from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.simulation.goodput_parallel import RESOLUTION_S
 from p2pdiloco.simulation.machine import Machine

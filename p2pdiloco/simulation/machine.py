@@ -16,10 +16,10 @@ from functools import cache
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions
-from p2pdiloco.protocol.accounting.ledger import kept_counters
-from p2pdiloco.protocol.deck import BEGUN_KEPT
+from p2pdiloco.protocol.blocks import BEGUN_KEPT, Span, joined, size_of, sliced
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import MixId, PeerId, RoundId
+from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco.protocol.signed.credentials import (
     NEVER,
     Credential,
@@ -29,7 +29,6 @@ from p2pdiloco.protocol.signed.credentials import (
 )
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import Amendment
-from p2pdiloco.protocol.spans import Span, joined, size_of, sliced
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.disk import Disk, State, digest
 

@@ -7,7 +7,7 @@ violation, or None. Digests may be shortened, if consistently.
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass
 
-from p2pdiloco.protocol.accounting.ledger import Totals
+from p2pdiloco.protocol.ledger import Totals
 
 
 @dataclass(frozen=True, slots=True)

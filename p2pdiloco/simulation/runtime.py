@@ -20,7 +20,7 @@ from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.deck import SHARD_BLOCKS
+from p2pdiloco.protocol.blocks import SHARD_BLOCKS
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.protocol.signed.lineage import CONTRIBUTORS_MAX, Contributor, Record

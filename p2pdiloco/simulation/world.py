@@ -17,10 +17,10 @@ from typing import assert_never
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.blocks import Spans
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Contributor
-from p2pdiloco.protocol.spans import Spans
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.checkers import Checkers

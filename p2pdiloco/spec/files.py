@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from hashlib import blake2b, sha256
 from pathlib import Path
 
-from p2pdiloco.protocol.deck import Deck
+from p2pdiloco.protocol.blocks import Deck
 from p2pdiloco.spec.genesis import CODE_FILE, BaseFiles, RunFile
 from p2pdiloco.spec.run import RunSpec
 

@@ -31,11 +31,11 @@ from protocol_builders import (
 
 from p2pdiloco.node import EVENTS_KEPT, FAREWELLS_MAX, STOPPED
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.accounting.ledger import NOT_ASKED, OTHER_REASONS
 from p2pdiloco.protocol.actions import DropRound, FetchRecords, Send
 from p2pdiloco.protocol.backoff import PAUSES_MAX
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.ledger import NOT_ASKED, OTHER_REASONS
 from p2pdiloco.protocol.membership import FANOUT, HEARTBEAT_S, REPORTERS_MAX
 from p2pdiloco.protocol.signed.lineage import Record, Refused
 from p2pdiloco.protocol.state import REFUSALS_KEPT, Condition

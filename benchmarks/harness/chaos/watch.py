@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from benchmarks.harness.chaos.swarm import Broken, ChaosSwarm, Node, together
-from p2pdiloco.protocol.accounting.ledger import Totals
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.simulation import promises
 from p2pdiloco.simulation.promises import FragmentSight, Sight
 from p2pdiloco_daemon.status.view import JsonObject

@@ -25,7 +25,7 @@ from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.protocol.spans import Span
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.spec import InnerSpec, SecuritySpec
 from p2pdiloco.spec.files import SHARDS_AHEAD, first_shard, shard_name
 from p2pdiloco.spec.genesis import Manifest, RunFile

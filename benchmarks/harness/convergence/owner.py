@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.presence.roster import next_roster
+from p2pdiloco.protocol.presence.attendance import next_roster
 from p2pdiloco.protocol.signed.orders import OrderBody, Start
 from p2pdiloco_daemon.owner.bootstrap_peer.absences import AbsenceWatcher
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder

@@ -7,8 +7,14 @@ import numpy as np
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed import orders
-from p2pdiloco.protocol.signed.group_record import GroupRecord, pack_members
-from p2pdiloco.protocol.signed.lineage import Attestation, Contributor, Record, Refused
+from p2pdiloco.protocol.signed.lineage import (
+    Attestation,
+    Contributor,
+    GroupRecord,
+    Record,
+    Refused,
+    pack_members,
+)
 from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.spec import GenesisSpec, Manifest, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes

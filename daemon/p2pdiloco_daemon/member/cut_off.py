@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.presence.common_start import name_list
+from p2pdiloco.protocol.names import name_list
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_bootstrap.libp2p.interfaces import local_interfaces
 from p2pdiloco_daemon.member.parts import NodeParts

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pydantic import ValidationError
 
 from p2pdiloco.node import Node
-from p2pdiloco.protocol.finish.ending import ABSENT_S
+from p2pdiloco.protocol.ending import ABSENT_S
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import MESSAGE_BYTES_MAX, SEAL, Seal
 from p2pdiloco_daemon.member.saved_progress import SEAL_FILE

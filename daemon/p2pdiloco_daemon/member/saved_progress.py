@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pdiloco.display import percent_of, progress_words
 from p2pdiloco.errors import UserError
-from p2pdiloco.protocol.finish.finality import is_saved_model_final
+from p2pdiloco.protocol.ending import is_saved_model_final
 from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import SEAL

@@ -11,8 +11,7 @@ from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.signed.group_record import GroupRecord
-from p2pdiloco.protocol.signed.lineage import Contributor, period_of
+from p2pdiloco.protocol.signed.lineage import Contributor, GroupRecord, period_of
 
 
 class Compute(Protocol):

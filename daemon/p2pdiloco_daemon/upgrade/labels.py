@@ -11,7 +11,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.protocol.accounting.ledger import Ledger
+from p2pdiloco.protocol.ledger import Ledger
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     EvaluatedModel,

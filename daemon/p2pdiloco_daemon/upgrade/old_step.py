@@ -14,7 +14,7 @@ from p2pdiloco.compress.grid import GRID_WIRE
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.outer import OuterStep, outer_step
-from p2pdiloco.protocol.signed.group_record import GroupRecord
+from p2pdiloco.protocol.signed.lineage import GroupRecord
 from p2pdiloco_daemon.upgrade.old_spec import OldSpec, Values
 
 _MEMBERS_MAX = 64.0

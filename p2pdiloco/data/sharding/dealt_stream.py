@@ -8,8 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from p2pdiloco.protocol.deck import BEGUN_KEPT, SHARD_BLOCKS
-from p2pdiloco.protocol.spans import Span, Spans, joined
+from p2pdiloco.protocol.blocks import BEGUN_KEPT, SHARD_BLOCKS, Span, Spans, joined
 
 _CURSORS = 1 << 62
 """The number of values that a cursor can have. A cursor wraps around, so that it fits an int64."""

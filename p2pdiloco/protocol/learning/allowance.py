@@ -12,7 +12,7 @@ The learner enforces the limit itself, because it reports its steps only a few t
 import math
 
 from p2pdiloco.protocol.actions import LimitLearner
-from p2pdiloco.protocol.finish.ending import Progress
+from p2pdiloco.protocol.ending import Progress
 from p2pdiloco.protocol.state import CoreState
 
 SURPLUS = 1 / 128

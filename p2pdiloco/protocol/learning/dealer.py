@@ -23,11 +23,21 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
 from p2pdiloco.protocol.actions import DealBlocks
-from p2pdiloco.protocol.deck import BEGUN_KEPT, SHARD_BLOCKS, Deck
-from p2pdiloco.protocol.finish.ending import Progress
+from p2pdiloco.protocol.blocks import (
+    BEGUN_KEPT,
+    SHARD_BLOCKS,
+    Deck,
+    Span,
+    Spans,
+    flattened,
+    joined,
+    size_of,
+    sliced,
+    unflattened,
+)
+from p2pdiloco.protocol.ending import Progress
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import SAMPLE_MAX, STRETCH_MAX
-from p2pdiloco.protocol.spans import Span, Spans, flattened, joined, size_of, sliced, unflattened
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import READING_SPANS_MAX, Reading
 

@@ -3,12 +3,18 @@
 Each member measures its own speed, and announces it in its heartbeats. All nodes therefore arrive
 at the same sum, and at the same time left. These speeds steer no round. Rounds must follow a change
 within seconds, so they are planned from the last steps, whose speed is `CoreState.tokens_per_s`.
+
+An RL learner also announces its *learning speed*, by which the rollouts are shared out.
 """
 
 from collections import deque
+from collections.abc import Mapping
+from statistics import median_high
 from typing import NamedTuple
 
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, Speed
 
@@ -25,6 +31,17 @@ ROUGH_SHARE = 1 / 50
 
 The time serves a slow learner, and the share a short run.
 """
+
+MERGES_TIMED = 8
+"""The merges whose median gives a member's merged speed. It then ignores a few pauses."""
+HEADROOM = 2.0
+"""A speed is believed up to this multiple of the merged one, which varies with the chats."""
+
+VERSIONS_VALID = 8
+"""A learning speed is forgotten after this many merges, so a too slow member is tried again."""
+BEHIND_S = 10.0
+"""An RL learner is behind after this long without taking a new version. An idle one takes it at
+once."""
 
 
 class _Work(NamedTuple):
@@ -105,3 +122,82 @@ class SpeedMeter:
 def speed_in(heartbeat: Heartbeat) -> Speed:
     """Returns the sender's speed, or that of its last steps while its learner is not stepping."""
     return heartbeat.speed or Speed(heartbeat.tokens_per_s, is_rough=False)
+
+
+class SpeedBounds:
+    """Bounds the speeds that members announce, so that a false one cannot decide the time left.
+
+    A bound follows from the member's tokens in the first fragment's last merges, timed by this
+    node's own clock. To raise its bound, a member must therefore really advance the run. Gossip has
+    no merge records, and so no bounds: there, a member's count of its tokens is as much a claim as
+    its speed.
+    """
+
+    def __init__(self, node: CoreState) -> None:
+        self._node = node
+        self._merges: deque[tuple[Record, float]] = deque(maxlen=MERGES_TIMED)
+        """The last merges, each with the seconds since its parent."""
+        self._digest: str | None = None
+        self._reached_at = node.now
+
+    def update(self) -> None:
+        """Notes a new head. Call it after each event."""
+        node = self._node
+        chain = node.registers[0].chain
+        if chain is None or chain.digest == self._digest:
+            return
+        if chain.head and chain.head.parent == self._digest and node.now > self._reached_at:
+            self._merges.append((chain.head, node.now - self._reached_at))
+        self._digest = chain.digest
+        self._reached_at = node.now
+
+    def apply(self, claims: Mapping[PeerId, Speed]) -> list[Speed]:
+        """Returns the speeds to believe. These are the claims, until enough merges are timed.
+
+        Anybody may be as fast as the fastest member in those merges, because a newcomer is in none.
+        A bounded speed is not rough, or else a member could withhold the time left for ever.
+        """
+        merged = {peer: self._merged_speed(peer) for peer in claims}
+        fastest = max(merged.values(), default=0.0)
+        if len(self._merges) < MERGES_TIMED or not fastest:
+            return list(claims.values())
+        return [
+            Speed(min(claim.tokens_per_s, max(fastest, HEADROOM * merged[peer])), is_rough=False)
+            for peer, claim in claims.items()
+        ]
+
+    def _merged_speed(self, peer: PeerId) -> float:
+        """Returns the peer's tokens per second in the merges that have any, or 0."""
+        speeds = (record.counted_tokens_of(peer) / seconds for record, seconds in self._merges)
+        return median_high([speed for speed in speeds if speed] or [0.0])
+
+
+def measure_learning_speed(node: CoreState, event: events.StepsDone) -> None:
+    """Measures how fast an RL learner trains on its shares, so that the next ones can follow that.
+
+    The speed is in tokens of the episodes that had a gradient, by the time that those steps took.
+    The run's usual speed would not do: it includes the wait for rollouts, and groups with equal
+    rewards, which take no time.
+    """
+    if not (node.config.rolls_out and event.processed_tokens and event.step_s):
+        return
+    learner = node.learner
+    if not learning_speed(node):
+        learner.token_s.value = None
+    learner.token_s.add(event.steps * event.step_s / event.processed_tokens)
+    learner.token_s_version = node.registers[0].version
+
+
+def learning_speed(node: CoreState) -> float:
+    """Returns an RL learner's tokens per second, or 0 if that is unknown."""
+    token_s = node.learner.token_s.value
+    if not token_s or node.registers[0].version > node.learner.token_s_version + VERSIONS_VALID:
+        return 0.0
+    return 1 / token_s
+
+
+def is_behind(node: CoreState) -> bool:
+    """Returns whether an RL learner is still in a step that it began on an earlier version."""
+    register = node.registers[0]
+    is_older = register.installed is not None and register.installed < register.version
+    return node.config.rolls_out and is_older and node.now > register.handed_at + BEHIND_S

@@ -1,4 +1,8 @@
-"""Waits for the absent members of a run in which each has its own data.
+"""Lists the members of a run in which each has its own data, and waits for the absent ones.
+
+The bootstrap peer signs the *roster* as an order, so all nodes agree on who is expected and on the
+end, also after a restart. Its sizes are claims from heartbeats, which nobody can verify. They
+decide only the length of the run, and `counted_tokens` bounds how much a false one adds to that.
 
 An epoch covers the data of all members of the owner's roster, and a model soon forgets the data of
 one that no longer trains. While a member is absent, a run that ends by its epochs therefore trains
@@ -19,13 +23,21 @@ because that member would refuse anybody else's unwitnessed work for forgetting 
 """
 
 import math
-from collections.abc import Collection, Mapping
+import statistics
+from collections.abc import Collection, Mapping, Sequence
 from itertools import takewhile
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.presence.common_start import name_list
+from p2pdiloco.protocol.names import name_list
 from p2pdiloco.protocol.signed.lineage import Record
-from p2pdiloco.protocol.signed.orders import RosterEntry
+from p2pdiloco.protocol.signed.orders import (
+    DATA_SIZE_MAX,
+    ORDERS_MAX,
+    ROSTER_MAX,
+    DataSize,
+    Roster,
+    RosterEntry,
+)
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, tag_of_peer
 
@@ -42,6 +54,17 @@ GAP_MAX_S = 30.0
 """A longer gap between two updates means that this machine has slept, and counts as this."""
 HEAD_START_SHARE_MAX = 0.5
 """A head start is at most this share of the run, so that the rates are still high after it."""
+
+SIZE_RATIO_MAX = 10
+"""A member's data counts as at most this many times the typical member's."""
+SIZE_GROWTH_MIN = 1.25
+"""A listed size is replaced only by one this much larger, so that a member causes few orders."""
+COOL_DOWN_FACTOR = 1.2
+"""An end moves no closer than this multiple of the merged tokens, so that the rates still decay."""
+ORDERS_USED_MAX = ORDERS_MAX // 4
+"""Beyond this many orders only the owner causes a roster, so that members cannot fill the log."""
+DOWNLOAD_ORDERS_MAX = ORDERS_USED_MAX // 4
+"""Beyond this many no download is listed, so that one that keeps failing leaves room for sizes."""
 
 
 class Attendance:
@@ -77,7 +100,7 @@ class Attendance:
         if node.config.shares_data:
             return
         if not node.is_ending:
-            self._present = present_invites(node)
+            self._present = _present_invites(node)
         if self._present is None or not (node.orders.roster.entries or self._left_s):
             return
         expected = [each for each in node.orders.roster.entries if each.peer not in node.faulty]
@@ -150,7 +173,7 @@ class Attendance:
     def _decide(self) -> None:
         """Decides whom to wait for, and tells the user when that changes."""
         node = self._node
-        could_train = bool(present_invites(node)) and not node.pauses_learner
+        could_train = bool(_present_invites(node)) and not node.pauses_learner
         may_wait = could_train and node.orders.ends_by_roster
         missed = [each for each in self.absent if not self._is_excused(each)]
         left_s = {each.invite: self._time_for(each) for each in missed if may_wait}
@@ -177,7 +200,7 @@ class Attendance:
         """
         node = self._node
         assert node.end_tokens
-        present = present_invites(node)
+        present = _present_invites(node)
         credentials = filter(None, map(node.credential_of, (node.me, *node.ready_peers)))
         is_owner_present = any(each.is_owners and each.invite in present for each in credentials)
         if self._tokens_merged and any(each.size for each in self.awaited) and not is_owner_present:
@@ -232,7 +255,55 @@ class Attendance:
         return self.invite_names.get(entry.invite) or (member.name if member else None)
 
 
-def present_invites(node: CoreState) -> set[str]:
+def next_roster(
+    node: CoreState,
+    invited: Collection[str],
+    epochs: float | None,
+    sample_tokens: int,
+    downloading: Collection[str] = (),
+) -> Roster | None:
+    """Returns the roster to sign now, or None if the one in force still holds.
+
+    `invited` are the invites that are expected even before their first use. `sample_tokens` is the
+    size of the data with which the owner has signed the run, or 0. `downloading` are the invites of
+    those who are fetching the base model.
+    """
+    log = node.orders
+    is_full = len(log.orders) >= ORDERS_USED_MAX and isinstance(log.orders[-1].body, Roster)
+    if node.is_ending or is_full:
+        return None
+    present = _present_invites(node)
+    excuses_all = log.last_start > log.roster.last_start
+    lists_downloads = len(log.orders) < DOWNLOAD_ORDERS_MAX
+    entries = tuple(
+        each._replace(
+            is_excused=(each.is_excused or excuses_all) and each.invite not in present,
+            is_downloading=lists_downloads and not each.size and each.invite in downloading,
+        )
+        for each in _roster_entries(node, invited)
+    )
+    epoch_tokens = max(sample_tokens, sum(counted_tokens(entries, sample_tokens).values()))
+    end_tokens = log.roster.end_tokens
+    if epochs and epoch_tokens != log.roster.epoch_tokens:
+        end_tokens = _end_for(log.roster, epochs, epoch_tokens, node.learner.run_tokens)
+    roster = Roster(entries, epoch_tokens, end_tokens, log.last_start)
+    return None if roster == log.roster else roster
+
+
+def counted_tokens(entries: Sequence[RosterEntry], sample_tokens: int) -> dict[str, int]:
+    """Returns the tokens that each invite adds to an epoch.
+
+    The typical size is the lower median, which half of the members cannot raise. It is at least
+    the owner's sample, so that they cannot lower it to nothing either. Without a sample it is the
+    upper median, because a run that is too long does less harm than one that ends at once.
+    """
+    claims = {each.invite: each.size.tokens for each in entries if each.size}
+    median = statistics.median_low if sample_tokens else statistics.median_high
+    typical = max(sample_tokens, median(claims.values() or [0]))
+    return {invite: min(tokens, SIZE_RATIO_MAX * typical) for invite, tokens in claims.items()}
+
+
+def _present_invites(node: CoreState) -> set[str]:
     """Returns our own invite, and those with a live node whose learner holds the model."""
     alive = node.membership.alive(node.now)
     loaded = [member.peer for member in alive if member.heartbeat and member.heartbeat.is_loaded]
@@ -242,3 +313,62 @@ def present_invites(node: CoreState) -> set[str]:
 
 def _stretch(entry: RosterEntry) -> int:
     return DOWNLOAD_STRETCH if entry.is_downloading else 1
+
+
+def _end_for(before: Roster, epochs: float, epoch_tokens: int, run_tokens: float) -> int:
+    """Returns the run's end once an epoch has changed to `epoch_tokens`.
+
+    New data gets all its epochs, so a head start that was trained without it does not count.
+    """
+    has_grown = epoch_tokens > before.epoch_tokens
+    head_start = min(run_tokens, before.epoch_tokens) if has_grown else 0
+    wanted = min(head_start + epochs * epoch_tokens, ROSTER_MAX * DATA_SIZE_MAX)
+    earliest = min(before.end_tokens, COOL_DOWN_FACTOR * run_tokens)
+    return math.ceil(max(earliest, wanted))
+
+
+def _roster_entries(node: CoreState, invited: Collection[str]) -> list[RosterEntry]:
+    """Returns the members that have ever announced data, and then those that are only invited."""
+    listed = {each.invite: each for each in node.orders.roster.entries}
+    entries = {invite: each for invite, each in listed.items() if _is_member(node, each)}
+    for invite, sizes in _announced_sizes(node).items():
+        size = _total_size(set(sizes.values()))  # Machines with equal sizes have the same data.
+        entry = listed.get(invite, RosterEntry(invite))
+        known = entry.size if invite in entries else None
+        if known is None or size.tokens >= SIZE_GROWTH_MIN * known.tokens:
+            entries[invite] = entry._replace(peer=min(sizes), size=size)
+    own = [node.invite_of(node.me)] if node.has_learner else []
+    for invite in sorted({*own, *invited}):
+        # A listed member that is not among the entries has been revoked, or has another invite.
+        earlier = listed.get(invite, RosterEntry(invite))
+        is_excused = earlier.is_excused or earlier.peer is not None
+        entries.setdefault(invite, RosterEntry(invite, is_excused=is_excused))
+    return list(entries.values())[:ROSTER_MAX]
+
+
+def _is_member(node: CoreState, entry: RosterEntry) -> bool:
+    """Returns whether the entry's node has joined, is not revoked, and still has that invite."""
+    if entry.peer is None or node.orders.revocation_of(entry.peer, entry.invite):
+        return False
+    credential = node.credential_of(entry.peer)
+    return credential is None or credential.invite == entry.invite
+
+
+def _announced_sizes(node: CoreState) -> dict[str, dict[PeerId, DataSize]]:
+    """Returns, by invite, the size of our own data and those in the heartbeats of live nodes."""
+    sizes: dict[str, dict[PeerId, DataSize]] = {}
+    if node.data_size:
+        sizes[node.invite_of(node.me)] = {node.me: node.data_size}
+    for member in node.membership.alive(node.now):
+        invite = node.invite_of(member.peer)
+        is_barred = member.peer in node.faulty or node.orders.revocation_of(member.peer, invite)
+        if member.heartbeat and member.heartbeat.data_size and not is_barred:
+            sizes.setdefault(invite, {})[member.peer] = member.heartbeat.data_size
+    return sizes
+
+
+def _total_size(sizes: Collection[DataSize]) -> DataSize:
+    return DataSize(
+        examples=min(DATA_SIZE_MAX, sum(size.examples for size in sizes)),
+        tokens=min(DATA_SIZE_MAX, sum(size.tokens for size in sizes)),
+    )

@@ -12,10 +12,8 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import PauseLearner
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import MEMBERS_MAX
+from p2pdiloco.protocol.names import NAMES_SHOWN, name_list
 from p2pdiloco.protocol.state import CoreState
-
-NAMES_SHOWN = 6
-"""The most names in one list, so that it fits a terminal. The status page lists all members."""
 
 
 class CommonStart:
@@ -100,12 +98,3 @@ class CommonStart:
 
 def _names_with_verb(names: Sequence[str]) -> str:
     return f"{name_list(names)} {'is' if len(names) == 1 else 'are'}"
-
-
-def name_list(names: Sequence[str]) -> str:
-    """Joins sorted names as in "Anna, Ben and Carla", ending a long list with "and 3 more"."""
-    shown = sorted(names)[:NAMES_SHOWN]
-    if len(names) > NAMES_SHOWN:
-        shown.append(f"{len(names) - NAMES_SHOWN} more")
-    *first, last = shown
-    return f"{', '.join(first)} and {last}" if first else last

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId, sentence
+from p2pdiloco.protocol.learning.speed import is_behind, learning_speed
 from p2pdiloco.protocol.membership import UNHURRIED_MEMBERS
-from p2pdiloco.protocol.presence import share_speed
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import (
@@ -147,8 +147,8 @@ class Heartbeats:
             step_s=state.step_s,
             tokens_per_s=state.tokens_per_s,
             speed=state.speed,
-            learning_speed=share_speed.learning_speed(state),
-            is_behind=share_speed.is_behind(state),
+            learning_speed=learning_speed(state),
+            is_behind=is_behind(state),
             is_loading=state.is_loading,
             local_steps=tuple(state.local_steps(r) for r in state.registers),
             heads=tuple(map(self._head, state.registers)),

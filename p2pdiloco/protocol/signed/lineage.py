@@ -12,20 +12,21 @@ The fields of a record from `progress` on are optional, and most depend on the k
 - With `security.robust`, contributors sign their counts, and a merge's norm is limited; see
   `trust/merge_limits.py`. Members of two invites also witness a merge by signing its `Subject`;
   see `trust/witnesses.py`.
-- In a two-stage merge, aggregators first merge a group of members each; see `group_record.py`.
+- In a two-stage merge, aggregators first merge a group of members each; see `GroupRecord`.
 """
 
 import enum
 import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+import struct
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from statistics import median_low
 from typing import Annotated, NamedTuple, Protocol
 
 import msgpack
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.member_rates import FACTOR_MAX, FACTOR_MIN
@@ -39,13 +40,18 @@ from p2pdiloco.protocol.ids import (
     Sentence,
 )
 from p2pdiloco.protocol.signed.credentials import Credential
-from p2pdiloco.protocol.signed.group_record import (
-    GROUP_MAX,
-    GroupRecord,
-    bytes_to_sign,
-    hash_of_member,
-)
 from p2pdiloco.protocol.signed.orders import Order
+
+GROUP_MAX = 44
+"""The most groups in a round, and the most members in a group.
+
+That allows 1,936 members, whose merge record is still within the size limit.
+"""
+COUNTER_LIMIT = 2**32
+"""The exclusive limit on a member's tokens and steps in one round."""
+
+_MEMBER_HASH_BYTES = 6
+_GROUP_ENTRY = struct.Struct(f"<{_MEMBER_HASH_BYTES}sI")
 
 RECORDS_KEPT = 256
 """The records kept per fragment. A node that missed fewer can still account for its tokens."""
@@ -138,6 +144,48 @@ class Voucher:
     subject: Subject
     witnesses: tuple[Contributor, Contributor]
     credentials: tuple[Credential, Credential]
+
+
+def _whole_entries(members: bytes) -> bytes:
+    if len(members) % _GROUP_ENTRY.size:
+        raise ValueError(f"expected a multiple of {_GROUP_ENTRY.size} bytes, got {len(members)}")
+    return members
+
+
+@dataclass(frozen=True, slots=True)
+class GroupRecord:
+    """The members of one aggregator's group and their tokens, signed by that aggregator.
+
+    A group is the first stage of a two-stage merge. The merge record embeds the records of all
+    groups, so that every member can settle its ledger from the lineage alone. Each member takes ten
+    bytes: its token count, and a hash of its id salted with the digest of the merge's parent.
+    """
+
+    members: Annotated[
+        bytes,
+        Field(min_length=_GROUP_ENTRY.size, max_length=GROUP_MAX * _GROUP_ENTRY.size),
+        AfterValidator(_whole_entries),
+    ]
+    signature: Annotated[bytes, Field(max_length=64)]
+    """The aggregator's signature over `group_bytes_to_sign`."""
+
+    @property
+    def num_members(self) -> int:
+        return len(self.members) // _GROUP_ENTRY.size
+
+    @property
+    def claims(self) -> list[int]:
+        """The tokens of each member."""
+        return [tokens for _, tokens in _GROUP_ENTRY.iter_unpack(self.members)]
+
+    @property
+    def tokens(self) -> int:
+        return sum(self.claims)
+
+    def tokens_of(self, member_hash: bytes) -> int:
+        """Returns the tokens of the member with this hash, or 0 if it is not in the group."""
+        entries = _GROUP_ENTRY.iter_unpack(self.members) if member_hash in self.members else ()
+        return sum(tokens for each, tokens in entries if each == member_hash)
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,11 +365,6 @@ class Record:
 _RECORD = TypeAdapter(Record)
 
 
-def _packed(record: Record) -> bytes:
-    fields = _RECORD.dump_python(record)
-    return bytes(msgpack.packb(fields))
-
-
 def unpack_record(data: bytes) -> Record:
     """Parses a record, and checks only its shape and bounds. Raises PeerError."""
     if len(data) > RECORD_BYTES_MAX:
@@ -343,6 +386,21 @@ def check_record(record: Record, run_id: str, signer: Signer) -> None:
         raise PeerError("the signature on a merge record is not that of its synchronizer")
 
 
+def hash_of_member(peer: PeerId, parent: str) -> bytes:
+    """Returns the hash that stands for the peer in a merge that follows `parent`."""
+    return hashlib.blake2b(f"{parent}/{peer}".encode(), digest_size=_MEMBER_HASH_BYTES).digest()
+
+
+def pack_members(tokens: Mapping[PeerId, int], parent: str) -> bytes:
+    return b"".join(
+        _GROUP_ENTRY.pack(hash_of_member(peer, parent), num) for peer, num in sorted(tokens.items())
+    )
+
+
+def group_bytes_to_sign(run_id: str, parent: str, steps: int, members: bytes) -> bytes:
+    return f"p2pdiloco group record/{run_id}/{parent}/{steps}/".encode() + members
+
+
 def check_groups(record: Record, signer: Signer) -> None:
     """Raises PeerError unless each aggregator of a two-stage merge has signed its group.
 
@@ -359,7 +417,7 @@ def check_group(
     part: Contributor, group: GroupRecord, run_id: str, parent: str, signer: Signer
 ) -> None:
     """Raises PeerError unless the aggregator `part` has signed the group and its counters."""
-    signed = bytes_to_sign(run_id, parent, part.steps, group.members)
+    signed = group_bytes_to_sign(run_id, parent, part.steps, group.members)
     if group.tokens != part.tokens or not signer.verify(part.peer, signed, group.signature):
         raise PeerError("a group record that its aggregator has not signed with these counters")
 
@@ -484,3 +542,8 @@ def check_links(records: Sequence[Record], fragment: int, check: Callable[[Recor
         linked = after.version == before.version + 1 and after.parent == before.digest
         if not linked or after.tokens_total != before.tokens_total + after.tokens:
             raise PeerError(f"{describe(after)} does not follow {describe(before)}")
+
+
+def _packed(record: Record) -> bytes:
+    fields = _RECORD.dump_python(record)
+    return bytes(msgpack.packb(fields))

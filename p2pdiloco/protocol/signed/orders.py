@@ -146,7 +146,7 @@ class RosterEntry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Roster:
-    """The members whose own data a run is to learn; see `presence/roster.py`."""
+    """The members whose own data a run is to learn; see `presence/attendance.py`."""
 
     entries: Annotated[tuple[RosterEntry, ...], Field(max_length=ROSTER_MAX)] = ()
     epoch_tokens: Count = 0

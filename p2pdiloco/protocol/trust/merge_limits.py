@@ -12,8 +12,14 @@ from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.planning.link_budget import DENSE
 from p2pdiloco.planning.scaling import BATCH_FACTOR_MAX, STEPS_PER_PERIOD
 from p2pdiloco.protocol.config import NodeConfig
-from p2pdiloco.protocol.signed.group_record import GROUP_MAX
-from p2pdiloco.protocol.signed.lineage import Attestation, Contributor, Record, Signer, describe
+from p2pdiloco.protocol.signed.lineage import (
+    GROUP_MAX,
+    Attestation,
+    Contributor,
+    Record,
+    Signer,
+    describe,
+)
 
 STEPS_RATIO_MAX = 64
 """A contributor's steps count up to this multiple of the others' median, or of the spec's H."""

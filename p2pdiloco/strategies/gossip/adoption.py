@@ -8,8 +8,8 @@ learner copies some member's state from time to time.
 
 from collections.abc import Sequence
 
+from p2pdiloco.protocol.ending import rank_of
 from p2pdiloco.protocol.events import SnapshotInfo
-from p2pdiloco.protocol.finish.seal import rank_of
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import UNBELIEVED_AFTER, CoreState

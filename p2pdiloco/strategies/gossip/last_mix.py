@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from p2pdiloco.planning.gossip import MixSizes
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import FetchMix, FinishRound, OpenMix
-from p2pdiloco.protocol.finish.ending import ABSENT_S
+from p2pdiloco.protocol.ending import ABSENT_S
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
 from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.signed.lineage import Chain

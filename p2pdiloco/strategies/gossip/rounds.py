@@ -36,10 +36,10 @@ from enum import Enum
 from p2pdiloco.pacing.schedule import grace_s
 from p2pdiloco.planning.gossip import MixPlan
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.accounting.ledger import NOT_ASKED
 from p2pdiloco.protocol.actions import CutRound, FetchMix, FinishRound, OpenMix
 from p2pdiloco.protocol.ids import MixId, PeerId, sentence
 from p2pdiloco.protocol.learning.learner import hand_over, lose_pending
+from p2pdiloco.protocol.ledger import NOT_ASKED
 from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row, Topology
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import Chain

@@ -8,7 +8,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.signed import group_record
+from p2pdiloco.protocol.signed.lineage import GroupRecord, group_bytes_to_sign, pack_members
 from p2pdiloco.protocol.wire import ContributionReady, GroupOpened, RoundOpened
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.round import Round, RoundStage
@@ -63,9 +63,9 @@ def aggregated(node: QuorumState, event: events.GroupMerged) -> None:
         return
     steps = sum(got.steps for got in group.pulled.values())
     tokens = {peer: got.tokens for peer, got in group.pulled.items()}
-    members = group_record.pack_members(tokens, group.parent)
-    signed = group_record.bytes_to_sign(node.config.run_id, group.parent, steps, members)
-    record = group_record.GroupRecord(members, node.signer.sign(signed))
+    members = pack_members(tokens, group.parent)
+    signed = group_bytes_to_sign(node.config.run_id, group.parent, steps, members)
+    record = GroupRecord(members, node.signer.sign(signed))
     report = ContributionReady(
         group.id, group.opening, steps, record.tokens, event.num_bytes, node.step_s, group=record
     )

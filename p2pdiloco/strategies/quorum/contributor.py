@@ -15,11 +15,11 @@ In a round of two stages, an aggregator invites us, and `upstream` names the syn
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.accounting.ledger import BRANCH, NOT_ASKED
 from p2pdiloco.protocol.actions import DropContribution, PauseLearner, PrepareContribution
 from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.learning.learner import LEARNER_DIED, hand_over, mark_stopped
+from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED
 from p2pdiloco.protocol.register import Offer
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import targets_of

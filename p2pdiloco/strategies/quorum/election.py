@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import weight
-from p2pdiloco.protocol.signed.group_record import GROUP_MAX
+from p2pdiloco.protocol.signed.lineage import GROUP_MAX
 
 SHARE_MEMBERS = 8
 """There is one more concurrent synchronizer per this many members, to spread the uplink load."""

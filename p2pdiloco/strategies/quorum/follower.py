@@ -19,10 +19,10 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.planning.adaptive import UPLINK_ASSUMED, UPLINK_MIN
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.accounting.ledger import BRANCH
 from p2pdiloco.protocol.actions import CatchUp
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning.learner import hand_over
+from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.register import PendingCatchUp, Revert
 from p2pdiloco.protocol.signed.lineage import (
     RECORDS_KEPT,

@@ -22,8 +22,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Self
 
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.signed.group_record import GroupRecord
-from p2pdiloco.protocol.signed.lineage import Attestation, Contributor
+from p2pdiloco.protocol.signed.lineage import Attestation, Contributor, GroupRecord
 from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco.protocol.wire import ContributionReady, GroupOpened, RoundOpened
 

@@ -28,8 +28,8 @@ from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.learning.speed import is_behind, learning_speed
 from p2pdiloco.protocol.membership import Heard, Member, weight
-from p2pdiloco.protocol.presence import share_speed
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
 from p2pdiloco.protocol.wire import Committed, Heartbeat
@@ -608,9 +608,9 @@ class QuorumState(CoreState):
         """Returns how far each active RL learner is, leaving out those that are behind."""
         due = self.window(register).opens
         learners = []
-        if self.step_s > 0 and not share_speed.is_behind(self):
+        if self.step_s > 0 and not is_behind(self):
             is_done = self.local_steps(register) >= due
-            speed = share_speed.learning_speed(self)
+            speed = learning_speed(self)
             learners.append(
                 shares_due.ShareProgress(
                     is_done, self.tokens_per_s > 0, due * self.step_s, speed, is_own=True

@@ -15,9 +15,9 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.pacing.policies import Moment
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.accounting.ledger import BRANCH
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning import learner
+from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.membership import REPORTERS_MAX
 from p2pdiloco.protocol.state import Lease
 from p2pdiloco.protocol.unchecked_work import UncheckedWork

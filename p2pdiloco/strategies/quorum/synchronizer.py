@@ -26,10 +26,9 @@ from p2pdiloco.protocol.actions import (
     PullContribution,
 )
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
-from p2pdiloco.protocol.learning import member_rates
+from p2pdiloco.protocol.learning.steering import member_factor_of
 from p2pdiloco.protocol.membership import Heard, Member
-from p2pdiloco.protocol.signed.group_record import COUNTER_LIMIT
-from p2pdiloco.protocol.signed.lineage import Contributor, Record, check_group
+from p2pdiloco.protocol.signed.lineage import COUNTER_LIMIT, Contributor, Record, check_group
 from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.trust.witnesses import bystander
@@ -423,7 +422,7 @@ class Synchronizer:
                 round_.pull_failed(event.peer, reason)
             else:
                 invite = self.node.invite_of(event.peer) if self.node.config.is_robust else ""
-                rate = 1.0 if round_.groups else member_rates.factor_of(self.node, event.peer)
+                rate = 1.0 if round_.groups else member_factor_of(self.node, event.peer)
                 round_.pull_done(event.peer, Pulled(event.tokens, event.steps, invite, rate))
 
     def pull_failed(self, event: events.PullFailed) -> None:

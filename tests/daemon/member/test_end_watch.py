@@ -9,7 +9,7 @@ from protocol_builders import BOOT, Script, heads_at, make_node, make_records
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.finish.ending import ABSENT_S
+from p2pdiloco.protocol.ending import ABSENT_S
 from p2pdiloco.protocol.wire import SEAL, Seal
 from p2pdiloco_daemon.member.end_watch import EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.network.client import Refused

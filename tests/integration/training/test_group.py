@@ -34,7 +34,7 @@ from p2pdiloco.models.hardware.sharding import reshard, shard_model
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import build_model, parameter_shapes
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.protocol.spans import packed
+from p2pdiloco.protocol.blocks import packed
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec
 from p2pdiloco.spec.files import shard_name
 from p2pdiloco.tasks.base import Score

@@ -23,7 +23,7 @@ from benchmarks.harness.launchers import Forked
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.paging import pieces
-from p2pdiloco.protocol.spans import unpacked
+from p2pdiloco.protocol.blocks import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.system.kernel import NICENESS
 from p2pdiloco_daemon.system.libraries import KERNELS_NAME

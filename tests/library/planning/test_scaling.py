@@ -10,13 +10,14 @@ from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
 from p2pdiloco.planning.link_budget import DENSITY_MAX, DENSITY_MIN, LINK_SHARE, sparse_bytes
-from p2pdiloco.protocol.signed.group_record import (
+from p2pdiloco.protocol.signed.lineage import (
     COUNTER_LIMIT,
     GROUP_MAX,
+    TOKENS_MAX,
+    Contributor,
     GroupRecord,
     pack_members,
 )
-from p2pdiloco.protocol.signed.lineage import TOKENS_MAX, Contributor
 
 LEAST = SyncTimes(inner_steps=6, num_fragments=6, overlap_steps=2, quorum=1, grace_factor=0.8)
 PAYLOADS = Payloads(num_values=135 * 10**6, density=1 / 32, largest_share=0.2)

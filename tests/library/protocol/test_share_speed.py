@@ -4,7 +4,7 @@ import pytest
 from protocol_builders import training
 
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.presence.share_speed import BEHIND_S, VERSIONS_VALID, is_behind
+from p2pdiloco.protocol.learning.speed import BEHIND_S, VERSIONS_VALID, is_behind
 
 
 def test_steps_without_a_gradient_do_not_change_the_speed() -> None:

@@ -1,6 +1,6 @@
 import random
 
-from p2pdiloco.protocol.spans import (
+from p2pdiloco.protocol.blocks import (
     Span,
     Spans,
     flattened,

@@ -11,7 +11,7 @@ from p2pdiloco.data.own_size import own_data_size
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, wire
 from p2pdiloco.protocol.learning.steering import decay_at
-from p2pdiloco.protocol.presence import attendance, roster
+from p2pdiloco.protocol.presence import attendance
 from p2pdiloco.protocol.signed.orders import (
     DATA_SIZE_MAX,
     Amendment,
@@ -78,7 +78,7 @@ class Friends:
         before = sum(each.learner.steps_total for each in self.members)
         for _ in range(int(seconds)):
             node = self.observer.node
-            new = node and roster.next_roster(
+            new = node and attendance.next_roster(
                 node.state, self.invited, self.epochs, TOKENS, self.downloading
             )
             if new:
@@ -159,7 +159,7 @@ def test_a_roster_that_arrives_at_the_end_still_tells_who_was_left_behind(is_fir
         friends.run_until_waiting()
         world.owner.issue(Start())
     world.run(world.now + 1)
-    late = roster.next_roster(observer.node.state, friends.invited, friends.epochs, TOKENS)
+    late = attendance.next_roster(observer.node.state, friends.invited, friends.epochs, TOKENS)
     while not observer.node.state.is_ending:
         assert world.now < 1500
         world.run(world.now + 1)
@@ -442,8 +442,8 @@ def test_a_late_revocation_leaves_time_for_the_rates_to_decay() -> None:
 def test_tiny_claims_take_nothing_from_an_honest_member() -> None:
     claims = {"anna": TOKENS, "liar": 1, "accomplice": 1}
     entries = [RosterEntry(name, size=DataSize(1, tokens)) for name, tokens in claims.items()]
-    assert roster.counted_tokens(entries, TOKENS) == claims
-    assert roster.counted_tokens(entries[:2], sample_tokens=0)["anna"] == TOKENS
+    assert attendance.counted_tokens(entries, TOKENS) == claims
+    assert attendance.counted_tokens(entries[:2], sample_tokens=0)["anna"] == TOKENS
 
 
 def test_an_amended_end_outranks_later_rosters() -> None:

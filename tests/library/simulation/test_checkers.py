@@ -9,8 +9,8 @@ import pytest
 from cases import exhaustive
 
 from p2pdiloco.node import Node
-from p2pdiloco.protocol.accounting.ledger import Ledger
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Ledger
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import Chain, Record, Weight

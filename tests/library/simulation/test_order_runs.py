@@ -6,8 +6,8 @@ import pytest
 from cases import exhaustive, exhaustive_but
 from seeds import seeds
 
-from p2pdiloco.protocol.accounting.ledger import OVERLAP, Ledger
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import OVERLAP, Ledger
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation.faults import Crash, Partition

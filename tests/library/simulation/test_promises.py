@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from p2pdiloco.protocol.accounting.ledger import Totals
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.simulation import promises
 from p2pdiloco.simulation.promises import FragmentSight, Sight
 

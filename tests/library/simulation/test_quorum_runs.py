@@ -10,8 +10,8 @@ import pytest
 from cases import exhaustive
 from seeds import seeds
 
-from p2pdiloco.protocol.accounting.ledger import BRANCH
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import Condition

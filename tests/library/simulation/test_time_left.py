@@ -10,8 +10,7 @@ import pytest
 from cases import exhaustive
 
 from p2pdiloco.protocol.events import Event
-from p2pdiloco.protocol.learning.speed import SpeedMeter
-from p2pdiloco.protocol.learning.speed_bounds import MERGES_TIMED
+from p2pdiloco.protocol.learning.speed import MERGES_TIMED, SpeedMeter
 from p2pdiloco.protocol.wire import Speed
 from p2pdiloco.simulation.learner import Training
 from p2pdiloco.simulation.machine import Machine

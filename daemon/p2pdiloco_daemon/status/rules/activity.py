@@ -2,7 +2,7 @@
 
 import math
 
-from p2pdiloco.protocol.presence.common_start import name_list
+from p2pdiloco.protocol.names import name_list
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.figures import plural

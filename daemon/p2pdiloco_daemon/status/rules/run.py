@@ -1,7 +1,7 @@
 """The rules for problems of the training itself, which no one machine or link explains."""
 
 from p2pdiloco.planning.gain import remedies
-from p2pdiloco.protocol.presence.common_start import name_list
+from p2pdiloco.protocol.names import name_list
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause, Finding

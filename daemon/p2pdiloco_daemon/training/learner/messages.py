@@ -26,7 +26,7 @@ import msgpack
 from p2pdiloco.learn.paired_losses import ExampleLoss
 from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import UNKNOWN_SIZE
-from p2pdiloco.protocol.accounting.ledger import kept_counters
+from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 
 PIECE_BYTES_MAX = 1 << 18
@@ -159,7 +159,7 @@ class LearnerSettings:
     factors: tuple[float, int] | None = None
     """The factors by which the scheduled learning rates and the spec's batch are multiplied."""
     blocks: bytes | None = None
-    """The blocks of the data to read next; see `p2pdiloco.protocol.spans.packed`."""
+    """The blocks of the data to read next; see `p2pdiloco.protocol.blocks.packed`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from p2pdiloco.planning.gain import GainWarning
-from p2pdiloco.protocol.accounting.ledger import Totals
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.names import with_names
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.views import FragmentView

@@ -18,7 +18,7 @@ from typing import Protocol, Self
 
 from p2pdiloco.data.sharding.held_out import scored_on
 from p2pdiloco.display import short_id
-from p2pdiloco.protocol.accounting.ledger import Ledger, Totals
+from p2pdiloco.protocol.ledger import Ledger, Totals
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind, PeerPath

@@ -10,8 +10,8 @@ from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.protocol.signed.orders import Amendment
-from p2pdiloco.protocol.spans import Span
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore

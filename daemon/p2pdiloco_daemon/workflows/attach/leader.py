@@ -17,7 +17,7 @@ from contextlib import suppress
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.learn.local_fragments import LocalFragments
 from p2pdiloco.models.fragment_tensors import FragmentAccess
-from p2pdiloco.protocol.learning.standstill import STILL_MIN_S, STILL_STEPS
+from p2pdiloco.protocol.learning.learner import STILL_MIN_S, STILL_STEPS
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket

@@ -12,8 +12,8 @@ from tiny_run import Swarm, fixed_run, new_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.protocol.accounting.ledger import AFTER_END
 from p2pdiloco.protocol.learning.allowance import Allowance
+from p2pdiloco.protocol.ledger import AFTER_END
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.network.client import Refused, Unreachable
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered

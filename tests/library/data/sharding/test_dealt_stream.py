@@ -6,7 +6,7 @@ from benchmarks.harness.convergence.dealt_epochs import write_numbered_shards
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.stream import ShardStream
-from p2pdiloco.protocol.deck import SHARD_BLOCKS
+from p2pdiloco.protocol.blocks import SHARD_BLOCKS
 from p2pdiloco.spec.files import shard_name
 
 

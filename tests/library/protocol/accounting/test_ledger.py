@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pdiloco.protocol.accounting import ledger as ledgers
-from p2pdiloco.protocol.accounting.ledger import BRANCH, NOT_ASKED, OVERLAP, Ledger, Totals
+from p2pdiloco.protocol import ledger as ledgers
+from p2pdiloco.protocol.ledger import BRANCH, NOT_ASKED, OVERLAP, Ledger, Totals
 
 
 def worked(tokens: int = 100) -> Ledger:

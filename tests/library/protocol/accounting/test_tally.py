@@ -4,7 +4,7 @@ import random
 
 from protocol_builders import A, B, C
 
-from p2pdiloco.protocol.accounting.tally import COUNT_MAX, Tally
+from p2pdiloco.protocol.ledger import COUNT_MAX, Tally
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.wire import TALLIES_MAX, tag_of_peer
 

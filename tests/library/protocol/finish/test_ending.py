@@ -22,7 +22,7 @@ from protocol_builders import (
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
-from p2pdiloco.protocol.finish.ending import ABSENT_S, ALONE_S, MISSING_S, STRAGGLERS_S
+from p2pdiloco.protocol.ending import ABSENT_S, ALONE_S, MISSING_S, STRAGGLERS_S
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, Revocation
 from p2pdiloco.protocol.state import Condition

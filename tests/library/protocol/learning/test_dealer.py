@@ -20,9 +20,17 @@ from protocol_builders import (
 from p2pdiloco.errors import PeerError
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events, wire
-from p2pdiloco.protocol.deck import SHARD_BLOCKS, Deck
+from p2pdiloco.protocol.blocks import (
+    SHARD_BLOCKS,
+    Deck,
+    Span,
+    Spans,
+    flattened,
+    size_of,
+    sliced,
+    unflattened,
+)
 from p2pdiloco.protocol.learning.dealer import GONE_S, SPANS_MAX
-from p2pdiloco.protocol.spans import Span, Spans, flattened, size_of, sliced, unflattened
 from p2pdiloco.protocol.wire import Left, Reading
 
 EPOCH = 2 * SHARD_BLOCKS

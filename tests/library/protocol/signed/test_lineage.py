@@ -18,19 +18,20 @@ from protocol_builders import (
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.signed.group_record import GroupRecord, pack_members
 from p2pdiloco.protocol.signed.lineage import (
     CONTRIBUTORS_MAX,
     RECORD_BYTES_MAX,
     RECORDS_KEPT,
     Chain,
     Contributor,
+    GroupRecord,
     Record,
     Refused,
     Verdict,
     Weight,
     check_links,
     check_record,
+    pack_members,
     unpack_record,
 )
 from p2pdiloco.protocol.wire import MESSAGE_BYTES_MAX

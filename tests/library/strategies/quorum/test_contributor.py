@@ -16,7 +16,6 @@ from protocol_builders import (
 )
 
 from p2pdiloco.protocol import events
-from p2pdiloco.protocol.accounting.ledger import NOT_ASKED, OVERLAP
 from p2pdiloco.protocol.actions import (
     Action,
     CatchUp,
@@ -27,6 +26,7 @@ from p2pdiloco.protocol.actions import (
 )
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.learning.learner import LEARNER_DIED
+from p2pdiloco.protocol.ledger import NOT_ASKED, OVERLAP
 from p2pdiloco.protocol.signed.lineage import Record, Refused
 from p2pdiloco.protocol.wire import RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import contributor

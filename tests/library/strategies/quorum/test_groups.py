@@ -7,20 +7,18 @@ import pytest
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.credentials import NEVER, Credential, Grant
-from p2pdiloco.protocol.signed.group_record import (
-    GROUP_MAX,
-    GroupRecord,
-    bytes_to_sign,
-    pack_members,
-)
 from p2pdiloco.protocol.signed.lineage import (
     CONTRIBUTORS_MAX,
+    GROUP_MAX,
     Attestation,
     Contributor,
+    GroupRecord,
     Record,
     Subject,
     Voucher,
     check_groups,
+    group_bytes_to_sign,
+    pack_members,
     refusal,
     unpack_record,
 )
@@ -43,7 +41,7 @@ def record_of(num: int) -> Record:
     parts, groups = [], []
     for peers in drawn(num):
         members = pack_members(dict.fromkeys(peers, TOKENS), DIGEST)
-        signature = KeyedSigner(peers[0]).sign(bytes_to_sign(RUN, DIGEST, 2**33, members))
+        signature = KeyedSigner(peers[0]).sign(group_bytes_to_sign(RUN, DIGEST, 2**33, members))
         parts.append(Contributor(peers[0], TOKENS * len(peers), 2**33))
         groups.append(GroupRecord(members, signature))
     start = (RUN, 0, 1, DIGEST, DIGEST, 1, DIGEST, tuple(parts), ())

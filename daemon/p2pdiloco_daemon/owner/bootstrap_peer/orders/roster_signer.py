@@ -5,7 +5,7 @@ import logging
 from collections.abc import Collection
 
 from p2pdiloco.node import Node
-from p2pdiloco.protocol.presence.roster import counted_tokens
+from p2pdiloco.protocol.presence.attendance import counted_tokens
 from p2pdiloco.protocol.signed.orders import Roster
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import Outage

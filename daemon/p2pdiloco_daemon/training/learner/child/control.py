@@ -7,7 +7,7 @@ from collections import deque
 from time import perf_counter
 from typing import get_args
 
-from p2pdiloco.protocol.spans import joined, packed, unpacked
+from p2pdiloco.protocol.blocks import joined, packed, unpacked
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner.child.stopwatch import Clock

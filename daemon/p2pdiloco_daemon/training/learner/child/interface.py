@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from p2pdiloco.protocol.spans import unpacked
+from p2pdiloco.protocol.blocks import unpacked
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
 from p2pdiloco_daemon.training.learner.messages import (
     EvaluateIncoming,

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import assert_never
 
 from p2pdiloco.errors import StoreError
-from p2pdiloco.protocol.spans import packed
+from p2pdiloco.protocol.blocks import packed
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE, seconds_to_earn
 from p2pdiloco_daemon.system.disk import is_disk_full
 from p2pdiloco_daemon.system.processes.channel import ChannelError

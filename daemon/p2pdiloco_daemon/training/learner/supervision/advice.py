@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from p2pdiloco.node import JOIN_PATIENCE_S, Node
-from p2pdiloco.protocol.accounting.ledger import Totals
+from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco_daemon.training.learner.messages import Linger
 

@@ -25,8 +25,8 @@ from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.planning.answers import ANSWERS_S_MAX
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
+from p2pdiloco.protocol.blocks import Span, packed
 from p2pdiloco.protocol.signed.orders import Amendment
-from p2pdiloco.protocol.spans import Span, packed
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.processes.child import Child, Connection, start_child
 from p2pdiloco_daemon.system.processes.child_thread import ThreadHost

@@ -4,7 +4,7 @@ import asyncio
 from abc import ABC, abstractmethod
 
 from p2pdiloco.protocol import actions, events
-from p2pdiloco.protocol.spans import unpacked
+from p2pdiloco.protocol.blocks import unpacked
 from p2pdiloco_bootstrap.http.peer_api import GossipSource
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.system.processes.watchdog import Activity

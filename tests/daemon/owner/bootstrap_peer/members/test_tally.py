@@ -8,8 +8,15 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.signed.group_record import GroupRecord, pack_members
-from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Chain, Contributor, Record, Refused
+from p2pdiloco.protocol.signed.lineage import (
+    RECORDS_KEPT,
+    Chain,
+    Contributor,
+    GroupRecord,
+    Record,
+    Refused,
+    pack_members,
+)
 from p2pdiloco.protocol.signed.orders import Target
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
 

@@ -1,7 +1,7 @@
 import socket
 from dataclasses import replace
 
-from p2pdiloco.protocol.spans import packed, unpacked
+from p2pdiloco.protocol.blocks import packed, unpacked
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.messages import StepsDone

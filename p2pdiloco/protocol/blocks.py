@@ -1,11 +1,48 @@
-"""Sets and sequences of integers, stored as ranges. `dealer.py` uses them for blocks of data."""
+"""Numbers the training data that all members share in blocks, and stores sets of them as spans.
+
+Each epoch passes through all shards in turn. Each shard is shuffled and cut into `SHARD_BLOCKS`
+equal blocks. A block's number therefore means the same on every node, although only a node that
+holds the shard knows how many examples it has. `dealer.py` assigns the blocks to members.
+"""
 
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+SHARD_BLOCKS = 4096
+"""The blocks per shard.
+
+In a full shard each has about 500 tokens; in a small one some are empty.
+"""
+BEGUN_KEPT = 64
+"""The number of recently begun spans that a learner remembers.
+
+It skips them in a new assignment, which may have been made before it reported them.
+"""
 
 Span = tuple[int, int]
-"""A half-open range."""
+"""A half-open range of blocks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deck:
+    """The size of the run's data, and the shard at which this node begins."""
+
+    num_shards: int
+    epoch_tokens: int
+    first_shard: int = 0
+    """The shard that this node fetches first."""
+    read_before: tuple[int, ...] = ()
+    """The flattened spans of the blocks that the run's predecessor has read."""
+
+    @property
+    def epoch_blocks(self) -> int:
+        return self.num_shards * SHARD_BLOCKS
+
+    def blocks_of(self, tokens: float) -> int:
+        """Returns about how many blocks hold this many tokens."""
+        return round(tokens * self.epoch_blocks / self.epoch_tokens)
 
 
 class Spans:

@@ -13,17 +13,22 @@ the learner keeps a share of what it has learnt while a merge was under way, tha
 tokens stays pending.
 
 Gossip has no lineage. There, this node's own state carries a round's tokens, which stay pending
-until another node has mixed that state into its own. From then on they count as merged.
+until another node has mixed that state into its own. From then on they count as merged. The
+`Tally` adds up the tokens of all members of such a run.
 """
 
 import heapq
+import random
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
+from p2pdiloco.protocol.wire import TALLIES_MAX, tag_of_peer
 
 # `OVERLAP`, `NOT_ASKED`, `AFTER_END` and `BRANCH` are reasons for which tokens are lost.
 OVERLAP = "trained between snapshot and receipt, then overwritten"
@@ -40,6 +45,9 @@ SUBTOTALS_MAX = 64
 
 They lie `RECORDS_KEPT` versions apart, and so cover days.
 """
+
+COUNT_MAX = 2**63 - 1
+"""The largest count of a tally that a heartbeat can carry."""
 
 
 def kept_counters(share: float, steps: int, tokens: int) -> tuple[int, int]:
@@ -335,6 +343,41 @@ class Ledger:
         if not totals.adds_up or min(counts, default=0) < 0 or totals.merged < 0:
             raise ValueError(f"a ledger that does not add up: {totals}")
         return ledger
+
+
+@dataclass
+class Tally:
+    """Counts the tokens of a whole gossip run, which has no lineage to count them.
+
+    This is the grow-only counter of Shapiro et al. (2011). Each member adds to its own count, and
+    heartbeats pass on a sample of all counts. Of two values for the same member, the higher one
+    wins. Members that have left therefore still count, and nothing counts twice.
+    """
+
+    counts: dict[int, int] = field(default_factory=dict)
+    """Each member's tokens, by `tag_of_peer`. Beyond `MEMBERS_MAX`, the smallest is dropped."""
+    total: int = 0
+
+    def add(self, me: PeerId, tokens: int) -> None:
+        tag = tag_of_peer(me)
+        self.take([(tag, min(self.counts.get(tag, 0) + tokens, COUNT_MAX))])
+
+    def take(self, counts: Iterable[tuple[int, int]]) -> None:
+        """Takes in (tag, count) pairs, and keeps the higher count for each tag."""
+        for tag, count in counts:
+            gain = count - self.counts.get(tag, 0)
+            if gain > 0:
+                self.counts[tag] = count
+                self.total += gain
+            if len(self.counts) > MEMBERS_MAX:
+                self.total -= self.counts.pop(min(self.counts, key=self.counts.__getitem__))
+
+    def sample(self, me: PeerId, rng: random.Random) -> tuple[tuple[int, int], ...]:
+        """Returns all counts, or if they are too many, our own and a random few."""
+        tags = list(self.counts)
+        if len(tags) > TALLIES_MAX:
+            tags = [tag_of_peer(me), *rng.sample(tags, TALLIES_MAX - 1)]
+        return tuple((tag, self.counts.get(tag, 0)) for tag in tags)
 
 
 def _interpolated(subtotals: Sequence[tuple[int, int]], version: int) -> int:

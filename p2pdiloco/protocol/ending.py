@@ -3,31 +3,32 @@
 A run is at its end once enough tokens are merged, the owner has signed the order `finish`, or the
 bootstrap peer has sealed a model. Without that order, the owner can resume the run by amending its
 length or by rolling it back.
+
 `end_stages.py` lists the stages. Once a node has drained its merges and fetches, it compares the
-heads of its fragments with those of the other nodes.
+heads of its fragments with those of the other nodes. A model is *confirmed* once another node was
+seen to end with it. It is *agreed* if it is confirmed, or if the owner's node ends with it.
+`is_final_model` says when that makes it final.
 
-A model is *confirmed* once another node was seen to end with it. It is *agreed* if it is confirmed,
-or if the owner's node ends with it. `finality.py` says when that makes it final. The owner's node,
-which is the bootstrap peer, then seals the model, so that members that return later adopt it; see
-`seal.py`. In the code, `sealed_by == node.me` means that this node has sealed its model.
+The owner's node, which is the bootstrap peer, then *seals* the model. A member that returns later
+adopts the sealed model, however much it has trained alone. Only a heavier model that is confirmed
+breaks the seal, because the bootstrap peer may have missed the real end of the run. In the code,
+`sealed_by == node.me` means that this node has sealed its model.
 
-A node remembers its partners however long they are silent; see `partners.py`.
+The seal also tells a member that the run is over. One that is still loading could not find that out
+by itself, since it needs a learner to check unwitnessed work. It remembers the seal, so that it
+does not train the run again once the others have left.
 """
 
-from collections.abc import Collection
-from typing import Protocol
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Protocol
 
 from p2pdiloco.protocol.actions import PauseLearner
 from p2pdiloco.protocol.end_stages import TRANSITIONS, EndCause, EndStage
-from p2pdiloco.protocol.finish import seal
-from p2pdiloco.protocol.finish.finality import is_final_model
-from p2pdiloco.protocol.finish.partners import Partners
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Member
-from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco.protocol.presence.common_start import name_list
+from p2pdiloco.protocol.names import name_and_id, name_list, shown_name
 from p2pdiloco.protocol.state import CoreState
-from p2pdiloco.protocol.wire import Heartbeat, Seal
+from p2pdiloco.protocol.wire import Head, Heartbeat, Seal
 
 RECENT_PEERS_MAX = 16
 """A node compares its final model with those of this many members, the most recently heard."""
@@ -47,6 +48,9 @@ _EXPLANATIONS = {
     EndStage.MERGING: "merging the last work",
     EndStage.FETCHING: "fetching the newest model",
 }
+
+PARTNERS_MAX = 16
+"""The most partners kept, preferring the recently heard. Any one can bring the swarm's model."""
 
 
 class Progress(Protocol):
@@ -141,7 +145,7 @@ class Ending:
         if not node.is_ending:
             return
         had_sealed = node.end.sealed_by == node.me
-        node.end.sealed_by = seal.sealer_after(node, sender, heartbeat)
+        node.end.sealed_by = _sealer_after(node, sender, heartbeat)
         if had_sealed and node.end.sealed_by is None:
             self._move(EndCause.BEHIND)
 
@@ -152,7 +156,7 @@ class Ending:
 
     def take_seal(self, sealed: Seal) -> None:
         """Ends the run here. A heavier lineage is trained on, because it may break the seal."""
-        if seal.rank_of(self.node.heads) <= seal.rank_of(sealed.heads):
+        if rank_of(self.node.heads) <= rank_of(sealed.heads):
             self.node.end.seal = sealed
             self.update()
 
@@ -192,7 +196,7 @@ class Ending:
 
     def _advance(self) -> None:
         node = self.node
-        if seal.has_lapsed(node):
+        if _has_seal_lapsed(node):
             node.end.sealed_by = None
         obstacle = self._obstacle()
         if obstacle:
@@ -245,7 +249,7 @@ class Ending:
         waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
         agreeing = {m.peer: h for m, h in compared if h.is_drained and h.heads == heads}
         # Two members that have both missed the sealed model must not make their own one final.
-        if (agreeing or self._agrees_with_itself) and not seal.lacks_model(node):
+        if (agreeing or self._agrees_with_itself) and not lacks_model(node):
             node.end.agreed = [head.digest for head in heads]
             if agreeing:
                 node.end.confirmed = node.end.agreed
@@ -333,7 +337,7 @@ class Ending:
             return "other nodes have confirmed the final model"
         if self.is_final:
             return "this node has the final model"
-        if seal.lacks_model(self.node):
+        if lacks_model(self.node):
             return "this node could not fetch the final model"
         doubt = f", and {self._missing_names()} may hold another" if self.missing else ""
         return f"no other node could confirm that this is the final model{doubt}"
@@ -371,3 +375,117 @@ class Ending:
         # A member's incarnation is 0 until the first news of it arrives.
         unheard = (m for m in node.membership.members.values() if not m.incarnation)
         return [m for m in unheard if node.now < m.since + ABSENT_S and not m.left]
+
+
+class Partners:
+    """Remembers the training members that have not announced leaving.
+
+    A node cannot tell whether a silent partner has gone, or whether it was offline itself while the
+    partner trained on. At the end of a run, such a partner may hold the final model. So unlike the
+    membership, this list survives any silence, and a restart.
+    """
+
+    def __init__(self, node: CoreState) -> None:
+        self._node = node
+        self._known: dict[PeerId, str] = {}
+        """The name that each partner has given itself."""
+        self.invite_names: Mapping[PeerId, str] = {}
+        """At the bootstrap peer: the name that the owner gave to each member's invite."""
+
+    def beat(self) -> None:
+        """Updates the partners from the membership.
+
+        A member that has left stays a partner if it ended with another model than ours.
+        """
+        node = self._node
+        known = self._known
+        for member in reversed(node.membership.last_heard(PARTNERS_MAX)):
+            known.pop(member.peer, None)
+            beat = member.heartbeat
+            if beat is None or not beat.has_learner:
+                continue
+            if not member.left or (beat.is_drained and beat.heads != node.heads):
+                known[member.peer] = beat.name
+        for peer in list(known)[:-PARTNERS_MAX]:
+            del known[peer]
+
+    @property
+    def missing(self) -> list[PeerId]:
+        """The partners that are silent, and whose model would be accepted."""
+        node = self._node
+        return [
+            peer
+            for peer in sorted(self._known)
+            if not (node.is_alive(peer) or peer in node.faulty)
+            if not node.orders.revocation_of(peer, node.invite_of(peer))
+        ]
+
+    def names(self, peers: Iterable[PeerId]) -> list[str]:
+        known = self._known
+        return sorted({self.invite_names.get(p) or shown_name(p, known[p]) for p in peers})
+
+    def save(self) -> list[list[str]]:
+        return [[peer, name] for peer, name in sorted(self._known.items())]
+
+    def resume(self, saved: Iterable[tuple[str, str]]) -> None:
+        self._known = {PeerId(str(peer)): str(name) for peer, name in saved}
+
+
+def is_final_model(*, is_agreed: bool, is_confirmed: bool, is_partner_missing: bool) -> bool:
+    """Returns whether the model is agreed, and no missing node may hold another.
+
+    The word of the owner's node alone is enough only while no partner is missing, because it may
+    have been offline itself. A confirmation by another node is always enough.
+    """
+    return is_agreed and (is_confirmed or not is_partner_missing)
+
+
+def is_saved_model_final(saved: Mapping[str, Any], digests: Sequence[str]) -> bool:
+    """Applies `is_final_model` to the result of `Node.save`, for the model with these heads.
+
+    A node that has stopped hears nobody, so every partner that it has saved is missing.
+    """
+    confirmed = saved.get("confirmed")
+    agreed = saved.get("agreed")
+    return is_final_model(
+        is_agreed=agreed == list(digests),
+        is_confirmed=confirmed == list(digests),
+        is_partner_missing=bool(saved.get("partners")),
+    )
+
+
+def rank_of(heads: Sequence[Head]) -> tuple[int, int, int, int, list[str]]:
+    """Returns the sort key of a whole model: its lineages' weight, or in gossip its rounds."""
+    epoch = sum(h.epoch for h in heads)
+    witnessed = sum(h.tokens_witnessed for h in heads)
+    tokens = sum(h.tokens_total for h in heads)
+    versions = sum(h.version for h in heads)
+    return epoch, witnessed, tokens, versions, [h.digest for h in heads]
+
+
+def lacks_model(node: CoreState) -> bool:
+    """Returns whether the run is known to have ended with a better model than ours."""
+    seal = node.seal_in_force
+    return seal is not None and rank_of(node.heads) < rank_of(seal.heads)
+
+
+def _sealer_after(node: CoreState, sender: PeerId, heartbeat: Heartbeat) -> PeerId | None:
+    """Returns the peer whose seal holds after this heartbeat."""
+    sealer = node.end.sealed_by
+    if not all(node.obeys(p, head) for p, head in enumerate(heartbeat.heads)):
+        return None if sealer == sender else sealer
+    ours = rank_of(node.heads)
+    theirs = rank_of(heartbeat.heads)
+    if sender == node.config.bootstrap_peer:
+        is_ours_better = node.is_confirmed and ours > theirs
+        return sender if heartbeat.is_sealed and not is_ours_better else None
+    is_theirs_better = heartbeat.is_confirmed and theirs > ours and node.cooled_down(sender)
+    return None if sealer == node.me and is_theirs_better else sealer
+
+
+def _has_seal_lapsed(node: CoreState) -> bool:
+    """Returns whether the sealing peer has fallen silent, or our own sealed model is incomplete."""
+    sealer = node.end.sealed_by
+    if sealer == node.me:
+        return not node.has_whole_model
+    return sealer is not None and not node.is_alive(sealer)
