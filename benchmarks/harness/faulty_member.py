@@ -22,7 +22,7 @@ from p2pdiloco.optim.robust_merge import RobustMerge
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.storage.rounds import Prepared
+from p2pdiloco_daemon.storage.node_storage import Prepared
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 

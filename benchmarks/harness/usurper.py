@@ -25,6 +25,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.restore import _Signer
+from p2pdiloco_daemon.training.shell.strategies.quorum.handlers import QuorumHandlers
 
 NUM_KEYS = 10
 
@@ -88,7 +89,8 @@ class Usurper:
         signed = attest(_Signer(key), node.config.run_id, subject, part, digest, num_bytes)
         round_.reports[peer] = replace(report, attestation=signed)
         round_.pulled[peer] = Pulled(part.tokens, part.steps, own.invite)
-        payloads = self._shell.storage.rounds.running[round_.id].pulled
+        assert isinstance(self._shell.strategy, QuorumHandlers)
+        payloads = self._shell.strategy.rounds.running[round_.id].pulled
         payloads[peer, digest] = payloads[node.me, digest]
 
 

@@ -38,12 +38,12 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 from p2pdiloco_bootstrap.membership.certificate import make_certificate, make_grant
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, verify
-from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.training.assembly import handlers_of
 from p2pdiloco_daemon.training.shell.interface import Shell
+from p2pdiloco_daemon.training.shell.node_content import NodeContent
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.restore import restore_node
 from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
@@ -146,7 +146,7 @@ async def virtual_node(
     async with asyncio.TaskGroup() as tasks:
         shell = NodeShell(node, storage, VirtualExchange(me, network), tasks, handlers)
         shell.wall_clock = lambda: EPOCH_S + asyncio.get_running_loop().time()
-        network.contents[me] = NodeContent(b"", node, storage)
+        network.contents[me] = NodeContent(b"", shell)
         network.inboxes[me] = shell.take_message
         if shell.strategy.served:
             network.gossip[me] = shell.strategy.served

@@ -39,7 +39,6 @@ class VirtualWorker:
         self._busy_until = 0.0
         self._compute_at_once = storage.compute
         vars(storage)["compute"] = self._compute
-        vars(storage.rounds)["_compute"] = self._compute
 
     def queue(self, *stages: Stage) -> float:
         """Queues these stages, and returns the time at which they will be done."""

@@ -31,8 +31,8 @@ from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, task_key
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer
-from p2pdiloco_daemon.storage.rounds import make_merge
 from p2pdiloco_daemon.training.rl.user_code.task import open_rl_task
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import make_merge
 
 NUM_LEARNERS = 2
 LIMITS = Limits(cache_bytes=1 << 30)

@@ -44,7 +44,6 @@ from p2pdiloco_daemon.member.stage_reports import reporting_stages
 from p2pdiloco_daemon.member.workloads.interface import Workload
 from p2pdiloco_daemon.status.events import print_progress, print_result
 from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
-from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.signals import stop_signals
@@ -59,6 +58,7 @@ from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 from p2pdiloco_daemon.training.result.fetch import ResultFetch
 from p2pdiloco_daemon.training.shell.finish import leave_when_finished, mark_undelivered
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
+from p2pdiloco_daemon.training.shell.node_content import NodeContent
 
 logger = logging.getLogger(__name__)
 
@@ -202,7 +202,7 @@ async def _take_part(context: NodeContext, run: RunContext) -> None:
 async def _on_the_network(context: NodeContext, run: RunContext, host: Host) -> None:
     """Serves the peer API and looks for members, for as long as this host lives."""
     shell = run.node.shell
-    server = run.node.application(NodeContent(run.signed.pack(), shell.node, shell.storage))
+    server = run.node.application(NodeContent(run.signed.pack(), shell))
     add_files(server, run.provisioner.store.served, context.traffic)
     run.learning.workload.add_routes(server)
     async with host.serving(server):

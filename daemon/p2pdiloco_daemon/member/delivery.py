@@ -17,7 +17,6 @@ from p2pdiloco_daemon.member.own_result import stored_result
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.stage_reports import reporting_result
 from p2pdiloco_daemon.status.events import print_result
-from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
@@ -25,6 +24,7 @@ from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
 from p2pdiloco_daemon.training.result.fetch import ResultFetch
 from p2pdiloco_daemon.training.shell.finish import deliver
+from p2pdiloco_daemon.training.shell.node_content import NodeContent
 
 SERVING = (
     "this node has finished, but the run's owner was not seen with its model; it stays, without "
@@ -107,7 +107,5 @@ async def _on_the_network(
 ) -> None:
     """Serves the peer API and looks for members, for as long as this host lives."""
     shell = node.shell
-    async with host.serving(
-        node.application(NodeContent(signed.pack(), shell.node, shell.storage))
-    ):
+    async with host.serving(node.application(NodeContent(signed.pack(), shell))):
         await node.discover(host)

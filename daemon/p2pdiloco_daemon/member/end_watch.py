@@ -22,7 +22,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.shell.finish import HOW_TO_FETCH
 from p2pdiloco_daemon.training.shell.interface import Expected
-from p2pdiloco_daemon.training.shell.seal_route import SEAL_PATH
+from p2pdiloco_daemon.training.shell.node_content import SEAL_PATH
 
 POLL_S = 2.0
 """The pause between two questions. `train` stays for longer than this after the seal."""

@@ -1,7 +1,7 @@
 """The event loop's interface to a node's data: its replica, store, contributions and merges.
 
 The replica holds the current state of each fragment in memory, and the store holds its log on disk.
-A state changes in four ways: `commit` takes a merge that this node has computed, `apply` takes
+A state changes in four ways: `hold` takes a merge that this node has computed, `apply` takes
 another node's merge, `load` takes a whole snapshot, and `hold_own` takes a result of gossip. The
 rest of the class encodes our contribution to a round, serves states and merges to peers, and
 restores the states at a restart.
@@ -56,7 +56,6 @@ from p2pdiloco_daemon.storage.kept_states import KeptStates
 from p2pdiloco_daemon.storage.leases import FAR_BEHIND, Leases
 from p2pdiloco_daemon.storage.lineage_log import LineageLog, snapshot_period
 from p2pdiloco_daemon.storage.replay import replay
-from p2pdiloco_daemon.storage.rounds import Prepared, Rounds
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import is_large
 from p2pdiloco_daemon.storage.seeded_genesis import SeededGenesis
@@ -68,6 +67,16 @@ PAYLOADS_IN_MEMORY = 2
 with dense payloads keep only one payload among them, as long as the disk works."""
 
 logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """An encoded outer gradient for one round: ours, or that of a group that we aggregate."""
+
+    round: RoundId
+    payload: bytes
+    steps: int
+    tokens: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +140,6 @@ class NodeStorage:
         self._save_request = SaveRequest(store.directory)
         self._contributions: dict[int, Prepared] = {}
         self._errors = [ErrorBuffer() for _ in range(num)]
-        self.rounds = Rounds(replica, self.compute)
         self._payloads = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         self._published = [deque[Payload](maxlen=PAYLOADS_IN_MEMORY) for _ in range(num)]
         """Our newest contributions, for auditors. If we merged them ourselves, no other node has to
@@ -153,7 +161,7 @@ class NodeStorage:
             self._num_computing -= 1
             self.num_computed += 1
 
-    # ---------------------------------------------------------------- our contributions and merges
+    # ---------------------------------------------------------------- our contributions
 
     async def prepare(
         self,
@@ -217,30 +225,15 @@ class NodeStorage:
     def drop_contribution(self, fragment: int) -> None:
         self._contributions.pop(fragment, None)
 
-    def commit(self, record: Record) -> None:
-        """Makes the result of our own merge the current state."""
-        round_id = _round_of(record)
-        round_ = self.rounds.running.pop(round_id)
-        assert round_.merge, f"{round_id} is committed before it was merged"
-        self._hold(round_.merge.state, record, round_.merge.delta)
-        if self.replica.is_robust:
-            self._keep_for_audits(round_id, round_.payloads(record.contributors))
-
     # ---------------------------------------------------------------- audits
 
-    async def publish(self, own: Prepared) -> str:
-        """Keeps a contribution of ours for auditors, and returns its digest.
-
-        In a run that is not robust, it keeps nothing and returns "".
-        """
-        digest = await self.rounds.digest(own.payload)
-        if digest:
-            self._keep_for_audits(own.round, {digest: own.payload})
-            published = self._published[own.round.fragment]
-            published.append(Payload(own.round.version, digest, own.payload))
-            if self._relies_on_disk(own.round.fragment):
-                published.clear()
-        return digest
+    def keep_published(self, own: Prepared, digest: str) -> None:
+        """Keeps a contribution of ours for auditors."""
+        self.keep_for_audits(own.round, {digest: own.payload})
+        published = self._published[own.round.fragment]
+        published.append(Payload(own.round.version, digest, own.payload))
+        if self._relies_on_disk(own.round.fragment):
+            published.clear()
 
     async def read_audit_input(self, fragment: int, version: int, digest: str) -> Body | None:
         """Returns a payload that a merge record names: a contribution, or the merge itself."""
@@ -259,13 +252,13 @@ class NodeStorage:
             return None
         return await self.compute(self.replica.cosine, p, own.payload, payload, SystemRandom())
 
-    def _keep_for_audits(self, round_id: RoundId, payloads: Mapping[str, Buffer]) -> None:
+    def keep_for_audits(self, round_id: RoundId, payloads: Mapping[str, Buffer]) -> None:
         """Queues payloads for the audit files, unless the disk is busy."""
         if not self.disk.is_busy:
             keep = self.audit_files.keep
             self.disk.save("audit files", keep, round_id.fragment, round_id.version, payloads)
 
-    # ---------------------------------------------------------------- merges and states of others
+    # ---------------------------------------------------------------- merges and states
 
     async def apply(self, record: Record, payload: Buffer) -> FragmentState:
         """Applies a merge, and returns the resulting state.
@@ -278,7 +271,7 @@ class NodeStorage:
         merge = self.replica.open(record.fragment, payload)  # It keeps what `follow` decodes.
         state = await self.compute(self.replica.follow, record, payload)
         if state.digest == record.state_digest:
-            self._hold(state, record, merge)
+            self.hold(state, record, merge)
         return state
 
     def load(
@@ -306,16 +299,15 @@ class NodeStorage:
         self._newest_write = writing
         self.arrivals.drop(state.fragment)
 
-    def _hold(self, state: FragmentState, record: Record, merge: EncodedVector) -> None:
-        """Makes a merge's result the current state, updates the error buffer, and logs the
-        merge."""
+    def hold(self, state: FragmentState, record: Record, merge: EncodedVector) -> None:
+        """Makes a merge's result the current state, updates the error buffer, and logs it."""
         p = record.fragment
         self.replica.put(state)
         payload = merge.payload
         if merge.is_sparse or self.replica.mixes_codecs:
             tokens = record.tokens_of(self.me)
             share = self.replica.lookahead_after(record)
-            self._errors[p] = self._errors[p].after(_round_of(record), tokens, merge, share)
+            self._errors[p] = self._errors[p].after(record.round, tokens, merge, share)
         else:
             self._errors[p] = ErrorBuffer()
         self._keep_payload(record, payload)
@@ -575,10 +567,6 @@ class NodeStorage:
         with suppress(OSError):
             named = await self.disk.run(_bytes_below, directory)
             self.bytes_on_disk = named + self.store.scratch.num_bytes
-
-
-def _round_of(record: Record) -> RoundId:
-    return RoundId(record.fragment, record.version, record.term, record.attempt)
 
 
 def _log_name(fragment: int) -> str:

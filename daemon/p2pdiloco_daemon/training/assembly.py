@@ -31,7 +31,6 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import Network
-from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.export_hints import export_command, run_label
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
@@ -46,6 +45,7 @@ from p2pdiloco_daemon.training.reporting.reporter import Reporter
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 from p2pdiloco_daemon.training.shell.interface import Shell
 from p2pdiloco_daemon.training.shell.link_reports import report_round_trips
+from p2pdiloco_daemon.training.shell.node_content import NodeContent, add_seal_route
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.periodic import (
     LEARNER_ROLE,
@@ -56,7 +56,6 @@ from p2pdiloco_daemon.training.shell.periodic import (
 )
 from p2pdiloco_daemon.training.shell.restore import restore_node
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
-from p2pdiloco_daemon.training.shell.seal_route import add_seal_route
 from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.training.shell.strategies.gossip.handlers import GossipHandlers
 from p2pdiloco_daemon.training.shell.strategies.gossip.vectors import MixSettings

@@ -37,6 +37,7 @@ from p2pdiloco.protocol.ids import (
     FragmentIndex,
     PeerId,
     PeerText,
+    RoundId,
     Sentence,
 )
 from p2pdiloco.protocol.signed.credentials import Credential
@@ -273,6 +274,11 @@ class Record:
     def tokens(self) -> int:
         """The tokens that this merge adds to the run's total."""
         return sum(contributor.tokens for contributor in self.contributors) - self.discounted
+
+    @property
+    def round(self) -> RoundId:
+        """The round that this record has ended."""
+        return RoundId(self.fragment, self.version, self.term, self.attempt)
 
     @property
     def period_steps(self) -> int:

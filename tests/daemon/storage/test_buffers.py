@@ -9,7 +9,7 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Contributor
-from p2pdiloco_daemon.storage.rounds import make_merge
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import make_merge
 
 SHAPES = {"embed": (8, 4), "weight": (4, 4), "mean": (4,), "var": (4,)}
 BUFFERS = ("mean", "var")

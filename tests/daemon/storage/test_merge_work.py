@@ -19,7 +19,7 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Contributor
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.storage.error_buffers import Remainder
-from p2pdiloco_daemon.storage.rounds import make_merge
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import make_merge
 
 NUM_PIECES = 7
 SIZE = (NUM_PIECES - 1) * PIECE_VALUES + 4099

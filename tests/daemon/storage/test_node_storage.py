@@ -22,6 +22,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import FilePart
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.ownership import claim_directory
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import Rounds
 
 HISTORY = make_history(9)
 LONG = make_history(17)
@@ -78,12 +79,13 @@ def chain_on_disk(directory: Path, genesis: Sequence[str] = GENESIS_DIGESTS) -> 
 def test_what_arrives_after_the_end_of_its_round_is_not_kept(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await load_genesis(storage)
-        storage.rounds.open(ROUND)
-        pull = asyncio.create_task(storage.rounds.add(ROUND, B, PAYLOAD))
+        rounds = Rounds(storage)
+        rounds.open(ROUND)
+        pull = asyncio.create_task(rounds.add(ROUND, B, PAYLOAD))
         await asyncio.sleep(0)
-        storage.rounds.drop(ROUND)
+        rounds.drop(ROUND)
         await pull
-        assert not storage.rounds.running
+        assert not rounds.running
 
     play(tmp_path, scenario)
 
@@ -91,13 +93,14 @@ def test_what_arrives_after_the_end_of_its_round_is_not_kept(tmp_path: Path) -> 
 def test_a_merge_that_is_dropped_meanwhile_is_not_kept(tmp_path: Path) -> None:
     async def scenario(storage: NodeStorage) -> None:
         await load_genesis(storage)
-        storage.rounds.open(ROUND)
-        await storage.rounds.add(ROUND, B, PAYLOAD)
-        merging = asyncio.create_task(storage.rounds.merge(ROUND, PARTS))
+        rounds = Rounds(storage)
+        rounds.open(ROUND)
+        await rounds.add(ROUND, B, PAYLOAD)
+        merging = asyncio.create_task(rounds.merge(ROUND, PARTS))
         await asyncio.sleep(0)
-        storage.rounds.drop(ROUND)
+        rounds.drop(ROUND)
         await merging
-        assert not storage.rounds.running
+        assert not rounds.running
         state = storage.replica.state(P)
         assert state and state.version == 0
 

@@ -14,6 +14,7 @@ from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Attestation, Contributor
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import Rounds
 
 
 async def revert(storage: NodeStorage, version: int) -> None:
@@ -79,11 +80,12 @@ def test_a_late_pull_does_not_replace_the_payload_that_the_record_will_name(tmp_
 
     async def scenario(storage: NodeStorage) -> None:
         await advance(storage, 0)
-        storage.rounds.open(round_id)
-        digest = await storage.rounds.add(round_id, B, signed)
-        await storage.rounds.add(round_id, B, late)
+        rounds = Rounds(storage)
+        rounds.open(round_id)
+        digest = await rounds.add(round_id, B, signed)
+        await rounds.add(round_id, B, late)
         part = Contributor(B, 100, 10, Attestation(digest, len(signed), b""))
-        merge = await storage.rounds.merge(round_id, [part])
+        merge = await rounds.merge(round_id, [part])
         assert (decode(merge.payload, size, "float32") == 0.25).all()
 
     play(tmp_path, scenario)

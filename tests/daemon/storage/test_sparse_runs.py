@@ -30,9 +30,9 @@ from p2pdiloco.protocol.signed.lineage import Attestation, Contributor, Record
 from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import OuterSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.storage.lineage_log import snapshot_period
-from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.rounds import Prepared
+from p2pdiloco_daemon.storage.node_storage import NodeStorage, Prepared
 from p2pdiloco_daemon.storage.store import Store
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import Rounds
 from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
 
 SIZE, DECAY = 9000, 0.9
@@ -47,10 +47,10 @@ GENESIS = genesis(0, ZERO + 0.5, stores_momentum=False)
 
 
 async def pulled(
-    storage: NodeStorage, round_id: RoundId, peer: PeerId, payload: bytes, tokens: int, steps: int
+    rounds: Rounds, round_id: RoundId, peer: PeerId, payload: bytes, tokens: int, steps: int
 ) -> Contributor:
     """Adds a contribution to the round, and returns the entry by which a record names it."""
-    digest = await storage.rounds.add(round_id, peer, payload)
+    digest = await rounds.add(round_id, peer, payload)
     return Contributor(peer, tokens, steps, Attestation(digest, len(payload), b""))
 
 
@@ -96,11 +96,14 @@ class Pair:
 
     async def commit(self, maker: NodeStorage, offer: Prepared | None) -> tuple[Record, bytes]:
         round_id = offer.round if offer else self.round()
-        maker.rounds.open(round_id)
-        parts = [await pulled(maker, round_id, B, encode(self.noise(), "sparse"), 10, 1)]
+        rounds = Rounds(maker)
+        rounds.open(round_id)
+        parts = [await pulled(rounds, round_id, B, encode(self.noise(), "sparse"), 10, 1)]
         if offer:
-            parts.append(await pulled(maker, round_id, A, offer.payload, offer.tokens, offer.steps))
-        merge = await maker.rounds.merge(round_id, parts)
+            parts.append(
+                await pulled(rounds, round_id, A, offer.payload, offer.tokens, offer.steps)
+            )
+        merge = await rounds.merge(round_id, parts)
         record = Record(
             run_id=RUN,
             fragment=0,
@@ -119,7 +122,7 @@ class Pair:
             norm=merge.norm,
         ).signed(KeyedSigner(maker.me))
         self.records.append(record)
-        maker.commit(record)
+        rounds.commit(record)
         return record, merge.payload
 
 
@@ -178,10 +181,11 @@ def test_a_contribution_that_is_left_out_changes_nothing(tmp_path: Path) -> None
 def test_a_round_that_is_given_up_after_its_merge_changes_nothing(tmp_path: Path) -> None:
     async def scenario(pair: Pair) -> None:
         offer = await pair.offer()
-        pair.ours.rounds.open(offer.round)
-        part = await pulled(pair.ours, offer.round, A, offer.payload, offer.tokens, offer.steps)
-        await pair.ours.rounds.merge(offer.round, [part])
-        pair.ours.rounds.drop(offer.round)
+        rounds = Rounds(pair.ours)
+        rounds.open(offer.round)
+        part = await pulled(rounds, offer.round, A, offer.payload, offer.tokens, offer.steps)
+        await rounds.merge(offer.round, [part])
+        rounds.drop(offer.round)
         await pair.merge(await pair.offer(attempt=1))
         await pair.offer()
 
@@ -280,18 +284,19 @@ def test_merges_of_the_longest_honest_contributions_are_accepted(tmp_path: Path)
     async def scenario(pair: Pair) -> None:
         storage, round_id = pair.ours, pair.round()
         parts = []
-        storage.rounds.open(round_id)
+        rounds = Rounds(storage)
+        rounds.open(round_id)
         for index in range(64):
             local = pair.state.anchor.copy()
             local[index] = 1e9
             payload = storage.replica.encode_with_error(0, 1, local, None).payload
-            parts.append(await pulled(storage, round_id, PeerId(f"p{index}"), payload, 10, 2))
-        pair.theirs.replica.apply(0, 2, (await storage.rounds.merge(round_id, parts)).payload)
-        group = await storage.rounds.aggregate(round_id, parts)
-        assert (group.steps, group.tokens, storage.rounds.aggregated(round_id)) == (128, 640, group)
+            parts.append(await pulled(rounds, round_id, PeerId(f"p{index}"), payload, 10, 2))
+        pair.theirs.replica.apply(0, 2, (await rounds.merge(round_id, parts)).payload)
+        group = await rounds.aggregate(round_id, parts)
+        assert (group.steps, group.tokens, rounds.aggregated(round_id)) == (128, 640, group)
         assert np.count_nonzero(pair.theirs.replica.check_contribution(0, group.payload)[:]) == 64
-        storage.rounds.drop(round_id)
-        assert storage.rounds.aggregated(round_id) is None
+        rounds.drop(round_id)
+        assert rounds.aggregated(round_id) is None
 
     play(tmp_path, scenario)
 

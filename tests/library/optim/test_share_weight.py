@@ -13,7 +13,7 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.storage.rounds import make_merge
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import make_merge
 
 SIZE = 64
 PARTS = (Contributor(PeerId("anna"), 300, 2), Contributor(PeerId("bert"), 100, 2))

@@ -85,7 +85,7 @@ class Observer:
         """Returns the peer API that this node serves."""
         shell = self.shell
         packed = self._peer.options.signed.pack()
-        app = self.node.application(OwnerContent(packed, shell.node, shell.storage, genesis))
+        app = self.node.application(OwnerContent(packed, shell, genesis))
         self.evaluating.publisher.add_routes(app)
         if self._peer.learning:
             self._peer.learning.workload.add_routes(app)

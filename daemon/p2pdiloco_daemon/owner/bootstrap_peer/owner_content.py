@@ -4,15 +4,15 @@ import logging
 from dataclasses import replace
 
 from p2pdiloco.errors import PayloadError, StoreError
-from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco_bootstrap.http.app import GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 from p2pdiloco_bootstrap.libp2p.transport.serving import Body
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
-from p2pdiloco_daemon.storage.content_source import NodeContent
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.training.shell.node_content import NodeContent
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 logger = logging.getLogger(__name__)
 
@@ -23,10 +23,8 @@ class OwnerContent(NodeContent):
     Both come from files of their own, since the node's store keeps only recent versions.
     """
 
-    def __init__(
-        self, signed_spec: bytes, node: Node, storage: NodeStorage, genesis: GenesisContent
-    ) -> None:
-        super().__init__(signed_spec, node, storage)
+    def __init__(self, signed_spec: bytes, shell: NodeShell, genesis: GenesisContent) -> None:
+        super().__init__(signed_spec, shell)
         self._genesis = genesis
 
     async def records(self, fragment: int, since: int) -> RecordsPage | None:

@@ -5,8 +5,10 @@ from abc import ABC, abstractmethod
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.blocks import unpacked
+from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco_bootstrap.http.peer_api import GossipSource
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.storage.node_storage import Prepared
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
@@ -106,6 +108,10 @@ class StrategyHandlers(ABC):
 
     async def run(self) -> None:  # noqa: B027
         """Does the strategy's background work, if it has any, until it is cancelled."""
+
+    def aggregated(self, round_id: RoundId) -> Prepared | None:
+        """Returns the merged contribution of the group that this node leads in a round, if any."""
+        return None
 
     def disagreement(self) -> view.Disagreement | None:
         """Returns the distance to the gossip partners, or None if all replicas are identical."""

@@ -22,12 +22,14 @@ from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import describe
 from p2pdiloco_bootstrap.http.peer_api import Contribution
+from p2pdiloco_daemon.storage.node_storage import Prepared
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.shell.interface import Expected, Shell, reason_of
 from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
 from p2pdiloco_daemon.training.shell.strategies.quorum.audits import Audits
 from p2pdiloco_daemon.training.shell.strategies.quorum.checks import Checks
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import Rounds
 
 
 class QuorumHandlers(StrategyHandlers):
@@ -40,6 +42,7 @@ class QuorumHandlers(StrategyHandlers):
         contributions should agree.
         """
         super().__init__(shell)
+        self.rounds = Rounds(shell.storage)
         self._screener = Screener(shell, shares_data)
         self._audits = Audits(shell)
         self._checks = Checks(shell)
@@ -62,14 +65,14 @@ class QuorumHandlers(StrategyHandlers):
             case actions.DropContribution(fragment):
                 self._storage.drop_contribution(fragment)
             case actions.PullContribution(round_id, peer):
-                self._storage.rounds.open(round_id)
+                self.rounds.open(round_id)
                 self._shell.start(self._pull(round_id, peer), f"pull {round_id} of {peer}")
             case actions.MergeRound():
                 self._shell.start(self._merge(action), f"merge {action.round}")
             case actions.MergeGroup():
                 self._shell.start(self._merge_group(action), f"merge a group of {action.round}")
             case actions.ScreenContributions(round_id, parts):
-                self._screener.start(action, self._storage.rounds.running[round_id].deltas(parts))
+                self._screener.start(action, self.rounds.running[round_id].deltas(parts))
             case actions.AuditMerge(record):
                 self._shell.start(self._audits.audit(action), f"audit {describe(record)}")
             case actions.DropProof(digest):
@@ -81,9 +84,9 @@ class QuorumHandlers(StrategyHandlers):
             case actions.EvaluateModel():
                 self._shell.start(self._checks.evaluate(), "evaluate the model")
             case actions.DropRound(round_id):
-                self._storage.rounds.drop(round_id)
+                self.rounds.drop(round_id)
             case actions.CommitRecord(record):
-                self._storage.commit(record)
+                self.rounds.commit(record)
                 self._shell.merged()
             case _:
                 raise AssertionError(action)
@@ -94,6 +97,9 @@ class QuorumHandlers(StrategyHandlers):
         self._installed[action.fragment] = self._storage.replica.state(action.fragment)
         self._behind.pop(action.fragment, None)
         super().install(action)
+
+    def aggregated(self, round_id: RoundId) -> Prepared | None:
+        return self.rounds.aggregated(round_id)
 
     def on_learner(self, event: learners.LearnerEvent) -> None:
         match event:
@@ -154,7 +160,7 @@ class QuorumHandlers(StrategyHandlers):
             num_bytes = await self._storage.prepare(round_id, values, *counters, action.density)
             own = self._storage.contribution(round_id)
             assert own
-            digest = await self._storage.publish(own)
+            digest = await self.rounds.publish(own)
             # With this setting, the learner keeps part of what it learns during the merge. The next
             # install needs this snapshot to tell that work from what was contributed.
             if self._shell.node.config.keep_in_flight:
@@ -172,7 +178,7 @@ class QuorumHandlers(StrategyHandlers):
         `PullFailed`."""
         try:
             got = await self._contribution(round_id, peer)
-            digest = await self._storage.rounds.add(round_id, peer, got.payload)
+            digest = await self.rounds.add(round_id, peer, got.payload)
         except PeerError as error:
             self._shell.post(events.PullFailed(round_id, peer, str(error), hostile=True))
         except Expected as error:
@@ -205,13 +211,11 @@ class QuorumHandlers(StrategyHandlers):
         """Merges a group's contributions into one, which the upstream node of the round then
         pulls."""
         try:
-            merged = await self._storage.rounds.aggregate(
-                action.round, action.parts, action.density
-            )
+            merged = await self.rounds.aggregate(action.round, action.parts, action.density)
         except P2PDilocoError as error:
             self._shell.post(events.MergeFailed(action.round, str(error)))
         else:
-            digest = await self._storage.publish(merged)
+            digest = await self.rounds.publish(merged)
             self._shell.post(events.GroupMerged(action.round, len(merged.payload), digest))
 
     async def _merge(self, action: actions.MergeRound) -> None:
@@ -220,7 +224,7 @@ class QuorumHandlers(StrategyHandlers):
         The result becomes the current state only when the core commits it.
         """
         try:
-            merge = await self._storage.rounds.merge(
+            merge = await self.rounds.merge(
                 action.round,
                 action.parts,
                 action.density,

@@ -1,20 +1,26 @@
-"""Serves this node's storage and merge records through the peer API."""
+"""Answers peers' requests from this node's core and storage."""
+
+from aiohttp import web
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import RoundId
+from p2pdiloco.protocol.wire import SEAL
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.transport.serving import Body
-from p2pdiloco_daemon.storage.node_storage import NodeStorage
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
+
+SEAL_PATH = "/v1/seal"
 
 
 class NodeContent:
     """Answers peers' requests; see `p2pdiloco_bootstrap.http.peer_api.ContentSource`."""
 
-    def __init__(self, signed_spec: bytes, node: Node, storage: NodeStorage) -> None:
+    def __init__(self, signed_spec: bytes, shell: NodeShell) -> None:
         self._signed_spec = signed_spec
-        self._node = node
-        self._storage = storage
+        self._node = shell.node
+        self._storage = shell.storage
+        self._strategy = shell.strategy
 
     async def spec(self) -> bytes:
         return self._signed_spec
@@ -53,15 +59,14 @@ class NodeContent:
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None:
-        """Returns our contribution to a round, or our group's, if `peer` is the one to collect
-        it."""
+        """Returns our contribution to a round, or our group's, if `peer` is to collect it."""
         if not self._knows(fragment):
             return None
         held = self._node.read.fragment(fragment)
         kept = None
         round_id = RoundId(fragment, version, term, attempt)
         if held.aggregates_for == peer:
-            kept = self._storage.rounds.aggregated(round_id)
+            kept = self._strategy.aggregated(round_id)
         elif held.contributes_to == peer:
             kept = self._storage.contribution(round_id)
         return Contribution(kept.steps, kept.tokens, kept.payload) if kept else None
@@ -69,3 +74,15 @@ class NodeContent:
     def _knows(self, fragment: int) -> bool:
         """Returns whether a fragment index from a peer is in range."""
         return fragment < self._node.config.num_fragments
+
+
+def add_seal_route(app: web.Application, node: Node) -> None:
+    """Serves `GET /v1/seal`, at which a member without a core asks whether the run has ended.
+
+    The answer is the bootstrap peer's seal in JSON, or `null`.
+    """
+
+    async def answer(_request: web.Request) -> web.Response:
+        return web.json_response(body=SEAL.dump_json(node.read.own_seal()))
+
+    app.router.add_get(SEAL_PATH, answer)

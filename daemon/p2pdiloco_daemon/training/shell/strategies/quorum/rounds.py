@@ -1,9 +1,8 @@
 """Holds the contributions of the rounds that this node runs, and computes their merges."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.errors import P2PDilocoError
@@ -11,25 +10,8 @@ from p2pdiloco.optim.fragment_state import FragmentState, payload_digest
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.signed.lineage import Contributor, GroupRecord, period_of
-
-
-class Compute(Protocol):
-    """Runs a function in the worker thread, as `NodeStorage.compute` does."""
-
-    def __call__[**P, T](
-        self, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[T]: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Prepared:
-    """An encoded outer gradient for one round: ours, or that of a group that we aggregate."""
-
-    round: RoundId
-    payload: bytes
-    steps: int
-    tokens: int
+from p2pdiloco.protocol.signed.lineage import Contributor, GroupRecord, Record, period_of
+from p2pdiloco_daemon.storage.node_storage import NodeStorage, Prepared
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,14 +54,11 @@ class OpenRound:
 
 
 class Rounds:
-    """The rounds that are open at this node.
+    """The rounds that are open at this node. Their arithmetic runs in the worker thread."""
 
-    `compute` runs their arithmetic in the worker thread.
-    """
-
-    def __init__(self, replica: Replica, compute: Compute) -> None:
-        self._replica = replica
-        self._compute = compute
+    def __init__(self, storage: NodeStorage) -> None:
+        self._storage = storage
+        self._replica = storage.replica
         self._hashing = asyncio.Lock()
         """Keeps the digests in order, so that no contribution overtakes an earlier one."""
         self.running: dict[RoundId, OpenRound] = {}
@@ -93,30 +72,30 @@ class Rounds:
 
     async def add(self, round_id: RoundId, peer: PeerId, payload: Buffer) -> str:
         """Adds a pulled contribution to its round, and returns its digest. Raises PayloadError."""
-        digest = await self.digest(payload)
-        delta = await self._compute(self._replica.check_contribution, round_id.fragment, payload)
+        digest = await self._digest(payload)
+        check = self._replica.check_contribution
+        delta = await self._storage.compute(check, round_id.fragment, payload)
         round_ = self.running.get(round_id)
         if round_:  # Otherwise the round has ended meanwhile.
             round_.pulled[peer, digest] = Pulled(payload, delta)
         return digest
 
-    async def digest(self, payload: Buffer) -> str:
-        """Returns the digest by which a record names a contribution, or "" unless the run is
-        robust.
+    async def publish(self, own: Prepared) -> str:
+        """Keeps a contribution of ours for auditors, and returns its digest.
 
-        The hash is quick, so it does not queue behind the worker thread's long jobs.
+        In a run that is not robust, it keeps nothing and returns "".
         """
-        if not self._replica.is_robust:
-            return ""
-        async with self._hashing:
-            return await asyncio.to_thread(payload_digest, payload)
+        digest = await self._digest(own.payload)
+        if digest:
+            self._storage.keep_published(own, digest)
+        return digest
 
     async def aggregate(
         self, round_id: RoundId, parts: Sequence[Contributor], density: float | None = None
     ) -> Prepared:
         """Merges a group's contributions into one, which is kept until the round is dropped."""
         round_ = self._round(round_id)
-        round_.aggregate = await self._compute(
+        round_.aggregate = await self._storage.compute(
             make_aggregate, self._replica, round_id, round_.deltas(parts), parts, density
         )
         return round_.aggregate
@@ -142,10 +121,28 @@ class Rounds:
         """
         round_ = self._round(round_id)
         deltas = round_.deltas(parts)
-        round_.merge = await self._compute(
+        round_.merge = await self._storage.compute(
             make_merge, self._replica, round_id, deltas, parts, density, norm_limit, rate, groups
         )
         return round_.merge
+
+    def commit(self, record: Record) -> None:
+        """Makes the result of our own merge the current state, and ends its round."""
+        round_ = self.running.pop(record.round)
+        assert round_.merge, f"{record.round} is committed before it was merged"
+        self._storage.hold(round_.merge.state, record, round_.merge.delta)
+        if self._replica.is_robust:
+            self._storage.keep_for_audits(record.round, round_.payloads(record.contributors))
+
+    async def _digest(self, payload: Buffer) -> str:
+        """Returns a contribution's digest for the record, or "" unless the run is robust.
+
+        The hash is quick, so it does not queue behind the worker thread's long jobs.
+        """
+        if not self._replica.is_robust:
+            return ""
+        async with self._hashing:
+            return await asyncio.to_thread(payload_digest, payload)
 
     def _round(self, round_id: RoundId) -> OpenRound:
         if round_id not in self.running:
