@@ -44,17 +44,13 @@ class StepSize:
     num_trajectories: int
     growth_max: int = 1
 
-    def limit(self, last: LastStep) -> int:
-        """Returns the most growth that keeps the step short. That is 1 until a step is timed."""
-        affordable = int(last.growth * STEP_S_MAX / last.seconds) if last.seconds else 1
-        return max(1, min(affordable, self.growth_max))
-
     def growth(self, loads: Collection[Load], last: LastStep) -> int:
-        """Returns the growth for workers with these loads."""
+        """Returns the growth for workers with these loads. It is 1 until a step has been timed."""
         slowest_s = SLOWNESS_MAX * min((pass_s(load.token_s, 1) for load in loads), default=0.0)
         counted = [load for load in loads if pass_s(load.token_s, 1) <= slowest_s]
         wanted = round(FILLS * sum(map(_useful_rows, counted)) / self.num_trajectories)
-        return max(1, min(wanted, self.limit(last)))
+        affordable = int(last.growth * STEP_S_MAX / last.seconds) if last.seconds else 1
+        return max(1, min(wanted, affordable, self.growth_max))
 
 
 def _useful_rows(load: Load) -> int:

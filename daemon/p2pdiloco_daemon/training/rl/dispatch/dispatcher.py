@@ -20,15 +20,17 @@ stays idle.
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import batched
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.reputation import WorkerRecord, WorkerReputation
 from p2pdiloco.tasks.rl.dispatch.step_size import LastStep, StepSize
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S, DispatcherTimeout
-from p2pdiloco.tasks.rl.dispatch.turns import Load, Step
+from p2pdiloco.tasks.rl.dispatch.turns import Step
 from p2pdiloco.tasks.rl.episodes import pack, unpack
 from p2pdiloco.tasks.rl.scoring import Scored, score_episodes
 from p2pdiloco_daemon.network.client import Exchange
@@ -40,9 +42,7 @@ from p2pdiloco_daemon.training.rl.dispatch.share_sender import ShareSender
 from p2pdiloco_daemon.training.rl.dispatch.step_rollout import WORKERS_MAX, StepRollout
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
 from p2pdiloco_daemon.training.rl.dispatch.worker_replies import checked_load, request_load
-from p2pdiloco_daemon.training.rl.worker.interface import (
-    Worker,
-)
+from p2pdiloco_daemon.training.rl.worker.interface import Worker, WorkerLoad
 from p2pdiloco_daemon.training.shell.interface import Expected
 
 PING_S = 15.0
@@ -51,6 +51,8 @@ POLL_S = 0.25
 """The interval between checks of whether this node is elected."""
 RETRY_S = 1.0
 """The delay before a step without any reward is rolled out again."""
+
+logger = logging.getLogger(__name__)
 
 type _Groups = dict[int, list[bytes]]
 """The packed episodes of each group."""
@@ -186,17 +188,21 @@ class Dispatcher:
 
     async def _roll_out(self, version: int) -> tuple[StepRollout, _Groups]:
         """Draws tasks for the step, rolls them out, and scores them as `_score_all` does."""
+        now = asyncio.get_running_loop().time
+        began = now()
+        known = self._swarm.workers()[:WORKERS_MAX]
+        loads = await self._poll([each for each in known if self._reputation.may_ask(each, began)])
+        last = LastStep(self._receiver.growth, self._swarm.step_s)
+        growth = self._size.growth([checked_load(each.load) for each in loads.values()], last)
         draw = self._watch.next_draw(version)
-        step = await asyncio.to_thread(self._step_of, version, draw, await self._growth())
+        step = await asyncio.to_thread(self._step_of, version, draw, growth)
         rollout = StepRollout(
             step, self._rules, self._swarm, self._worker_of, self._reputation, self._intake
         )
         self._rollout = rollout
-        now = asyncio.get_running_loop().time
-        began = now()
         async with asyncio.TaskGroup() as tasks:
             scoring = tasks.create_task(self._score_all(rollout), name="score groups")
-            await rollout.run()
+            await rollout.run(loads)
             self._rules = self._rules.after_step_of(now() - began)
         return rollout, scoring.result()
 
@@ -221,32 +227,27 @@ class Dispatcher:
 
         return await asyncio.to_thread(score)
 
-    async def _growth(self) -> int:
-        """Chooses the step's size, by the workers that are there now."""
-        last = LastStep(self._receiver.growth, self._swarm.step_s)
-        if self._size.limit(last) == 1:
-            return 1
-        now = asyncio.get_running_loop().time()
-        known = self._swarm.workers()[:WORKERS_MAX]
-        workers = [worker for worker in known if self._reputation.may_ask(worker, now)]
-        async with asyncio.TaskGroup() as tasks:
-            pings = [tasks.create_task(self._ping(worker)) for worker in workers]
-        return self._size.growth([load for ping in pings if (load := ping.result())], last)
-
     async def _ping_all(self) -> None:
+        """Polls every member now and then, so that none takes this dispatcher to be idle."""
         while True:
             await asyncio.sleep(PING_S)
-            workers = self._swarm.workers()
-            for first in range(0, len(workers), WORKERS_MAX):
-                async with asyncio.TaskGroup() as tasks:
-                    for worker in workers[first : first + WORKERS_MAX]:
-                        tasks.create_task(self._ping(worker), name=f"ping {worker}")
+            for workers in batched(self._swarm.workers(), WORKERS_MAX, strict=False):
+                await self._poll(workers)
 
-    async def _ping(self, worker: PeerId) -> Load | None:
-        """Requests a member's load, which resets its `DispatcherTimeout` while it has no share."""
-        with suppress(*Expected):
-            return checked_load((await request_load(self._worker_of(worker))).load)
-        return None
+    async def _poll(self, workers: Sequence[PeerId]) -> dict[PeerId, WorkerLoad]:
+        """Asks these workers for their loads at once. Returns those that arrive in time."""
+        loads: dict[PeerId, WorkerLoad] = {}
+
+        async def poll(worker: PeerId) -> None:
+            try:
+                loads[worker] = await request_load(self._worker_of(worker))
+            except Expected as error:
+                logger.debug("no load of %s: %s", worker, error)
+
+        async with asyncio.TaskGroup() as tasks:
+            for worker in workers:
+                tasks.create_task(poll(worker), name=f"load of {worker}")
+        return loads
 
 
 def _worker(peer: PeerId, record: WorkerRecord, total_tokens: int) -> view.DispatchedWorker:

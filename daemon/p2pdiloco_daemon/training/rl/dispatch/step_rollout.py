@@ -15,7 +15,7 @@ Rounding may change a turn that is generated twice. The first result counts.
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -116,10 +116,13 @@ class StepRollout:
         self._children: set[asyncio.Task[None]] = set()
         self._given_up: list[GiveUp] = []
 
-    async def run(self) -> None:
-        """Returns when every trajectory has ended or been given up."""
+    async def run(self, loads: Mapping[PeerId, WorkerLoad]) -> None:
+        """Returns when every trajectory has ended or been given up.
+
+        The step begins with the workers that have just reported these `loads`.
+        """
         async with asyncio.TaskGroup() as tasks:
-            reports = await self._take_over()
+            reports = await self._take_over(loads)
             self._release()
             workers = [report.worker for report in reports]
             self._placement = Placement(self.step, self._rules, self._now(), ask=workers)
@@ -155,12 +158,9 @@ class StepRollout:
                 self._released.add(group)
                 self.finished.put_nowait((group, episodes))
 
-    async def _take_over(self) -> list[FirstReport]:
-        """Finds the step's workers, and fills the buffer with the turns that they already hold."""
-        known = self._swarm.workers()[:WORKERS_MAX]
-        workers = [worker for worker in known if self._reputation.may_ask(worker, self._now())]
-        takeover = Takeover(self.step, self.buffer, self._worker_of, self._intake)
-        reports = await takeover.run(workers)
+    async def _take_over(self, loads: Mapping[PeerId, WorkerLoad]) -> list[FirstReport]:
+        """Fills the buffer with the turns that the workers already hold."""
+        reports = await Takeover(self.step, loads, self.buffer, self._worker_of, self._intake).run()
         for report in reports:
             self._reputation.reported(report.worker)
             if isinstance(report, LoadReported):

@@ -1,4 +1,4 @@
-"""Begins a step: finds its workers, and collects the turns that they already hold.
+"""Begins a step: collects the turns that its workers already hold.
 
 A dispatcher keeps no state for its successor. Instead, each worker holds its last result for each
 trajectory, and a new dispatcher fetches those results. Every step begins this way. Unless a
@@ -8,7 +8,7 @@ previous dispatcher has left in mid-step, the workers hold nothing.
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pdiloco.display import short_id
@@ -28,7 +28,6 @@ from p2pdiloco_daemon.training.rl.dispatch.worker_replies import (
     describe_error,
     is_installing,
     parse_result,
-    request_load,
 )
 from p2pdiloco_daemon.training.rl.worker.interface import Worker, WorkerLoad
 from p2pdiloco_daemon.training.shell.interface import Expected
@@ -51,6 +50,7 @@ class Takeover:
     def __init__(
         self,
         step: Step,
+        loads: Mapping[PeerId, WorkerLoad],
         buffer: EpisodeBuffer,
         worker_of: Callable[[PeerId], Worker],
         intake: Intake,
@@ -60,48 +60,37 @@ class Takeover:
         self._worker_of = worker_of
         self._intake = intake
         self._fetches = asyncio.Semaphore(FETCHES_AT_ONCE)
-        self._loads: dict[PeerId, WorkerLoad] = {}
+        self._loads = {
+            worker: status
+            for worker, status in loads.items()
+            if status.version == step.number or is_installing(status, step)
+        }
         """The load of each worker that has the step's weights, or is installing them."""
         self._fetched: defaultdict[PeerId, list[Held]] = defaultdict(list)
         """For each worker, the held turns that were added to the buffer."""
         self._unfetched: defaultdict[PeerId, list[str]] = defaultdict(list)
         """For each worker, why trajectories that it claims to hold could not be fetched."""
 
-    async def run(self, workers: Sequence[PeerId]) -> list[FirstReport]:
-        """Polls these workers, and then fetches what they hold of the step.
+    async def run(self) -> list[FirstReport]:
+        """Fetches what the workers hold of the step.
 
         Returns one report for each worker that has the step's weights, or is installing them.
         """
         try:
-            async with asyncio.timeout(COLLECT_S):
-                async with asyncio.TaskGroup() as tasks:
-                    for worker in workers:
-                        tasks.create_task(self._poll(worker))
-                async with asyncio.TaskGroup() as tasks:
-                    for trajectory, claims in self._claims().items():
-                        tasks.create_task(self._fetch(trajectory, claims))
+            async with asyncio.timeout(COLLECT_S), asyncio.TaskGroup() as tasks:
+                for trajectory, claims in self._claims().items():
+                    tasks.create_task(self._fetch(trajectory, claims))
         except TimeoutError:
             logger.info("step %d: not all held turns could be fetched in time", self._step.number)
         self._log_problems()
         return [self._report(worker, status) for worker, status in self._loads.items()]
-
-    async def _poll(self, worker: PeerId) -> None:
-        try:
-            status = await request_load(self._worker_of(worker))
-        except Expected as error:
-            logger.debug("no load of %s: %s", worker, error)
-            return
-        if status.version == self._step.number:
-            self._loads[worker] = status
-        elif is_installing(status, self._step):
-            self._loads[worker] = replace(status, load=checked_load(status.load))
 
     def _claims(self) -> dict[int, list[_Claim]]:
         """Lists the workers that claim to hold each trajectory, the furthest first."""
         claims: dict[int, list[_Claim]] = {}
         for worker, status in sorted(self._loads.items()):
             for held in status.load.held:
-                if self._step.has(held.turn):
+                if status.version == self._step.number and self._step.has(held.turn):
                     claims.setdefault(held.turn.trajectory, []).append((worker, held))
         for holders in claims.values():
             holders.sort(key=lambda claim: _num_completed_turns(claim[1]), reverse=True)
@@ -128,7 +117,7 @@ class Takeover:
 
     def _report(self, worker: PeerId, status: WorkerLoad) -> FirstReport:
         if is_installing(status, self._step):
-            return WorkerInstalling(worker, status.load, status.rtt_s)
+            return WorkerInstalling(worker, checked_load(status.load), status.rtt_s)
         return LoadReported(worker, checked_load(status.load, self._fetched[worker]), status.rtt_s)
 
     def _log_problems(self) -> None:

@@ -1,6 +1,6 @@
 """Reads what rollout workers tell the dispatcher: their load, and the results of their turns.
 
-Both `step_rollout.py` and `takeover.py` use these rules. A remote worker is not trusted.
+A remote worker is not trusted.
 """
 
 import asyncio

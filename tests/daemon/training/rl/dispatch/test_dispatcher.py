@@ -22,6 +22,7 @@ from seeds import seeds
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.tasks.rl.dispatch.step_size import StepSize
 from p2pdiloco.tasks.rl.episodes import unpack
+from p2pdiloco_daemon.training.rl.dispatch.worker_replies import LOAD_S
 
 ALL = list(range(NUM_TRAJECTORIES))
 
@@ -369,5 +370,18 @@ def test_the_step_follows_the_workers_and_every_learner_hears_its_size(
             for step, growth in ((0, 1), (1, 2), (3, 1)):
                 assert world.learnt(step) == list(range(growth * NUM_TRAJECTORIES))
                 assert {world.nodes[name].growths[step] for name in (ANNA, BERT)} == {growth}
+
+    run_virtual(script())
+
+
+def test_a_silent_worker_costs_a_growing_step_one_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rollout_swarm, "STEP_SIZE", StepSize(NUM_TRAJECTORIES, growth_max=8))
+
+    async def script() -> None:
+        async with swarm(World()) as world:
+            await world.until_version(3)
+            world.deaf.add(CLEO)
+            await asyncio.sleep(LOAD_S + 1)
+            assert world.nodes[BERT].worker.num_running + world.nodes[ANNA].worker.num_running
 
     run_virtual(script())
