@@ -303,7 +303,7 @@ class PacedNode:
             trajectory=turn.trajectory,
             tokens=(0,) * (PROMPT_TOKENS + num),
             answers=(Answer(PROMPT_TOKENS, (-1.0,) * num, (turn.step,) * num),),
-            reward=0.0,
+            reward=float(turn.trajectory % 2),
         )
         return Played(Held(turn, Holding.ENDED, len(episode.tokens)), num_reused, pack(episode))
 

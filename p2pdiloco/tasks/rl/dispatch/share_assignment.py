@@ -1,8 +1,11 @@
 """Assigns a step's groups to learners, and decides when to resend a share.
 
-Each group goes to the learner that would finish it first, so shares follow speed. A newcomer gets
-one group, by which it measures its speed. A member without groups gets an empty share, because the
-swarm waits for its steps.
+Each group goes to the learner that would finish it first, so shares follow speed. Groups with equal
+rewards have no gradient and take no time, but their tokens count in a contribution's weight. They
+are therefore dealt apart from the others, in the same proportions.
+
+A newcomer gets one group, by which it measures its speed. A member without groups gets an empty
+share, because the swarm waits for its steps.
 
 Groups that a member has accepted are reassigned only if it has not trained on them, and has been
 gone for `ORPHANED_S` or is far overdue. Groups that it has not accepted are reassigned as soon as
@@ -25,6 +28,14 @@ PATIENCE = 4.0
 """A share is overdue after this multiple of its expected time, and a further `REFUSING_S`."""
 SHORT_SHARE_S = 2.0
 """Shares that take less than this are dealt evenly, since such speeds are mostly noise."""
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """What it takes to learn from one group."""
+
+    num_tokens: int
+    has_gradient: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,19 +127,19 @@ class ShareAssignment:
 
     def __init__(
         self,
-        groups: Mapping[int, int],
+        groups: Mapping[int, Group],
         inner_steps: int,
         taken: Mapping[PeerId, Collection[int]],
         unreachable: Collection[PeerId] = (),
     ) -> None:
-        """Starts the assignment of `groups`, which gives the tokens of each that has episodes.
+        """Starts the assignment of the `groups` that have episodes, by their numbers.
 
         A learner trains on a share for `inner_steps`. `taken` lists the groups that members have
         accepted from a previous dispatcher, including empty shares. Unknown groups in it are
         ignored. The `unreachable` members get no groups at first, since the step may end before
         they count as gone.
         """
-        self._group_tokens = groups
+        self._groups = groups
         self._inner_steps = inner_steps
         self._unreachable = unreachable
         self._taken_before = {peer: set(of).intersection(groups) for peer, of in taken.items()}
@@ -202,45 +213,56 @@ class ShareAssignment:
         """
         others = (each for each in self._members.values() if each is not member)
         has_heir = any(each.speed and not each.refuses and each.seen_at == now for each in others)
-        if not (member.speed and has_heir) or member.steps >= self._inner_steps * len(
-            member.shares
-        ):
+        is_done = member.steps >= self._inner_steps * len(member.shares)
+        if is_done or not (member.speed and has_heir):
             return False
-        expected_s = self._num_tokens(member) / member.speed
-        return now - member.offered_at > REFUSING_S + PATIENCE * expected_s
+        return now - member.offered_at > REFUSING_S + PATIENCE * self._expected_s(member)
 
     def _assign(self, learners: Mapping[PeerId, ShareRecipient], now: float) -> None:
-        """Deals the unassigned groups, the longest first."""
+        """Deals the unassigned groups: first those with a gradient, and the longest first."""
         able = sorted(peer for peer in learners if not self._members[peer].refuses)
         able = [peer for peer in able if not learners[peer].is_behind] or able
         if not able:
             return
         self._has_assigned = True
         members = [self._members[peer] for peer in able]
-        for group in sorted(self._unassigned, key=lambda each: (-self._group_tokens[each], each)):
-            member = self._recipient(members, self._group_tokens[group])
+        for number in sorted(self._unassigned, key=self._place_in_deal):
+            member = self._recipient(members, self._groups[number])
             if not member.pending:
                 member.offered_at = now
-            member.pending.add(group)
+            member.pending.add(number)
         self._unassigned.clear()
 
-    def _recipient(self, members: Sequence[_Member], num_tokens: int) -> _Member:
+    def _place_in_deal(self, number: int) -> tuple[bool, int, int]:
+        group = self._groups[number]
+        return not group.has_gradient, -group.num_tokens, number
+
+    def _recipient(self, members: Sequence[_Member], group: Group) -> _Member:
         """Returns who gets a further group. Without any speeds, all count as equally fast."""
+
+        def load(member: _Member) -> tuple[int, int]:
+            return self._num_tokens(member, has_gradient=group.has_gradient), len(member.groups)
+
         timed = [each for each in members if each.speed]
         if not timed:
-            return min(members, key=self._num_tokens)
+            return min(members, key=load)
 
-        def cost(member: _Member) -> tuple[float, int]:
-            held = self._num_tokens(member)
-            return max(SHORT_SHARE_S, (held + num_tokens) / member.speed), held
+        def cost(member: _Member) -> tuple[float, int, int]:
+            held, num_groups = load(member)
+            return max(SHORT_SHARE_S, (held + group.num_tokens) / member.speed), held, num_groups
 
         best = min(timed, key=cost)
         newcomers = (each for each in members if not (each.speed or each.groups))
         # A step must not rest on newcomers alone.
         return next(newcomers, best) if best.groups else best
 
-    def _num_tokens(self, member: _Member) -> int:
-        return sum(self._group_tokens[group] for group in member.groups)
+    def _num_tokens(self, member: _Member, *, has_gradient: bool) -> int:
+        groups = (self._groups[number] for number in member.groups)
+        return sum(group.num_tokens for group in groups if group.has_gradient == has_gradient)
+
+    def _expected_s(self, member: _Member) -> float:
+        """Returns the time that a member of known speed should need for all its groups."""
+        return self._num_tokens(member, has_gradient=True) / member.speed
 
     def _offers(self, now: float) -> Iterator[SendShare]:
         for peer, member in sorted(self._members.items()):

@@ -9,6 +9,7 @@ from p2pdiloco.display import short_id
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     Event,
+    Group,
     LearnersSeen,
     SendShare,
     ShareAssignment,
@@ -55,8 +56,8 @@ class ShareSender:
             groups = query.result()
             if groups is not None:
                 taken[peer] = groups
-        tokens = await asyncio.to_thread(_tokens_by_group, self._groups)
-        assignment = ShareAssignment(tokens, self._inner_steps, taken, self._unreachable)
+        sizes = await asyncio.to_thread(_sizes_of, self._groups)
+        assignment = ShareAssignment(sizes, self._inner_steps, taken, self._unreachable)
         self.assignment = assignment
         loop = asyncio.get_running_loop()
         poll_at = loop.time()
@@ -108,8 +109,11 @@ class ShareSender:
             return None
 
 
-def _tokens_by_group(groups: Mapping[int, Sequence[bytes]]) -> dict[int, int]:
-    return {
-        group: sum(len(unpack(data).tokens) for data in episodes)
-        for group, episodes in groups.items()
-    }
+def _sizes_of(groups: Mapping[int, Sequence[bytes]]) -> dict[int, Group]:
+    sizes = {}
+    for number, packed in groups.items():
+        episodes = [unpack(data) for data in packed]
+        rewards = {episode.reward for episode in episodes if not episode.has_failed}
+        num_tokens = sum(len(episode.tokens) for episode in episodes)
+        sizes[number] = Group(num_tokens, has_gradient=len(rewards) > 1)
+    return sizes

@@ -10,6 +10,7 @@ from p2pdiloco.tasks.rl.dispatch.share_assignment import (
     PATIENCE,
     REFUSING_S,
     RETRY_S,
+    Group,
     LearnersSeen,
     SendShare,
     ShareAssignment,
@@ -27,8 +28,8 @@ def seen(*peers: PeerId, steps: int = 0, life: int = 1, trains: bool = True) -> 
     return LearnersSeen(dict.fromkeys(peers, ShareRecipient(life, steps, trains)))
 
 
-def equal(num_groups: int) -> dict[int, int]:
-    return dict.fromkeys(range(num_groups), GROUP_TOKENS)
+def equal(num_groups: int) -> dict[int, Group]:
+    return dict.fromkeys(range(num_groups), Group(GROUP_TOKENS))
 
 
 def dealt(num_groups: int, *peers: PeerId) -> tuple[ShareAssignment, list[SendShare]]:
@@ -184,9 +185,21 @@ def test_shares_follow_the_speeds(speeds: tuple[float, ...], sizes: list[int]) -
 
 
 def test_shares_are_balanced_by_their_tokens() -> None:
-    assignment = ShareAssignment({0: 1000, 1: 1000, 2: 3000, 3: 1000}, INNER_STEPS, {})
+    assignment = ShareAssignment(equal(4) | {2: Group(3 * GROUP_TOKENS)}, INNER_STEPS, {})
     sent = assignment.handle(LearnersSeen(timed(100, 100)), 0.0)
     assert sent == [SendShare(ANNA, (2,)), SendShare(BERT, (0, 1, 3))]
+
+
+@pytest.mark.parametrize("speeds", [(100, 100), (0, 0), (200, 100)])
+@pytest.mark.parametrize("alike", [range(0, 12, 2), range(6), range(3, 9)])
+def test_groups_without_a_gradient_unbalance_neither_work_nor_weight(
+    speeds: tuple[float, float], alike: range
+) -> None:
+    groups = equal(12) | dict.fromkeys(alike, Group(GROUP_TOKENS, has_gradient=False))
+    sent = ShareAssignment(groups, INNER_STEPS, {}).handle(LearnersSeen(timed(*speeds)), 0.0)
+    expected = [3, 3] if speeds[0] == speeds[1] else [4, 2]
+    assert [len(set(share.groups).difference(alike)) for share in sent] == expected
+    assert [len(set(share.groups).intersection(alike)) for share in sent] == expected
 
 
 def test_a_learner_that_is_busy_with_an_earlier_step_gets_no_groups() -> None:
