@@ -503,6 +503,14 @@ class DispatcherIdle:
 
 
 @dataclass(frozen=True, slots=True)
+class SharesDealt:
+    """In an RL run: the learners have their shares of this version, and are late after `due_s`."""
+
+    version: int
+    due_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class CodeFailed:
     """In an RL run: the owner's code fails on this machine, which stays out for `pause_s`."""
 
@@ -535,7 +543,7 @@ ContributionEvent = ContributionPrepared | ContributionFailed | ContributionPull
 AuditEvent = MergeAudited | AuditFailed
 CheckEvent = FallbackKept | ModelEvaluated
 MergeEvent = RoundMerged | GroupMerged | MergeFailed
-RolloutEvent = DispatcherIdle | CodeFailed
+RolloutEvent = DispatcherIdle | SharesDealt | CodeFailed
 QuorumEvent = ContributionEvent | AuditEvent | CheckEvent | MergeEvent | RolloutEvent | StreamFailed
 BlendEvent = ValuesTaken | ValuesBlended | ValuesLost
 MixEvent = MixFetched | MixFailed | RoundCut | RoundFinished | RoundUnfinished | BlendEvent

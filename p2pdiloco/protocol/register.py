@@ -144,6 +144,8 @@ class FragmentProgress[RoundT = Any]:
     """Since when the fragment has been due without being merged."""
     shares_done: tuple[int, float] = (-1, 0.0)
     """The last version on which an RL round began to wait for stragglers, and when."""
+    shares_late: tuple[int, float] = (-1, 0.0)
+    """The last version whose shares this node has dealt by known speeds, and when they are late."""
     asks_for_time: bool = False
     """Whether a merge of this fragment would now disturb the machine's other work."""
     handed_at: float = 0.0

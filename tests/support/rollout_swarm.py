@@ -242,6 +242,9 @@ class Node:
     def skip_synchronizer(self, reason: str) -> None:
         self.world.passed_over.append(self.me)
 
+    def expect_shares(self, version: int, seconds: float) -> None:
+        raise AssertionError("these learners report no speeds")
+
     def step_aside(self, reason: str, seconds: float) -> None:
         self.world.aside_until[self.me] = asyncio.get_running_loop().time() + seconds
 

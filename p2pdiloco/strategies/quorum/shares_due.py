@@ -3,8 +3,9 @@
 Shares follow the learners' speeds, so all should finish together, and the round opens when they
 have. Learners with an empty share do not count, nor do those that are busy with an earlier step.
 
-Once the median learner or our own is done, the others get a limited time. Only those count that are
-known to be fast enough for a share of some size. A straggler's work goes into the next merge.
+Once the median learner or our own is done, the others get a limited time, which ends when the
+dispatcher has said that their shares are late. Only those count that are known to be fast enough
+for a share of some size. A straggler's work goes into the next merge.
 """
 
 from collections.abc import Sequence
@@ -41,7 +42,9 @@ def is_due(register: FragmentProgress, learners: Sequence[ShareProgress], now: f
         return False
     speed_min = max(each.speed for each in working) / SLOWNESS_MAX
     awaited = [each for each in working if not each.is_done and each.speed >= speed_min]
-    if not awaited or register.installed != register.version:
+    dealt_version, late_at = register.shares_late
+    are_late = dealt_version == register.version and now >= late_at
+    if not awaited or are_late or register.installed != register.version:
         return True
     if register.shares_done[0] != register.version:
         register.shares_done = (register.version, now)

@@ -203,6 +203,8 @@ class QuorumStrategy(Strategy):
             case events.DispatcherIdle(reason):
                 # The event occurs only in RL, whose runs have a single fragment.
                 synchronizer.skip_synchronizer(state.registers[0], reason)
+            case events.SharesDealt(version, due_s):
+                state.registers[0].shares_late = (version, state.now + due_s)
             case events.CodeFailed(reason, pause_s):
                 state.aside_until = max(state.aside_until, state.now + pause_s)
                 state.note(f"this node steps aside for {duration(pause_s)}: {reason}")

@@ -26,6 +26,10 @@ REFUSING_S = 60.0
 """A live member that accepts nothing for this long gets no groups in this step."""
 PATIENCE = 4.0
 """A share is overdue after this multiple of its expected time, and a further `REFUSING_S`."""
+LATE = 1.5
+LATE_SLACK_S = 10.0
+"""The round waits for a share until `LATE` times its expected time has passed, and this long more,
+in which a heartbeat can tell of its end."""
 SHORT_SHARE_S = 2.0
 """Shares that take less than this are dealt evenly, since such speeds are mostly noise."""
 
@@ -95,6 +99,8 @@ class _Member:
     seen_at: float
     offered_at: float
     """When the pending offer began."""
+    taken_at: float
+    """When it accepted its latest share."""
     refuses: bool = False
     steps: int = 0
     speed: float = 0.0
@@ -152,6 +158,18 @@ class ShareAssignment:
         """Groups that nobody has taken yet."""
         return len(self._unassigned) + sum(len(m.pending) for m in self._members.values())
 
+    @property
+    def late_at(self) -> float | None:
+        """The time from which every unfinished share is late, once all groups have been taken.
+
+        It is None while no speed is known. A newcomer's share does not count, nor does a round wait
+        for it.
+        """
+        timed = [each for each in self._members.values() if each.speed and each.groups]
+        if self.num_waiting or not timed:
+            return None
+        return LATE_SLACK_S + max(each.taken_at + LATE * self._expected_s(each) for each in timed)
+
     def handle(self, event: Event, now: float) -> list[SendShare]:
         match event:
             case LearnersSeen(learners):
@@ -164,6 +182,7 @@ class ShareAssignment:
                 member.sending = False
                 member.needs_share = False
                 member.refuses = False
+                member.taken_at = now
                 member.pending -= set(groups)
                 member.shares.append(set(groups))
             case ShareFailed(peer):
@@ -179,7 +198,7 @@ class ShareAssignment:
         if member is None:
             taken = self._taken_before.get(peer)
             is_in = taken is not None or not self._has_assigned or learner.trains
-            member = _Member(learner.life, now, now, needs_share=taken is None and is_in)
+            member = _Member(learner.life, now, now, now, needs_share=taken is None and is_in)
             member.refuses = member.needs_share and peer in self._unreachable
             member.shares = [] if taken is None else [taken]
             self._members[peer] = member

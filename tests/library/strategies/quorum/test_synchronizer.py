@@ -134,11 +134,17 @@ def test_the_first_rounds_are_staggered_over_the_period() -> None:
     assert opened_at == {0: H // 2, 1: H}
 
 
-def opening_s(own_done_s: int, *beats: Callable[[int], dict[str, object]]) -> int | None:
+def opening_s(
+    own_done_s: int,
+    *beats: Callable[[int], dict[str, object]],
+    dealt: events.SharesDealt | None = None,
+) -> int | None:
     """When an RL round opens. Each of `beats` gives a member's heartbeat at a time."""
     peers = (B, C)[: len(beats)]
     script = mine(*peers, rolls_out=True)
     step(script, step_s=0.1)
+    if dealt:
+        script.node.handle(dealt, script.now)
     for second in range(1, 100):
         script.now = float(second)
         for peer, beat in zip(peers, beats, strict=True):
@@ -163,6 +169,15 @@ def test_a_round_after_rollouts_waits_for_the_rest_as_long_again_as_the_median_t
 
 def test_one_of_two_rl_learners_cannot_hold_up_the_other_for_good() -> None:
     assert opening_s(10, done_at(NEVER)) == 20
+
+
+@pytest.mark.parametrize(
+    ("version", "due_s", "expected_s"), [(0, 13.0, 13), (0, 5.0, 10), (1, 13.0, 20)]
+)
+def test_an_rl_round_does_not_wait_for_a_share_that_is_late(
+    version: int, due_s: float, expected_s: int
+) -> None:
+    assert opening_s(10, done_at(NEVER), dealt=events.SharesDealt(version, due_s)) == expected_s
 
 
 def test_one_members_claim_to_be_done_opens_no_rl_round() -> None:

@@ -70,8 +70,11 @@ class ShareSender:
                 except TimeoutError:
                     event = LearnersSeen(self._swarm.learners())
                     poll_at = loop.time() + POLL_S
+                late_before = assignment.late_at
                 for share in assignment.handle(event, loop.time()):
                     tasks.create_task(self._offer(share), name=f"share for {share.peer}")
+                if (late_at := assignment.late_at) and late_at != late_before:
+                    self._swarm.expect_shares(self._step.number, late_at - loop.time())
 
     async def _offer(self, share: SendShare) -> None:
         episodes = [episode for group in share.groups for episode in self._groups[group]]

@@ -97,6 +97,10 @@ class SwarmView:
         """Makes the core elect the next dispatcher."""
         self._shell.post(events.DispatcherIdle(reason))
 
+    def expect_shares(self, version: int, seconds: float) -> None:
+        """Tells the core for how long the step's round may wait for stragglers."""
+        self._shell.post(events.SharesDealt(version, seconds))
+
     def step_aside(self, reason: str, seconds: float) -> None:
         """Makes the core neither dispatch nor learn for this long."""
         self._shell.post(events.CodeFailed(reason, seconds))

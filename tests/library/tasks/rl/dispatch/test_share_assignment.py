@@ -6,6 +6,8 @@ import pytest
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.tasks.rl.dispatch.share_assignment import (
+    LATE,
+    LATE_SLACK_S,
     ORPHANED_S,
     PATIENCE,
     REFUSING_S,
@@ -217,6 +219,19 @@ def test_a_member_that_claims_speed_and_does_not_learn_loses_its_groups() -> Non
     learners[BERT] = replace(learners[BERT], steps=INNER_STEPS)
     assert assignment.handle(LearnersSeen(learners), REFUSING_S) == []
     assert assignment.handle(LearnersSeen(learners), REFUSING_S + 1) == [SendShare(BERT, (0, 1))]
+
+
+@pytest.mark.parametrize(
+    ("speeds", "expected_s"), [((100, 100), 20), ((100, 0), 30), ((0, 0), None)]
+)
+def test_shares_are_late_by_the_speeds_once_all_have_arrived(
+    speeds: tuple[float, float], expected_s: float | None
+) -> None:
+    assignment = ShareAssignment(equal(4), INNER_STEPS, {})
+    for share in assignment.handle(LearnersSeen(timed(*speeds)), 0.0):
+        assert assignment.late_at is None
+        assignment.handle(ShareTaken(share.peer, share.groups), 7.0)
+    assert assignment.late_at == (expected_s and 7.0 + LATE * expected_s + LATE_SLACK_S)
 
 
 def test_a_lone_learner_keeps_its_share_however_late_it_is() -> None:
