@@ -33,7 +33,7 @@ from p2pdiloco_daemon.cli.peers.saving import ask_to_save
 from p2pdiloco_daemon.cli.rollback import kept_version
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
-from p2pdiloco_daemon.storage.export_hints import ollama_command
+from p2pdiloco_daemon.storage.exports import ollama_command
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     remove_killed_exports,

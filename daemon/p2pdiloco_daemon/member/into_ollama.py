@@ -13,7 +13,7 @@ from dataclasses import replace
 from p2pdiloco_daemon.member.following.next_node import note_in_ollama
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.saved_progress import node_progress
-from p2pdiloco_daemon.storage.export_hints import ollama_command
+from p2pdiloco_daemon.storage.exports import ollama_command
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import LocalPeer

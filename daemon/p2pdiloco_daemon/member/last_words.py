@@ -12,7 +12,7 @@ from p2pdiloco_daemon.status.results import result_lines
 from p2pdiloco_daemon.status.samples import general_lines, sample_lines
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.status.whole_run import OllamaStep
-from p2pdiloco_daemon.storage.export_hints import ollama_command
+from p2pdiloco_daemon.storage.exports import ollama_command
 from p2pdiloco_daemon.training.result.signed import NO_RESULT
 
 

@@ -8,7 +8,7 @@ from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.saved_progress import node_progress
 from p2pdiloco_daemon.status.stages import Lead
-from p2pdiloco_daemon.storage.export_hints import export_command
+from p2pdiloco_daemon.storage.exports import export_command
 from p2pdiloco_daemon.storage.node_directory import (
     SPEC_FILE,
     NodeDirectory,

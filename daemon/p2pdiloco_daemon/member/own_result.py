@@ -28,7 +28,7 @@ from p2pdiloco_daemon.status.stages import MemberStage, StageReport
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import GeneralResult, ResultRow
 from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json
-from p2pdiloco_daemon.storage.seeded_genesis import seeded_state
+from p2pdiloco_daemon.storage.genesis_states import seeded_state
 from p2pdiloco_daemon.system.progress import EXAMPLE, Count, CountFollower, Meter
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.assembly import OpenNode

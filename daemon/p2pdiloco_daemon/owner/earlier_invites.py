@@ -19,8 +19,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import (
 )
 from p2pdiloco_daemon.storage.directories import bootstrap_directory
 from p2pdiloco_daemon.storage.files import disk_access, read_json
+from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE, is_in_use
-from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
 
 class EarlierInvites(NamedTuple):

@@ -13,8 +13,8 @@ from p2pdiloco.errors import P2PDilocoError, StoreError
 from p2pdiloco.optim.fragment_state import FragmentState, StateDamagedError, verify_digest
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.signed.lineage import Record
-from p2pdiloco_daemon.storage.checkpoint import Checkpoint, FragmentCheckpoint
 from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.kept_states import Checkpoint, FragmentCheckpoint
 from p2pdiloco_daemon.storage.lineage_log import LineageLog
 from p2pdiloco_daemon.storage.store import FALLBACK, UNFINISHED_FALLBACK, Store
 

@@ -1,4 +1,4 @@
-"""Stores the models that the bootstrap peer keeps as targets for the owner's rollback.
+"""Takes checkpoints of the model, and stores those that the owner keeps as targets of rollbacks.
 
     FOLDER/VERSION/P.snapshot   a fragment's packed state, and the newest records that lead to it
     FOLDER/VERSION/state.json   the description of the whole model, a `KeptState`
@@ -10,6 +10,7 @@ block. Any process may read, but only the bootstrap peer writes.
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgpack
 from pydantic import BaseModel, ValidationError
@@ -22,11 +23,12 @@ from p2pdiloco.optim.fragment_state import (
     unpack_state,
 )
 from p2pdiloco.optim.merge import Vector
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.signed.lineage import Record, unpack_record
 from p2pdiloco.protocol.signed.orders import Rollback, Target
+from p2pdiloco.views import FragmentView
 from p2pdiloco_bootstrap.libp2p.transport.serving import FilePart
-from p2pdiloco_daemon.storage.checkpoint import Checkpoint
 from p2pdiloco_daemon.storage.files import (
     Entry,
     disk_access,
@@ -45,6 +47,17 @@ RECORDS_MAX = 16
 head."""
 
 _DESCRIPTION = "state.json"
+
+
+class FragmentCheckpoint(NamedTuple):
+    """A fragment's state, and the newest records that lead to it."""
+
+    state: FragmentState
+    records: tuple[Record, ...]
+
+
+type Checkpoint = Sequence[FragmentCheckpoint]
+"""The states of all fragments, with the merge records that vouch for them."""
 
 
 class KeptState(BaseModel, frozen=True):
@@ -66,6 +79,21 @@ class KeptState(BaseModel, frozen=True):
     @property
     def version(self) -> int:
         return Rollback(self.targets).version
+
+
+def checkpoint_of(replica: Replica, fragments: Sequence[FragmentView]) -> Checkpoint | None:
+    """Returns the current model, or None while a state is missing or is ahead of its chain."""
+    checkpoint = []
+    for fragment in fragments:
+        state = replica.state(fragment.index)
+        chain = fragment.chain
+        if not (state and chain):
+            return None
+        digest = chain.head.state_digest if chain.head else chain.digest
+        if state.digest != digest:
+            return None
+        checkpoint.append(FragmentCheckpoint(state, tuple(chain.records)))
+    return checkpoint
 
 
 def best_of(states: Sequence[KeptState]) -> KeptState | None:

@@ -15,6 +15,7 @@ code that opens a directory does the verifying.
 
 import json
 import os
+import re
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -30,20 +31,16 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.run_id import named_membership_id
 from p2pdiloco.run_id import run_id as id_of_run
-from p2pdiloco_daemon.storage.directories import (
-    keep_private,
-    known_directories,
-    last_node,
-)
+from p2pdiloco_daemon.storage.directories import keep_private, known_directories, last_node
 from p2pdiloco_daemon.storage.lock_probe import (
     JOIN_FILE,
     LEARNER_OPTIONS_FILE,
+    OPTIONS_FILE,
     REMOVED_FILE,
     REMOVING_FILE,
     SPEC_FILE,
     is_in_use,
 )
-from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME, name_from, spec_file_of
 
 ID_DIGITS = 8
 """How many digits of a run's id are shown."""
@@ -57,6 +54,12 @@ A `--run` that matches nothing lists all of them.
 
 DAMAGE = (OSError, ValueError, KeyError, TypeError, RecursionError, msgpack.UnpackException)
 """The exceptions that reading a missing or damaged file can raise."""
+
+
+OWN_DATA_NAME = "own-data"
+"""The name of a run whose file is named after private data. Members and the model card get it."""
+OWNER_FILE = "first-peer/owner.json"
+"""The file in which a bootstrap peer notes the owner's key, which is named like the spec file."""
 
 
 class Need(Enum):
@@ -215,7 +218,7 @@ class LocalRun:
         """The TOML file with which the owner has last started the run, on the owner's machine."""
         owners = self.peer(Need.BOOTSTRAP_PEER)
         with suppress(*DAMAGE):
-            return spec_file_of(owners.directory) if owners else None
+            return _spec_file_of(owners.directory) if owners else None
         return None
 
     @property
@@ -340,6 +343,19 @@ def local_runs() -> list[LocalRun]:
     return _runs_of(local_peers())
 
 
+def local_peers() -> list[LocalPeer]:
+    """Returns this user's nodes and bootstrap peers, the one started last first."""
+    peers = (LocalPeer.read(path, started_at) for path, started_at in known_directories().items())
+    newest_first = sorted(peers, key=lambda peer: peer.started_at, reverse=True)
+    return [_in_likely_run(peer, newest_first) for peer in newest_first]
+
+
+def name_from(path: Path) -> str:
+    """Derives a run's name from its file name, using only lower-case letters, digits and dashes."""
+    name = re.sub(r"[^a-z0-9]+", "-", path.stem.lower()).strip("-")
+    return name[:63] or "run"
+
+
 def _runs_of(peers: Sequence[LocalPeer]) -> list[LocalRun]:
     by_key: dict[str | Path, list[LocalPeer]] = {}
     for peer in peers:
@@ -354,13 +370,6 @@ def _runs_of(peers: Sequence[LocalPeer]) -> list[LocalRun]:
 
 def _is_other(run: LocalRun, own: LocalRun) -> bool:
     return run.id != own.id and not run.is_removed
-
-
-def local_peers() -> list[LocalPeer]:
-    """Returns this user's nodes and bootstrap peers, the one started last first."""
-    peers = (LocalPeer.read(path, started_at) for path, started_at in known_directories().items())
-    newest_first = sorted(peers, key=lambda peer: peer.started_at, reverse=True)
-    return [_in_likely_run(peer, newest_first) for peer in newest_first]
 
 
 def _in_likely_run(peer: LocalPeer, newest_first: Sequence[LocalPeer]) -> LocalPeer:
@@ -448,3 +457,14 @@ def _listing(runs: Sequence[LocalRun], need: Need, is_numbered: bool = False) ->
             prefix = f"{number}. " if is_numbered else ""
             lines.append(f"\n  {prefix}{run} in {printable(str(peer.directory))}")
     return "".join(lines)
+
+
+def _spec_file_of(bootstrap_peer: Path) -> Path:
+    """Returns the spec file of the run in this directory, which lies beside the owner's key."""
+    owner = json.loads((bootstrap_peer / OWNER_FILE).read_bytes())
+    key = Path(owner["key_path"])
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        started = Path(json.loads((bootstrap_peer / OPTIONS_FILE).read_bytes())[0])
+        if started.with_suffix(".key") == key:
+            return started
+    return key.with_suffix(".toml")

@@ -46,19 +46,18 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Chain, Record, Signer, Weight, unpack_record
 from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.transport.serving import Body
-from p2pdiloco_daemon.storage.arriving import PartialDownloads
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead
 from p2pdiloco_daemon.storage.fallback import Fallback
 from p2pdiloco_daemon.storage.files import files_below
+from p2pdiloco_daemon.storage.genesis_states import SeededGenesis
 from p2pdiloco_daemon.storage.kept_states import KeptStates
-from p2pdiloco_daemon.storage.leases import FAR_BEHIND, Leases
-from p2pdiloco_daemon.storage.lineage_log import LineageLog, snapshot_period
+from p2pdiloco_daemon.storage.lineage_log import FAR_BEHIND, Leases, LineageLog, snapshot_period
+from p2pdiloco_daemon.storage.partial_downloads import PartialDownloads
 from p2pdiloco_daemon.storage.replay import replay
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import is_large
-from p2pdiloco_daemon.storage.seeded_genesis import SeededGenesis
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.write_budget import LEDGER_SHARE, Clock
 
@@ -127,7 +126,7 @@ class NodeStorage:
         self.num_computed = 0
         """The number of finished `compute` calls, from which `shell/pressure.py` sees activity."""
         self.disk = DiskQueue(disk, keeps_budget, write_limit, clock)
-        self.arrivals = PartialDownloads(store.parts, self.disk, store.scratch, worker)
+        self.arrivals = PartialDownloads(store, self.disk, worker)
         self.arriving_merges: dict[str, GrowingBody] = {}
         """By digest, the merges that are being streamed to us: at most one for each fragment."""
         self.audit_files = AuditFiles(store.directory / "fragments" / "audit", keeps_budget)
@@ -244,8 +243,7 @@ class NodeStorage:
         return kept or await self.read_merge(fragment, version, digest)
 
     async def cosine_with_own(self, record: Record, payload: Buffer) -> float | None:
-        """Returns the cosine between a valid merge and our contribution, or None if the merge does
-        not contain that."""
+        """Returns the cosine between a valid merge and our contribution to it, if we made one."""
         own = self._contributions.get(record.fragment)
         p = record.fragment
         if not (own and own.round.version == record.version and record.tokens_of(self.me)):

@@ -1,15 +1,19 @@
-"""Protects the user's own files in a directory that is given to a peer.
+"""Tells p2pdiloco's files from the user's own in a directory that is given to a peer.
 
 Before a directory is first used, it is checked for the names that a peer writes, and then marked.
 From then on those names belong to p2pdiloco, and no other name is touched. The directory itself is
 closed to other accounts, since it holds the data.
+
+`run_paths` lists what the directory holds of its run alone, which is what `remove` deletes. It
+follows no link. `runs` imports this module, so it imports little. All calls block.
 """
 
 import json
 import logging
 import os
 import stat
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,6 +21,7 @@ import msgpack
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.directories import is_open_to_others, make_private
+from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.system.log_file import LOG_FILE, OLDER_LOG_FILE
 
 MARKER = ".p2pdiloco"
@@ -47,7 +52,17 @@ _LASTING_NAMES = (
     *("join-options.json", "node-control.json", "node-traffic.json", "first-peer", "run.spec"),
 )
 """These hold the membership and the machine's settings, or `removal.py` treats them by itself."""
-REMOVABLE_NAMES = tuple(name for name in RESERVED_NAMES if name not in _LASTING_NAMES)
+_REMOVABLE_NAMES = tuple(name for name in RESERVED_NAMES if name not in _LASTING_NAMES)
+
+
+OWNERS_FOLDER = "first-peer"
+
+_MEMBER_RECORDS = ("owner.json", "members.json", "issued.log")
+"""The files of the owner's folder that stay, together with the keys."""
+_STAGED = (".p2pdiloco-next", ".p2pdiloco-next.tmp")
+_EARLIER_RUNS = "before*/.p2pdiloco-before"
+"""These are the folders of `succession.py`."""
+
 
 logger = logging.getLogger(__name__)
 
@@ -68,35 +83,6 @@ def claim_directory(directory: Path) -> None:
             require_absent(directory, ["run-files"])
         with suppress(OSError):  # A full disk must not keep a node from resuming.
             (directory / MARKER).touch()
-
-
-def _claim_unused(directory: Path) -> None:
-    with suppress(FileExistsError):  # If it is a file, the next error says more.
-        directory.mkdir(mode=0o700, parents=True)
-    require_absent(directory, RESERVED_NAMES)
-    has_files = any(directory.iterdir())
-    if not has_files:  # Nobody depends on its mode, such as the sticky bit of a new tmpfs.
-        with suppress(OSError):
-            directory.chmod(0o700)
-    if directory.stat().st_mode & stat.S_ISVTX:
-        raise UserError(
-            f"{directory} is shared by several accounts, and a run's files belong to one; "
-            f"choose a folder within it, such as --dir {directory / 'p2pdiloco'}"
-        )
-    had_open_files = has_files and is_open_to_others(directory)
-    make_private(directory)
-    (directory / MARKER).touch()
-    if is_open_to_others(directory):
-        logger.warning(
-            "%s cannot be closed to other accounts, because its file system has no permissions or "
-            "it belongs to another account; on a shared machine, choose another --dir",
-            directory,
-        )
-    elif had_open_files:
-        logger.warning(
-            "%s holds a run from now on, so other accounts cannot open your own files there either",
-            directory,
-        )
 
 
 def require_absent(directory: Path, names: Iterable[str]) -> None:
@@ -128,9 +114,70 @@ def is_ours(directory: Path) -> bool:
     return (directory / MARKER).is_file() or _has_joined(directory) or _has_signed_spec(directory)
 
 
+def run_paths(directory: Path) -> list[Path]:
+    """Returns the files and folders of the directory's run."""
+    names = []
+    with suppress(OSError):
+        names = sorted(os.listdir(directory))
+    paths = [directory / name for name in names if name in (*_REMOVABLE_NAMES, *_STAGED)]
+    if any(name.startswith("before") for name in names):
+        paths += [marker.parent for marker in directory.glob(_EARLIER_RUNS)]
+    owners = directory / OWNERS_FOLDER
+    if OWNERS_FOLDER in names and not owners.is_symlink():
+        with suppress(OSError):
+            paths += [each for each in sorted(owners.iterdir()) if not _lasts(each)]
+    return paths
+
+
+def files_in(path: str | Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yields the path itself if it is no folder, and otherwise the files and links at any depth."""
+    with suppress(OSError):  # A running peer may delete files at any time.
+        status = os.lstat(path)
+        if not stat.S_ISDIR(status.st_mode):
+            yield str(path), status
+            return
+        for name in os.listdir(path):
+            yield from files_in(f"{path}/{name}")
+
+
+def own_bytes(files: Iterable[tuple[str, os.stat_result]]) -> int:
+    """Returns the space that deleting the files would free. A hard link elsewhere frees none."""
+    links = Counter((s.st_dev, s.st_ino, s.st_nlink, s.st_size) for _, s in files)
+    return sum(size for (_, _, num_links, size), found in links.items() if found >= num_links)
+
+
+def _claim_unused(directory: Path) -> None:
+    with suppress(FileExistsError):  # If it is a file, the next error says more.
+        directory.mkdir(mode=0o700, parents=True)
+    require_absent(directory, RESERVED_NAMES)
+    has_files = any(directory.iterdir())
+    if not has_files:  # Nobody depends on its mode, such as the sticky bit of a new tmpfs.
+        with suppress(OSError):
+            directory.chmod(0o700)
+    if directory.stat().st_mode & stat.S_ISVTX:
+        raise UserError(
+            f"{directory} is shared by several accounts, and a run's files belong to one; "
+            f"choose a folder within it, such as --dir {directory / 'p2pdiloco'}"
+        )
+    had_open_files = has_files and is_open_to_others(directory)
+    make_private(directory)
+    (directory / MARKER).touch()
+    if is_open_to_others(directory):
+        logger.warning(
+            "%s cannot be closed to other accounts, because its file system has no permissions or "
+            "it belongs to another account; on a shared machine, choose another --dir",
+            directory,
+        )
+    elif had_open_files:
+        logger.warning(
+            "%s holds a run from now on, so other accounts cannot open your own files there either",
+            directory,
+        )
+
+
 def _has_joined(directory: Path) -> bool:
     with suppress(OSError, ValueError, RecursionError):
-        match json.loads((directory / "join.json").read_bytes()):
+        match json.loads((directory / JOIN_FILE).read_bytes()):
             case {"run_id": str(), "owner": str(), "bootstraps": list()}:
                 return True
     return False
@@ -139,7 +186,11 @@ def _has_joined(directory: Path) -> bool:
 def _has_signed_spec(directory: Path) -> bool:
     """Returns whether `run.spec` has the form of a signed spec. Its reader verifies it."""
     with suppress(OSError, ValueError, RecursionError, msgpack.UnpackException):
-        match msgpack.unpackb((directory / "run.spec").read_bytes()):
+        match msgpack.unpackb((directory / SPEC_FILE).read_bytes()):
             case {"spec": bytes(), "owner": str(), "signature": bytes()}:
                 return True
     return False
+
+
+def _lasts(path: Path) -> bool:
+    return path.suffix == ".key" or path.name in _MEMBER_RECORDS

@@ -2,7 +2,7 @@
 
 1. The spec is renamed to `REMOVING_FILE`. From then on no peer starts here and nothing is exported,
    so nobody takes half a model for a whole one.
-2. The run's files are deleted; `run_contents.py` lists them.
+2. The run's files are deleted; `ownership.py` lists them.
 3. The owner's invite keys and records of members move to DIR/.p2pdiloco-members/ID, so that a new
    run in this directory does not take them for its own. A member's stay in place.
 4. The spec is renamed to `REMOVED_FILE`, which keeps the run's name.
@@ -24,7 +24,7 @@ from p2pdiloco_daemon.storage.files import (
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.lock_probe import REMOVED_FILE, REMOVING_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE
-from p2pdiloco_daemon.storage.run_contents import OWNERS_FOLDER, files_in, run_paths
+from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER, files_in, run_paths
 
 MEMBERS_FOLDER = ".p2pdiloco-members"
 

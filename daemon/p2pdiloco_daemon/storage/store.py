@@ -5,7 +5,7 @@
     DIR/fragments/P/VERSION.snapshot   a packed state and the merge record that made it
     DIR/fragments/P/VERSION.merge      a merge payload and its record
     DIR/fragments/P/records            the newest records whose merges are gone
-    DIR/fragments/P/VERSION.part, VERSION.chunks   a state that is arriving, see `part_files`
+    DIR/fragments/P/VERSION.part, VERSION.chunks   a state that is arriving, see `partial_downloads`
     DIR/fragments/P/average            the average of recent anchors, see `average_files`
     DIR/fragments/unsaved              memory may be ahead of the disk, see `save_request`
     DIR/fragments/audit                what auditors may fetch, see `audit_files`
@@ -61,7 +61,6 @@ from p2pdiloco_daemon.storage.files import (
     warn_skipped,
     write_whole,
 )
-from p2pdiloco_daemon.storage.part_files import PartFiles
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.write_budget import FILE_BYTES
 
@@ -128,17 +127,17 @@ class Store:
         """
         self.directory = directory
         self.num_bytes_written = 0
-        self._fragments = [directory / "fragments" / f"{p:04d}" for p in range(num_fragments)]
-        self._fallbacks = [directory / FALLBACK / f.relative_to(directory) for f in self._fragments]
-        self.parts = PartFiles(self._fragments)
+        self.folders = [directory / "fragments" / f"{p:04d}" for p in range(num_fragments)]
+        """The folder of each fragment."""
+        self._fallbacks = [directory / FALLBACK / f.relative_to(directory) for f in self.folders]
         self.scratch = Scratch(
             directory / "fragments" if has_scratch_files and not read_only else None
         )
         self._lock: BinaryIO | None = None
         if read_only:
             # A reader takes the fallback where there is one, as a restart would.
-            pairs = zip(self._fallbacks, self._fragments, strict=True)
-            self._fragments = [kept if kept.exists() else folder for kept, folder in pairs]
+            pairs = zip(self._fallbacks, self.folders, strict=True)
+            self.folders = [kept if kept.exists() else folder for kept, folder in pairs]
             return
         # The one further snapshot is that of a robust run.
         kept = SNAPSHOTS_KEPT + 1 + LEASED_MAX
@@ -153,9 +152,9 @@ class Store:
             raise
 
     def _prepare_folders(self) -> None:
-        self.end_fallback(restored=range(len(self._fragments)))
+        self.end_fallback(restored=range(len(self.folders)))
         with disk_access(self.directory):
-            for folder in self._fragments:
+            for folder in self.folders:
                 folder.mkdir(parents=True, exist_ok=True)
                 for path in folder.iterdir():
                     if _HALF_WRITTEN.fullmatch(path.name):
@@ -205,7 +204,7 @@ class Store:
             return
         version = stored.state.version
         self._save_records(fragment, self._records(fragment))
-        with disk_access(self._fragments[fragment]):
+        with disk_access(self.folders[fragment]):
             for kind, last in (("snapshot", version - 1), ("merge", version)):
                 for each in self._versions(fragment, kind):
                     if each <= last:
@@ -236,7 +235,7 @@ class Store:
             self._write_snapshot(state, record)
         # Version 0 has no record, so its file holds an empty one.
         past = {0: b"", **earlier, state.version: record or b""} if keeps_past else {}
-        with disk_access(self._fragments[p]):
+        with disk_access(self.folders[p]):
             for version in reversed(self._versions(p, "snapshot")):
                 if version != state.version and not self._has(p, version, "snapshot", past):
                     self._path(p, version, "snapshot").unlink()
@@ -257,8 +256,8 @@ class Store:
             if self._has(p, version, kind, wanted)
         ]
         with suppress(OSError):  # The caller checks which files were linked.
-            for path in (*paths, self._fragments[p] / "records"):
-                (other._fragments[p] / path.name).hardlink_to(path)
+            for path in (*paths, self.folders[p] / "records"):
+                (other.folders[p] / path.name).hardlink_to(path)
 
     def leads_to(self, fragment: int, version: int) -> bool:
         """Returns whether the newest snapshot and the merges after it reach that version."""
@@ -277,7 +276,7 @@ class Store:
         shutil.rmtree(unfinished, ignore_errors=True)
         with disk_access(folder):
             for p in restored:
-                _replace_log(self._fragments[p], self._fallbacks[p])
+                _replace_log(self.folders[p], self._fallbacks[p])
             if folder.exists():
                 folder.rename(unfinished)
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -399,10 +398,10 @@ class Store:
         return self.directory / f"{name}.json"
 
     def _path(self, fragment: int, version: int, kind: str) -> Path:
-        return versioned(self._fragments[fragment], version, kind)
+        return versioned(self.folders[fragment], version, kind)
 
     def _versions(self, fragment: int, kind: str) -> list[int]:
-        return versions_in(self._fragments[fragment], kind)
+        return versions_in(self.folders[fragment], kind)
 
     def _drop_old(
         self,
@@ -429,7 +428,7 @@ class Store:
         if gone:
             # `_records` also reads the merge files, so this saves their records before they go.
             self._save_records(fragment, self._records(fragment))
-        with disk_access(self._fragments[fragment]):
+        with disk_access(self.folders[fragment]):
             for version in snapshots:
                 # Of the pinned versions, only the first needs its snapshot.
                 if version not in (*kept, *pinned[:1]):
@@ -440,7 +439,7 @@ class Store:
     def _records(self, fragment: int) -> dict[int, bytes]:
         """Returns the records of saved and pruned merges, by version."""
         # The file `records` has no version of its own, and is stored as version 0.
-        entry = self._read_entry(self._fragments[fragment] / "records", fragment, 0)
+        entry = self._read_entry(self.folders[fragment] / "records", fragment, 0)
         body = entry and read_body(entry)
         records: dict[int, bytes] = {}
         if entry and body and payload_digest(body) == entry.digest:
@@ -461,7 +460,7 @@ class Store:
             _RECORD_HEAD.pack(version, len(record)) + record for version, record in newest
         )
         head = pack_head(fragment, 0, b"", [body], payload_digest(body))
-        self._write(self._fragments[fragment] / "records", head, [body])
+        self._write(self.folders[fragment] / "records", head, [body])
 
     def _entry(self, fragment: int, version: int, kind: str) -> Entry | None:
         """Returns a file's head, or None if the file is missing or damaged. Damage is logged."""
@@ -498,9 +497,8 @@ class Store:
 
     def _state(self, fragment: int, entry: Entry) -> FragmentState | None:
         body = read_large_body(entry, self.scratch)
-        return self._unpack(fragment, entry, body) if body else None
-
-    def _unpack(self, fragment: int, entry: Entry, body: Buffer) -> FragmentState | None:
+        if not body:
+            return None
         try:
             return unpack_state(body, fragment, num_packed_values(body), entry.digest)
         except P2PDilocoError as error:

@@ -31,7 +31,7 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.network.network import Network
-from p2pdiloco_daemon.storage.export_hints import export_command, run_label
+from p2pdiloco_daemon.storage.exports import export_command, run_label
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store

@@ -12,7 +12,7 @@ from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.state_fetcher import CATCH_UPS_MAX
 from p2pdiloco_bootstrap.http.download import DonorSlots, Download, NotGathered, gather_chunks
-from p2pdiloco_daemon.storage.leases import LEASE_S
+from p2pdiloco_daemon.storage.lineage_log import LEASE_S
 
 MB = 1 << 20
 DATA = bytes(range(251)) * (12 * MB // 251)

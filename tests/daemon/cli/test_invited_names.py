@@ -15,7 +15,7 @@ from p2pdiloco_daemon.limits.files import save_record
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile, OwnerFiles
 from p2pdiloco_daemon.storage.files import write_json
-from p2pdiloco_daemon.storage.run_names import OWNER_FILE
+from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
 from p2pdiloco_daemon.system.sensors import this_machine
 
 OWNER = Identity.generate()

@@ -18,7 +18,7 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, Job
-from p2pdiloco_daemon.storage.export_log import Export, note_export
+from p2pdiloco_daemon.storage.exports import Export, note_export
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FILE, FollowedRuns, newest_node
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, Purpose, take_directory

@@ -12,7 +12,7 @@ from tiny_run import FRAGMENTS, GENESIS, RUN, A, rot
 from p2pdiloco.errors import StoreError
 from p2pdiloco.optim.fragment_state import StateDamagedError
 from p2pdiloco.simulation.machine import KeyedSigner
-from p2pdiloco_daemon.storage.checkpoint import FragmentCheckpoint
+from p2pdiloco_daemon.storage.kept_states import FragmentCheckpoint
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY

@@ -16,7 +16,7 @@ from p2pdiloco.planning.adaptive import Payloads
 from p2pdiloco.protocol import events, state_fetcher
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco_bootstrap.http import download
-from p2pdiloco_daemon.storage.part_files import PartInfo
+from p2pdiloco_daemon.storage.partial_downloads import PartInfo
 
 ADAPTIVE = Payloads(num_values=1000, density=1 / 32)
 

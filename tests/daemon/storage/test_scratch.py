@@ -29,7 +29,7 @@ from p2pdiloco.optim.outer import nesterov_step
 from p2pdiloco.optim.paging import pieces, release
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.part_files import PartInfo
+from p2pdiloco_daemon.storage.partial_downloads import PartInfo
 from p2pdiloco_daemon.storage.scratch import IS_SUPPORTED, LARGE_BYTES, Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.processes.shared_memory import (

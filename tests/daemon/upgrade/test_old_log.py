@@ -20,7 +20,7 @@ from p2pdiloco_daemon.limits.files import load_kept
 from p2pdiloco_daemon.member.saved_progress import node_progress, read_progress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.storage.directories import node_directory
-from p2pdiloco_daemon.storage.export_log import EXPORTS_FILE
+from p2pdiloco_daemon.storage.exports import EXPORTS_FILE
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders

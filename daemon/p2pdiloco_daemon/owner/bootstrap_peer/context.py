@@ -20,7 +20,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberSt
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
 from p2pdiloco_daemon.owner.install_line import OwnSource, find_own_source
-from p2pdiloco_daemon.storage.export_hints import export_command
+from p2pdiloco_daemon.storage.exports import export_command
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 

@@ -26,12 +26,13 @@ from p2pdiloco.protocol.signed.orders import Amendment, Order, Rollback, Target
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.kept_states import (
+    Checkpoint,
     KeptState,
     KeptStates,
     best_of,
+    checkpoint_of,
     last_with_all_members,
 )
 from p2pdiloco_daemon.storage.node_storage import NodeStorage

@@ -30,7 +30,7 @@ from p2pdiloco_daemon.owner.drafting.pictures import require_learnable_pictures
 from p2pdiloco_daemon.owner.drafting.row_check import checked_rows
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.owner.trl_arguments import read_script, settings_of
-from p2pdiloco_daemon.storage.run_names import name_from
+from p2pdiloco_daemon.storage.local_runs import name_from
 from p2pdiloco_daemon.system.imports import import_failure
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver

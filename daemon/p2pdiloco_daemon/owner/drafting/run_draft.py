@@ -22,7 +22,7 @@ from p2pdiloco_daemon.owner.drafting.earlier import merge_adapter
 from p2pdiloco_daemon.owner.drafting.model_facts import inspect_model
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.pictures import TEXT_ALONE
-from p2pdiloco_daemon.storage.run_names import name_from
+from p2pdiloco_daemon.storage.local_runs import name_from
 from p2pdiloco_daemon.system.imports import import_failure
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 

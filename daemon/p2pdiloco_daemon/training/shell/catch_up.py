@@ -29,7 +29,7 @@ from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_daemon.network.checked_fetch import Check, check_payload
 from p2pdiloco_daemon.network.client import FetchFailed
 from p2pdiloco_daemon.storage.genesis_states import built_path, take_built
-from p2pdiloco_daemon.storage.part_files import PartInfo
+from p2pdiloco_daemon.storage.partial_downloads import PartInfo
 from p2pdiloco_daemon.training.shell.interface import Expected, Shell, reason_of
 
 SNAPSHOTS_MAX = 8

@@ -18,9 +18,9 @@ from p2pdiloco.strategies.settings import config_from_spec
 from p2pdiloco_bootstrap.membership import identity as identities
 from p2pdiloco_bootstrap.membership.addresses import split_peer
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.storage.genesis_states import SeededGenesis
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.storage.seeded_genesis import SeededGenesis
 from p2pdiloco_daemon.training.shell.member_names import read_names
 from p2pdiloco_daemon.training.shell.node_shell import SAVED_NODE, saved
 

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from p2pdiloco_daemon.storage.export_log import exports_of, known_exports
+from p2pdiloco_daemon.storage.exports import exports_of, known_exports
 from p2pdiloco_daemon.storage.local_runs import local_runs, run_of
 from p2pdiloco_daemon.workflows.export.freshness import signed_spec_of
 

@@ -65,14 +65,13 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import GeneralResult
 from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
-from p2pdiloco_daemon.storage.export_log import note_folder
+from p2pdiloco_daemon.storage.exports import note_folder
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
 from p2pdiloco_daemon.storage.genesis_states import base_anchors
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
-from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, run_of
+from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, LocalPeer, LocalRun, run_of
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
 from p2pdiloco_daemon.storage.ownership import refuse_relay
-from p2pdiloco_daemon.storage.run_names import OWN_DATA_NAME
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.succession import earlier_folders, run_files_of

@@ -19,7 +19,7 @@ from subprocess import DEVNULL, PIPE
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts, digest_of
 from p2pdiloco.export.ollama_rules import full_name, name_for_earlier
-from p2pdiloco_daemon.storage.export_log import Export, known_exports, note_export
+from p2pdiloco_daemon.storage.exports import Export, known_exports, note_export
 from p2pdiloco_daemon.storage.files import disk_access, read_json
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.gguf_converter import time_limit_s

@@ -13,14 +13,19 @@ from rich.filesize import decimal
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, hf_command
 from p2pdiloco.spec.files import base_files
-from p2pdiloco_daemon.storage.export_hints import export_command
-from p2pdiloco_daemon.storage.export_log import Export, exports_of, known_exports, shown_path
+from p2pdiloco_daemon.storage.exports import (
+    Export,
+    export_command,
+    exports_of,
+    known_exports,
+    shown_path,
+)
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
 from p2pdiloco_daemon.storage.local_runs import LocalRun, local_peers
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.ownership import files_in, own_bytes, run_paths
 from p2pdiloco_daemon.storage.removal import linked_files
 from p2pdiloco_daemon.storage.replay import saved_heads
-from p2pdiloco_daemon.storage.run_contents import files_in, own_bytes, run_paths
 from p2pdiloco_daemon.storage.succession import earlier_folders
 from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.export.freshness import (

@@ -29,14 +29,13 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import SavedModel
-from p2pdiloco_daemon.storage.export_hints import export_command
+from p2pdiloco_daemon.storage.exports import export_command
 from p2pdiloco_daemon.storage.files import (
     read_json,
     remove_killed_exports,
     require_free_directory,
 )
-from p2pdiloco_daemon.storage.local_runs import run_of
-from p2pdiloco_daemon.storage.run_names import name_from
+from p2pdiloco_daemon.storage.local_runs import name_from, run_of
 from p2pdiloco_daemon.system.processes.call import call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.sensors import free_host_bytes

@@ -10,8 +10,12 @@ from benchmarks.harness.virtual_swarm import VirtualNode
 from p2pdiloco.optim.fragment_state import pack_state
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.http import download
-from p2pdiloco_daemon.storage.leases import LEASE_MERGES_MAX, LEASE_S
-from p2pdiloco_daemon.storage.lineage_log import PERIODS_PER_STATE, snapshot_period
+from p2pdiloco_daemon.storage.lineage_log import (
+    LEASE_MERGES_MAX,
+    LEASE_S,
+    PERIODS_PER_STATE,
+    snapshot_period,
+)
 
 MINUTE = 60.0
 

@@ -22,8 +22,8 @@ import logging
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco_daemon.storage.export_log import EXPORTED_FILE as EXPORTED_FILE
-from p2pdiloco_daemon.storage.run_contents import OWNERS_FOLDER
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE as EXPORTED_FILE
+from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER
 
 FOLDER = OWNERS_FOLDER
 HISTORY_FILE = f"{FOLDER}/scores.json"

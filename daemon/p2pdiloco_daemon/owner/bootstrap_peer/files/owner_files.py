@@ -45,13 +45,13 @@ from p2pdiloco_daemon.storage.files import (
     read_json,
     write_json,
 )
+from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
 from p2pdiloco_daemon.storage.order_file import (
     add_saved_orders,
     empty_log,
     read_orders,
     write_orders,
 )
-from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
 RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""

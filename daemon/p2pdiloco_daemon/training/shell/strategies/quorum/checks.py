@@ -9,8 +9,8 @@ import math
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol import events
-from p2pdiloco_daemon.storage.checkpoint import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.kept_states import Checkpoint, checkpoint_of
 from p2pdiloco_daemon.training.shell.interface import Expected, Shell, reason_of
 
 DEADLINE_S = 600.0

@@ -1,22 +1,25 @@
-"""Records where a run's model was exported to, for `runs`, `remove` and the names in Ollama.
+"""Records where a run's model was exported to, and writes the `export` commands of hints.
 
 DIR/.p2pdiloco-exports   a line of JSON for each export, the oldest first
 
-Lines are only appended, so an export needs no lock. The file outlasts the removal of its run.
-`runs` imports this module, so it uses no library that is slow to import. All calls block.
+`runs`, `remove` and the names in Ollama go by that file. Lines are only appended, so an export
+needs no lock. The file outlasts the removal of its run. `runs` imports this module, so it uses no
+library that is slow to import. All calls block.
 """
 
 import json
 import logging
 import os
+import shlex
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.storage.directories import known_directories
+from p2pdiloco_daemon.storage.directories import data_directory, known_directories
 from p2pdiloco_daemon.storage.local_runs import DAMAGE, ID_DIGITS, LocalPeer, LocalRun, run_of
 
 EXPORTS_FILE = ".p2pdiloco-exports"
@@ -24,6 +27,7 @@ EXPORTED_FILE = "first-peer/exported.json"
 """The note in which `train` keeps track of the folder that it is writing."""
 
 _WEIGHT_SUFFIXES = (".safetensors", ".gguf")
+
 
 logger = logging.getLogger(__name__)
 
@@ -115,6 +119,23 @@ def shown_path(path: str | Path) -> str:
     return str(path)
 
 
+def export_command(directory: Path, run_id: str = "", *, is_owner: bool = False) -> str:
+    """Returns the command that writes the model of the peer in `directory` to a folder."""
+    return shlex.join(["p2pdiloco", "export", "model", *_source(directory, run_id, is_owner)])
+
+
+def ollama_command(directory: Path, run_id: str, name: str, *, is_owner: bool = False) -> list[str]:
+    """Returns the command that puts that model into Ollama under this name."""
+    return ["p2pdiloco", "export", *_source(directory, run_id, is_owner), "--ollama", name]
+
+
+@cache
+def run_label(directory: Path, run_id: str) -> str:
+    """Returns the name under which `runs` lists the run. The first call for a run blocks."""
+    run = run_of(directory)
+    return run.label if run.id == run_id else run_id[:ID_DIGITS]
+
+
 def _logged(peer: Path) -> Iterator[Export]:
     lines = []
     with suppress(OSError):
@@ -156,3 +177,11 @@ def _stamps(folder: Path) -> dict[str, list[int]]:
         weights = (each for each in entries if each.name.endswith(_WEIGHT_SUFFIXES))
         return {each.name: [each.stat().st_size, each.stat().st_mtime_ns] for each in weights}
     return {}
+
+
+def _source(directory: Path, run_id: str, is_owner: bool) -> list[str]:
+    """Names the run, unless `--run` would not find the peer, as after `join --dir`."""
+    with suppress(UserError):  # This user has no data directory.
+        if run_id and (is_owner or directory.absolute().parent == data_directory() / "nodes"):
+            return ["--run", run_label(directory, run_id)]
+    return ["--from", str(directory.absolute())]
