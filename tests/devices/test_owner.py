@@ -21,7 +21,7 @@ from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.owner.preflight import assessment, model_placement, step_placement
+from p2pdiloco_daemon.owner.preflight import assessment, model_placement, own_machine
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware
 from p2pdiloco_daemon.owner.preflight.summary import summary_rows
@@ -114,7 +114,7 @@ def test_check_times_the_fit_of_a_member(
 ) -> None:
     fits: list[Fit] = []
     monkeypatch.setattr(
-        step_placement, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1]
+        own_machine, "plan_fit", lambda *args: fits.append(plan_fit(*args)) or fits[-1]
     )
     draft, first = with_defaults(getattr(sample_runs, part)(tmp_path)), tmp_path / "first"
     with imitating(row):

@@ -8,10 +8,9 @@ from benchmarks.harness.virtual_swarm import VirtualSwarm
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.presence.attendance import next_roster
 from p2pdiloco.protocol.signed.orders import OrderBody, Start
-from p2pdiloco_daemon.owner.bootstrap_peer.absences import AbsenceWatcher
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
+from p2pdiloco_daemon.owner.bootstrap_peer.retention import AbsenceWatcher, CheckpointRetention
 from p2pdiloco_daemon.storage.kept_states import KeptStates
 
 POLL_S = 1.0

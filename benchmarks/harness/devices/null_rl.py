@@ -41,9 +41,9 @@ from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
-from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
-from p2pdiloco_daemon.owner.preflight.footprint import sketch_rl_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.language_model import sketch_rl_run
+from p2pdiloco_daemon.owner.preflight.machines import machines_in_4bit
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.training.learner.fitting import choose_fit
 from p2pdiloco_daemon.training.learner.messages import Start

@@ -25,9 +25,9 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_member
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     OWNER_NAME,
     OwnerFiles,
+    UnsignedRun,
     lock_after_commands,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.owner.bootstrap_peer.options import PAGE_PORT, BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
     RelayChoice,
@@ -36,7 +36,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
 )
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
-from p2pdiloco_daemon.owner.earlier_invites import move_unsigned_run
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input, subject_of
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE, Hardware, OnBase
@@ -51,10 +50,12 @@ from p2pdiloco_daemon.owner.preflight.signing import (
 from p2pdiloco_daemon.owner.preflight.summary import summary_rows, summary_warnings
 from p2pdiloco_daemon.owner.run_file import (
     bootstrap_peer_directory,
+    directory_for,
+    move_unsigned_run,
+    note_given_keys,
     owner_key_path,
     read_owner,
 )
-from p2pdiloco_daemon.owner.tries import directory_for, note_given_keys
 from p2pdiloco_daemon.storage.directories import (
     people_directory,
     remember_bootstrap_peer,

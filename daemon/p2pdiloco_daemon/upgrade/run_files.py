@@ -75,10 +75,9 @@ from p2pdiloco.spec import (
 )
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, sha256_of, shard_name, shards_in
 from p2pdiloco.spec.traits import task_traits
-from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
 from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel
+from p2pdiloco_daemon.owner.preflight.language_model import FootprintProbe, LanguageModel
 from p2pdiloco_daemon.owner.preflight.workloads.rl_code import inspect_code
 from p2pdiloco_daemon.training.code_facts import Contents
 from p2pdiloco_daemon.training.rl.user_code.contents import CONTENTS_FILE

@@ -26,7 +26,7 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, sign_spec
-from p2pdiloco_daemon.owner.tries import changes_to
+from p2pdiloco_daemon.owner.run_file import changes_to
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.average_files import AverageFiles, Label, digest_of, with_newest
 from p2pdiloco_daemon.storage.files import write_whole

@@ -25,6 +25,7 @@ from p2pdiloco_bootstrap.membership.invite import find_invite, parse_invite, rea
 from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
 from p2pdiloco_daemon.cli.invite import expiry
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.owner.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
@@ -33,7 +34,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     write_members,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
-from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
 from p2pdiloco_daemon.owner.install_line import OwnSource
 from p2pdiloco_daemon.storage.files import lock_directory
 

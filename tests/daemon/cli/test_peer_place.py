@@ -24,8 +24,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     write_members,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.owner.run_file import read_owner
-from p2pdiloco_daemon.owner.tries import directory_for, owner_of
+from p2pdiloco_daemon.owner.run_file import directory_for, owner_of, read_owner
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.workflows.attach.owner import new_run
 

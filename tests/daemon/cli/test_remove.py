@@ -15,8 +15,7 @@ from saved_runs import SavedRun, export_to
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import remove
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, UnsignedRun
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, Job
 from p2pdiloco_daemon.storage.exports import Export, note_export
 from p2pdiloco_daemon.storage.files import lock_directory

@@ -18,8 +18,7 @@ from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member.own_columns import own_data_spec
 from p2pdiloco_daemon.owner.preflight.build import build_run
-from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.open_doubts import require_settled_reading
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs, require_settled_reading
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 from tests.integration.tiny_vlm import write_vlm
 

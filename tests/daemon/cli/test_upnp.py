@@ -20,8 +20,8 @@ from p2pdiloco_daemon.member.context import _host_options
 from p2pdiloco_daemon.member.option_checks import node_options
 from p2pdiloco_daemon.network.audience import wait_for_audience
 from p2pdiloco_daemon.owner import start as peer
+from p2pdiloco_daemon.owner.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile
-from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
 from p2pdiloco_daemon.relay.directory import remembered_settings
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE
 from p2pdiloco_daemon.workflows.attach.owner import new_run

@@ -20,7 +20,7 @@ from p2pdiloco_daemon.limits.files import (
     load_kept,
 )
 from p2pdiloco_daemon.network.network import OFFLINE, Network
-from p2pdiloco_daemon.owner.bootstrap_peer.traffic_limit import keep_traffic_limit
+from p2pdiloco_daemon.owner.bootstrap_peer.network_limits import keep_traffic_limit
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.local_runs import LocalPeer

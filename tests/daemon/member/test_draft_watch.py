@@ -22,7 +22,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.member import draft_watch
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange
-from p2pdiloco_daemon.owner.bootstrap_peer import lobby
+from p2pdiloco_daemon.owner.bootstrap_peer import before_signing
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.waiting import in_background
@@ -39,7 +39,7 @@ class EarlyJoin:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.lobby = lobby.Lobby(OWNER, MEMBERSHIP, root / "owner")
+        self.lobby = before_signing.Lobby(OWNER, MEMBERSHIP, root / "owner")
         self.report = ProvisionReport()
         self.store = FileStore(RunFiles.in_directory(root / "anna").root, self.report)
 

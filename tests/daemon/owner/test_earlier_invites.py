@@ -7,10 +7,16 @@ import pytest
 
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun, mark_served
-from p2pdiloco_daemon.owner.earlier_invites import inherit_invites, move_unsigned_run
-from p2pdiloco_daemon.owner.run_file import bootstrap_peer_directory
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    OwnerFiles,
+    UnsignedRun,
+    mark_served,
+)
+from p2pdiloco_daemon.owner.run_file import (
+    bootstrap_peer_directory,
+    inherit_invites,
+    move_unsigned_run,
+)
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 

@@ -33,8 +33,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_member
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, served_files
-from p2pdiloco_daemon.owner.run_file import read_owner
-from p2pdiloco_daemon.owner.tries import changes_to
+from p2pdiloco_daemon.owner.run_file import changes_to, read_owner
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.genesis_states import base_anchors, genesis_anchors
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options

@@ -10,8 +10,8 @@ from tiny_vlm import write_vlm
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.owner.preflight.build import build_run
-from p2pdiloco_daemon.owner.preflight.footprint import sketch_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.language_model import sketch_run
 
 REPLACED_BY_PASSES = {"activation_bytes_per_token", "checkpointed_bytes_per_token"}
 

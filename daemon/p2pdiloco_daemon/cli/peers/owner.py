@@ -21,8 +21,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MembersFile,
     read_members,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UNSIGNED_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import UNSIGNED_FILE, OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.directories import keep_private
@@ -160,7 +159,7 @@ class OwnedRun:
         if addresses:
             print("the bootstrap peer is not running; calling members ...", flush=True)
             # imported late: hivemind takes seconds
-            from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_delivery import deliver_once
+            from p2pdiloco_daemon.owner.bootstrap_peer.order_delivery import deliver_once
 
             logging.getLogger("p2pdiloco_bootstrap").setLevel(logging.ERROR)
             reached = asyncio.run(deliver_once(self.files, self.owner, log, addresses))

@@ -9,7 +9,6 @@ once it serves.
 
 The node admits members, serves the spec, the files and the genesis, and passes on the owner's
 orders. It usually also follows the merges (`observer.py`), and only then can it evaluate and train.
-
 The members file tells the owner's other commands who has joined. `train` passes a `Companion`,
 which exports the model.
 """
@@ -22,6 +21,7 @@ from dataclasses import replace
 from functools import partial
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.node import Node
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
@@ -43,28 +43,30 @@ from p2pdiloco_daemon.owner.bootstrap_peer.before_signing import (
     prepare_while_inviting,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_warnings import evaluation_warnings
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun, mark_served
-from p2pdiloco_daemon.owner.bootstrap_peer.invite_addresses import InviteAddresses
-from p2pdiloco_daemon.owner.bootstrap_peer.linger import linger
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
-from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
-from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer, running_observer
-from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_delivery import (
-    bootstrap_peer_gate,
-    carry_orders,
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    OWNER_NAME,
+    UnsignedRun,
+    mark_served,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.orders.order_watcher import OrderWatcher
-from p2pdiloco_daemon.owner.bootstrap_peer.relay_need import relay_when_needed
-from p2pdiloco_daemon.owner.bootstrap_peer.rendezvous_peer import keep_rendezvous
-from p2pdiloco_daemon.owner.bootstrap_peer.traffic_limit import (
+from p2pdiloco_daemon.owner.bootstrap_peer.invite_addresses import InviteAddresses
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_reports import MemberStages
+from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
+from p2pdiloco_daemon.owner.bootstrap_peer.messages import evaluation_warnings
+from p2pdiloco_daemon.owner.bootstrap_peer.network_limits import (
     keep_traffic_limit,
+    relay_when_needed,
     wait_for_allowance,
     warn_of_uncapped_relaying,
 )
+from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer, running_observer
+from p2pdiloco_daemon.owner.bootstrap_peer.order_delivery import (
+    OrderWatcher,
+    bootstrap_peer_gate,
+    carry_orders,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.rendezvous_peer import keep_rendezvous
 from p2pdiloco_daemon.status.app import listen_for_page, serving_page
 from p2pdiloco_daemon.status.events import print_progress
 from p2pdiloco_daemon.status.findings import Cause
@@ -86,6 +88,12 @@ _ONLY_SERVING = "Admitting members and serving the run's files, without followin
 Companion = Callable[[BootstrapPeer, Observer, MembersWriter], Coroutine[None, None, None]]
 """Work that starts once the bootstrap peer is serving. The peer stops when the work returns."""
 
+STAYING = "this peer stays until the last member has left"
+
+ABSENT_S = 120.0
+"""A member that falls silent without a goodbye is waited for this long."""
+LINGER_POLL_S = 0.2
+
 
 async def run_bootstrap_peer(
     options: BootstrapPeerOptions, prepare: Prepare, companion: Companion | None = None
@@ -98,6 +106,29 @@ async def run_bootstrap_peer(
             await run_until(stop, _serve(options, prepare, stop, companion))
         finally:
             await options.preloader.end()
+
+
+async def linger(
+    supervisor_fd: int, node: Node | None, say: Callable[[str], None], stop: Callable[[], None]
+) -> None:
+    """Calls `stop` once the supervisor and all members that `node` knows of are gone."""
+    loop = asyncio.get_running_loop()
+    is_gone = asyncio.Event()
+    loop.add_reader(supervisor_fd, is_gone.set)
+    try:
+        await is_gone.wait()
+    finally:
+        loop.remove_reader(supervisor_fd)
+    await asyncio.sleep(
+        LINGER_POLL_S
+    )  # The goodbye of the script's node may still be in the inbox.
+    if node and _has_members(node):
+        send_event("staying")
+        with suppress(OSError):
+            say(STAYING)
+    while node and _has_members(node):  # noqa: ASYNC110 (the core has no event for it)
+        await asyncio.sleep(LINGER_POLL_S)
+    stop()
 
 
 async def _serve(
@@ -404,3 +435,7 @@ async def _stay_announced(peer: BootstrapPeer, host: Host) -> None:
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(discovery.keep_announced((BOOTSTRAP_ROLE,)), name="announcing")
         tasks.create_task(carry_orders(peer, discovery, peer.orders), name="orders")
+
+
+def _has_members(node: Node) -> bool:
+    return any(each.overdue_s <= ABSENT_S and not each.has_left for each in node.read.members())

@@ -13,10 +13,13 @@ from p2pdiloco_daemon.member.learning import Learning
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import TimeLimit
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import DEFAULT_INVITE, OwnerFiles
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    DEFAULT_INVITE,
+    OwnerFiles,
+    UnsignedRun,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_reports import MemberStages
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import RelayChoice
 from p2pdiloco_daemon.owner.install_line import OwnSource, find_own_source

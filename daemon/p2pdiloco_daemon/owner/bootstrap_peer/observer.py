@@ -1,8 +1,8 @@
 """Runs the core of the owner's node, with the duties that only the owner has.
 
-The node holds the newest model as any member does. Besides, it counts each member's tokens, keeps
-states for a rollback, and writes the curves. `evaluation/run_evaluation.py` evaluates and concludes
-the run, and `model_work.py` trains in it.
+The node holds the newest model as any member does. Besides, it serves the initial weights, counts
+each member's tokens, keeps states for a rollback, and writes the curves.
+`evaluation/run_evaluation.py` evaluates and concludes the run, and `model_work.py` trains in it.
 
 Start at `running_observer`, which builds the `Observer` and starts its background tasks.
 """
@@ -11,14 +11,18 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import replace
 
 from aiohttp import web
 
+from p2pdiloco.errors import PayloadError, StoreError
+from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.protocol.deadline import is_move
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco_bootstrap.http.app import GenesisContent
-from p2pdiloco_daemon.owner.bootstrap_peer.absences import AbsenceWatcher
+from p2pdiloco_bootstrap.http.peer_api import RecordsPage
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_evaluation import (
@@ -30,16 +34,19 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import read_deadl
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import Tally
 from p2pdiloco_daemon.owner.bootstrap_peer.model_work import ModelWork
-from p2pdiloco_daemon.owner.bootstrap_peer.owner_content import OwnerContent, store_genesis
-from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
+from p2pdiloco_daemon.owner.bootstrap_peer.retention import AbsenceWatcher, CheckpointRetention
 from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
 from p2pdiloco_daemon.status.view import CurvePoint
 from p2pdiloco_daemon.status.whole_run import Account, Evaluation, SavedModel
+from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.waiting import all_in_background, in_background
 from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
+from p2pdiloco_daemon.training.shell.node_content import NodeContent
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 CURVES_PERIOD_S = 10.0
 """The time between two points of the curves. The event files then grow by at most 2 MB a day."""
@@ -228,7 +235,7 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
         curves = stack.enter_context(closing(CurveWriter(directory)))
         writes = peer.control.limits.write_bytes_per_day
         storage = stack.enter_context(open_storage(signed.spec, directory, cache, writes))
-        await storage.disk.run(store_genesis, peer, storage)
+        await storage.disk.run(_store_genesis, peer, storage)
         node = await stack.enter_async_context(open_node(peer, signed, storage))
         if learning:
             await stack.enter_async_context(learning.opened(node))
@@ -243,3 +250,58 @@ async def running_observer(peer: BootstrapPeer) -> AsyncIterator[Observer]:
         await stack.enter_async_context(all_in_background(observer.background_tasks()))
         await stack.enter_async_context(in_background(observer.model_work.run(), "model work"))
         yield observer
+
+
+class OwnerContent(NodeContent):
+    """Serves what any node serves, plus the initial weights and the target of a rollback.
+
+    Both come from files of their own, since the node's store keeps only recent versions.
+    """
+
+    def __init__(self, signed_spec: bytes, shell: NodeShell, genesis: GenesisContent) -> None:
+        super().__init__(signed_spec, shell)
+        self._genesis = genesis
+
+    async def records(self, fragment: int, since: int) -> RecordsPage | None:
+        """Returns the fragment's merge records, and the snapshots from which a peer can start.
+
+        An epoch is the number of the rollback under which a merge was made.
+        """
+        chain = self._node.read.fragment(fragment).chain if self._knows(fragment) else None
+        if chain is None:
+            return await self._genesis.records(fragment, since)
+        head = chain.head
+        if head is None or head.epoch == self._node.read.progress().epoch:
+            return await super().records(fragment, since)
+        # The owner has ordered a rollback, and no merge has followed it yet. The page then always
+        # includes the head's record, and offers the kept state as the snapshot of that version.
+        page = await super().records(fragment, min(since, head.version - 1))
+        if page and await self._kept_part(fragment, head.state_digest):
+            return replace(page, snapshots=((head.version, head.state_digest),))
+        return page
+
+    async def state(self, fragment: int, version: int, digest: str) -> Body | None:
+        body = await super().state(fragment, version, digest)
+        body = body or await self._genesis.state(fragment, version, digest)
+        return body or await self._kept_part(fragment, digest)
+
+    async def _kept_part(self, fragment: int, digest: str) -> Body | None:
+        """Locates the fragment in a kept state. Kept states are served only after a rollback."""
+        is_rolled_back = self._knows(fragment) and self._node.read.progress().rollback_targets
+        kept = self._storage.kept if is_rolled_back else None
+        return await self._storage.disk.run(kept.state_part, fragment, digest) if kept else None
+
+
+def _store_genesis(peer: BootstrapPeer, storage: NodeStorage) -> None:
+    """Stores the initial weights as the snapshot of each fragment that has none. This blocks."""
+    signed = peer.options.signed
+    assert signed.spec.genesis
+    for p, digest in zip(storage.replica.fragments, signed.spec.genesis.state_digests, strict=True):
+        if storage.store.snapshots(p.index):
+            continue
+        path = genesis_path(peer.options.directory, p.index)
+        try:
+            state = unpack_state(path.read_bytes(), p.index, p.size, digest)
+            storage.store.save_snapshot(state, None)
+        except (OSError, PayloadError, StoreError) as error:
+            logger.warning("cannot start from %s, so it is fetched from members: %s", path, error)

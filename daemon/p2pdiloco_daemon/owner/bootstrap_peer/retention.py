@@ -4,7 +4,8 @@ Each state holds the whole model. The peer keeps three kinds, which differ in wh
 day's write budget is spent:
 
 - The state with the best evaluation result waits in memory until it can be written. If members
-  have their own data, the last state in which all had a part takes its place.
+  have their own data, the last state in which all had a part takes its place. `AbsenceWatcher`
+  finds that state, and tells the owner how to export it.
 - The state before each amendment is written anyway, and overdraws the budget.
 - Other states are skipped.
 
@@ -38,6 +39,7 @@ from p2pdiloco_daemon.storage.kept_states import (
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.write_budget import CHECKPOINT_SHARE
 from p2pdiloco_daemon.system.disk import free_disk_bytes
+from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 STATES_MAX = 8
 """The most states that are kept: enough for ages from minutes to days, in steps of about 4x."""
@@ -60,6 +62,9 @@ REACH_S = 2 * 86_400.0
 """Of the states that are older than this, one is enough. Two days cover a weekend."""
 KEPT = "kept state"
 """The name of the kept states' writes in the disk queue."""
+
+ABSENCE_POLL_S = 0.25
+"""This is far shorter than a round that waits in vain for a member."""
 
 logger = logging.getLogger(__name__)
 
@@ -318,6 +323,85 @@ def thinned(states: Sequence[KeptState], num: int, named: Collection[int] = ()) 
     spared = _spaced(marked, max(2, num // 2), fixed)
     # The second pass drops spared states too, if the first could not get down to `num`.
     return _spaced(_spaced(states, num, [*fixed, *spared]), num, fixed)
+
+
+class AbsenceWatcher:
+    """Watches the core's `Attendance`, in a run on the members' own data."""
+
+    def __init__(self, node: Node, retention: CheckpointRetention, export_command: str) -> None:
+        self._read = node.read
+        self._retention = retention
+        self._export_command = export_command
+        self._held: Candidate | None = None
+        """The last model with all members, until one of them goes."""
+        self._digests: tuple[str, ...] = ()
+        """The state digests of the model that was held last."""
+        self._epoch = 0
+
+    async def run(self) -> None:
+        """Keeps the model when a member goes, and says so if the run continues without it."""
+        told = ""
+        while True:
+            await asyncio.sleep(ABSENCE_POLL_S)
+            self._forget_after_rollback()
+            if not any(each.size for each in self._read.attendance().absent):
+                self._hold_model()
+            elif self._held:
+                self._retention.keep_with_all_members(self._held)
+                self._held = None
+            advice = self._advice()
+            if advice and advice != told:
+                logger.warning("%s", advice)
+                told = advice
+
+    async def tell_of_waits(self) -> None:
+        """Logs each new wait, since the progress line is cut short, and rare without a terminal."""
+        told: set[tuple[str, bool]] = set()
+        while True:
+            await asyncio.sleep(ABSENCE_POLL_S)
+            attendance = self._read.attendance()
+            awaited = {(each.invite, each.is_downloading) for each in attendance.awaited}
+            if awaited - told:
+                logger.info("%s", attendance.why_waiting, extra=ESSENTIAL)
+            told = awaited
+
+    def warn_at_end(self) -> None:
+        """Tells the owner if the final model was trained without some members."""
+        missing = self._read.attendance().left_behind
+        if missing:
+            names = self._read.names_of(missing)
+            lack = f"the run has ended without {names}, so its model may not know their data"
+            logger.warning("%s", "; ".join(filter(None, (lack, self._advice()))))
+
+    def _forget_after_rollback(self) -> None:
+        """Drops the held model if the owner has discarded its lineage."""
+        epoch = self._read.progress().epoch
+        if epoch != self._epoch:
+            self._epoch = epoch
+            self._held = None
+            self._digests = ()
+
+    def _hold_model(self) -> None:
+        """Holds the current model, if all members have contributed since the last one.
+
+        When an absence is noticed, the model may already have forgotten much of that member's data.
+        """
+        if not self._read.have_all_merged_since(self._digests):
+            return
+        candidate = self._retention.candidate()
+        if candidate:
+            self._held = candidate
+            self._digests = candidate.kept.digests
+
+    def _advice(self) -> str:
+        kept = self._retention.with_all_members
+        departed = [each for each in self._read.attendance().left_behind if each.size]
+        if not (kept and departed):
+            return ""
+        return (
+            "the last model in which all members had a part is kept: "
+            f"`{self._export_command} --kept {kept.version}` writes it"
+        )
 
 
 def _spaced(states: Sequence[KeptState], num: int, fixed: Sequence[KeptState]) -> list[KeptState]:

@@ -4,9 +4,9 @@ The initial weights are version 0 of each fragment. The manifest lists what else
 task, files such as the data's shards and the tokenizer, and the model's memory footprint.
 
 This module builds the runs of language models, including those that read pictures in a chat.
-`data_writing.py` writes their shards, and `footprint.py` measures their memory. `vision_build.py`
-builds the runs of image classifiers. `inputs.workload` supplies the parts in which RL differs from
-training on data.
+`data_writing.py` writes their shards, and `language_model.py` loads and measures their models.
+`vision_build.py` builds the runs of image classifiers. `inputs.workload` supplies the parts in
+which RL differs from training on data.
 """
 
 import shutil
@@ -34,19 +34,22 @@ from p2pdiloco.spec import AdapterSpec, GenesisSpec, Manifest, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco.spec.task import Builder
-from p2pdiloco_daemon.owner.preflight.base_files import name_base_on_hub, write_base
 from p2pdiloco_daemon.owner.preflight.data_writing import has_shards, write_data
-from p2pdiloco_daemon.owner.preflight.footprint import FootprintProbe
-from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.model_kinds import LanguageModel, VisionLanguageModel
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs, require_settled_reading
+from p2pdiloco_daemon.owner.preflight.language_model import (
+    FootprintProbe,
+    LanguageModel,
+    VisionLanguageModel,
+)
 from p2pdiloco_daemon.owner.preflight.model_placement import showing_load
-from p2pdiloco_daemon.owner.preflight.open_doubts import require_settled_reading
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.owner.preflight.run_writing import (
     Built,
     completed,
     finish_files,
+    name_base_on_hub,
     require_room,
+    write_base,
     write_states,
 )
 from p2pdiloco_daemon.owner.preflight.vision_build import build_vision_run

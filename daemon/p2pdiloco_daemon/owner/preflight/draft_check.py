@@ -54,9 +54,10 @@ from p2pdiloco.spec.signed import canonical_bytes, spec_from_bytes
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.owner.preflight import report
-from p2pdiloco_daemon.owner.preflight.assessment import Tried, assess
+from p2pdiloco_daemon.owner.preflight.assessment import RunForecast, Tried, assess, forecast_run
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.first_step import take_first_step
+from p2pdiloco_daemon.owner.preflight.forecast import keep_work_forecast
 from p2pdiloco_daemon.owner.preflight.gguf_check import try_gguf
 from p2pdiloco_daemon.owner.preflight.input_record import begin_record
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -72,17 +73,16 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     load_model,
     showing_load,
 )
-from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
-from p2pdiloco_daemon.owner.preflight.run_forecast import RunForecast, forecast_run
-from p2pdiloco_daemon.owner.preflight.run_writing import Built
-from p2pdiloco_daemon.owner.preflight.step_placement import (
+from p2pdiloco_daemon.owner.preflight.own_machine import (
+    OwnMachine,
+    TooLong,
     fit_on_cpu,
     place_in_float32,
     place_on_cpu,
     place_on_gpu,
 )
-from p2pdiloco_daemon.owner.preflight.unsigned_keys import keep_unsigned_keys
-from p2pdiloco_daemon.owner.preflight.work_forecast import keep_work_forecast
+from p2pdiloco_daemon.owner.preflight.run_writing import Built
+from p2pdiloco_daemon.owner.preflight.signing import keep_unsigned_keys
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors

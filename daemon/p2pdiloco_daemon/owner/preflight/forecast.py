@@ -1,22 +1,28 @@
-"""Forecasts how a group of members would train a run: its pace, its merges and its gain.
+"""Forecasts how a group of members would train a run: its pace, its merges, its gain and its time.
 
 `forecast` gives the nodes' own planners what a node of that group would measure. Every figure of
-the check that depends on a group comes from its result; see `run_forecast.py`.
+the check that depends on a group comes from its result; see `assessment.py`.
+
+The `TimeForecast` tells the owner how long `train` takes. The `WorkForecast` is stored, and the
+owner's node plans its deadline and its evaluations by it.
 """
 
 import math
 import statistics
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple, Self
 
 from pydantic import BaseModel
 
 from p2pdiloco.compress.codec import expected_bytes
+from p2pdiloco.display import estimated_duration
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import DENSE_WIRE
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
 from p2pdiloco.planning.batch import BatchRule, UpdateCost
-from p2pdiloco.planning.gain import GainEstimate, effective_members_of
+from p2pdiloco.planning.duration import Duration, Work
+from p2pdiloco.planning.gain import WARNED_RUN_MIN_S, GainEstimate, effective_members_of
 from p2pdiloco.planning.gossip import DENSITY_USUAL, plan_mixes
 from p2pdiloco.planning.link_budget import DENSE, merge_density
 from p2pdiloco.planning.merge_work import MergeWork
@@ -26,6 +32,8 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import follows_links
 from p2pdiloco.strategies.settings import config_from_spec
+from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.storage.files import read_json, write_json
 
 MEMBERS = 4
 """The size of a group, unless the owner expects another."""
@@ -34,6 +42,11 @@ UPLINKS_MBIT = (5, 20, 100)
 UPLINKS_TRIED_MBIT = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 ROUND_TRIPS_S = 0.2
 """The assumed duration of an adaptive round without its uploads and its arithmetic."""
+
+_FILE = "genesis/work-forecast.json"
+
+_UNTIL = "until the model is saved and evaluated"
+_LEFT_OUT = "plus any wait for friends or slow links"
 
 
 class Member(NamedTuple):
@@ -143,6 +156,98 @@ def adapts(spec: RunSpec) -> bool:
     return spec.rounds.are_planned or follows_links(spec)
 
 
+class _Rounds(NamedTuple):
+    plan: RoundPlan | None
+    """None if the rounds are fixed."""
+    payload_bytes: int
+    merge_s: float
+
+
+class WorkForecast(BaseModel, frozen=True):
+    """The run on this machine alone, and in the expected group."""
+
+    alone: Work
+    together: Work
+
+    @classmethod
+    def of_loading(cls, load_s: float) -> WorkForecast:
+        """Returns the forecast for a run whose steps cannot be timed beforehand, as in RL."""
+        work = Work(
+            elapsed_s=0.0, load_s=load_s, warm_up_s=0.0, steps_s=0.0, period_s=0.0, merge_s=0.0
+        )
+        return cls(alone=work, together=work)
+
+
+def keep_work_forecast(directory: Path, forecast: WorkForecast) -> None:
+    write_json(directory / _FILE, forecast)
+
+
+def read_work_forecast(directory: Path) -> WorkForecast:
+    """Returns the stored forecast, or one without any steps if there is none.
+
+    There is none if this machine could not hold the model.
+    """
+    return read_json(directory / _FILE, WorkForecast) or WorkForecast.of_loading(0.0)
+
+
+def read_evaluated_work(directory: Path, spec: RunSpec) -> Work | None:
+    """Returns the work of the group that starts the run, or None if no evaluation is forecast."""
+    forecast = read_work_forecast(directory)
+    work = forecast.together if spec.sync.wait_for > 1 else forecast.alone
+    return work if work.standard_sample_s else None
+
+
+class TimeForecast(BaseModel):
+    """The time from the command until the final result, alone and in the expected group."""
+
+    alone: Duration
+    together: Duration
+    num_threads: int | None
+    """The CPU threads with which each member trains, or None on a GPU."""
+    uplink_mbit_min: int | None
+    """The uplink from which that group is likely to beat one member, if there is one."""
+
+    def lines(self) -> list[str]:
+        """Renders each forecast with its phases."""
+        head = f"{_UNTIL}, on {self._device}, {_LEFT_OUT}:"
+        return [head, *map(_phases, self._durations)]
+
+    def verdict(self) -> str:
+        """Says on which uplinks the group is likely to beat one of its members."""
+        kind = "machines" if self.num_threads else "GPUs"
+        group = f"{self.together.num_members} {kind} like this one"
+        if self.uplink_mbit_min is None:
+            return f"{group} are unlikely to beat one alone, because the run is too short"
+        return f"{group} need uplinks of roughly {self.uplink_mbit_min} Mbit/s to beat one alone"
+
+    def summary(self) -> str:
+        """Renders the totals, and how far they exceed the time left that the progress bar shows."""
+        together = self.together
+        totals = f"about {estimated_duration(self.alone.total_s)} on {self._device}"
+        if together.num_members > 1:
+            totals += f", or {estimated_duration(together.total_s)} {_group(together)}"
+        ends = estimated_duration(together.before_s + together.after_s)
+        return (
+            f"{totals}, {_UNTIL} ({ends} of it to start and finish), "
+            f"{_LEFT_OUT}{self._needed_links()}"
+        )
+
+    def _needed_links(self) -> str:
+        """Names the uplinks that the group needs, unless any home has them or the run is brief."""
+        mbit = self.uplink_mbit_min
+        if not mbit or mbit <= min(UPLINKS_MBIT) or self.together.training_s < WARNED_RUN_MIN_S:
+            return ""
+        return f"; uplinks should have {mbit} Mbit/s"
+
+    @property
+    def _durations(self) -> list[Duration]:
+        return [self.alone, self.together] if self.together.num_members > 1 else [self.alone]
+
+    @property
+    def _device(self) -> str:
+        return plural(self.num_threads, "thread") if self.num_threads else "this GPU"
+
+
 def _pace_of(spec: RunSpec, group: Group) -> Pace:
     """Returns the part of the forecast that does not depend on the links."""
     throughput = sum(member.speed for member in group.members)
@@ -156,13 +261,6 @@ def _pace_of(spec: RunSpec, group: Group) -> Pace:
     steps = rule.least_steps(cost, len(group.members), run_steps)
     paced_s = batch_steps * cost.mean_step_s(steps)
     return Pace(paced_s, num_batches * paced_s, steps)
-
-
-class _Rounds(NamedTuple):
-    plan: RoundPlan | None
-    """None if the rounds are fixed."""
-    payload_bytes: int
-    merge_s: float
 
 
 def _measurements(config: NodeConfig, group: Group, pace: Pace) -> Measurements:
@@ -240,3 +338,16 @@ def _at_density(spec: RunSpec, measured: Measurements, plan: RoundPlan | None) -
 def _payload_bytes(spec: RunSpec, density: float) -> int:
     wire = DENSE_WIRE if density == DENSE else spec.sync.wire
     return sum(expected_bytes(p.size, wire, density) for p in fragments_of(spec))
+
+
+def _phases(duration: Duration) -> str:
+    return (
+        f"about {estimated_duration(duration.total_s)} {_group(duration)}: "
+        f"{estimated_duration(duration.before_s)} to start, "
+        f"{estimated_duration(duration.training_s)} to train, "
+        f"{estimated_duration(duration.after_s)} to finish"
+    )
+
+
+def _group(duration: Duration) -> str:
+    return f"with {duration.num_members} such members" if duration.num_members > 1 else "alone"

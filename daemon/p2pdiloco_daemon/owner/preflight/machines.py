@@ -1,4 +1,8 @@
-"""Tells which common machines can join a run, by the estimates and the plan that `join` uses."""
+"""Tells which common machines can join a run, by the estimates and the plan that `join` uses.
+
+In an RL run, all members must hold the base alike, so the smallest card decides whether that is in
+4 bits. Quantizing makes the model a little worse and rules out vLLM, so it has to earn its place.
+"""
 
 import sys
 from collections.abc import Sequence
@@ -10,7 +14,7 @@ from rich.filesize import decimal
 from p2pdiloco.models.hardware.devices import DeviceTraits, hopeful_traits
 from p2pdiloco.models.memory.capacity import Capacity, FreeMemory, MemoryEstimate
 from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS, Device, Precision, Preferences
-from p2pdiloco.models.memory.ladder import plan_fit
+from p2pdiloco.models.memory.ladder import could_load_in_4bit, plan_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.system.sensors import MAC_FREE_SHARE
@@ -26,6 +30,12 @@ CARD_TAKEN_BYTES = 1_000_000_000
 SMALLEST_CARD_FREE_BYTES = 7_440_000_000
 """The free VRAM of an RTX 4060, which is a little below that of the listed card of 8 GB. That gap
 is worth a thousand tokens of a model of 8 B, so a length is chosen for the real card."""
+
+USEFUL_ROWS = 8
+"""A card that generates this many trajectories at once needs no more: it takes a whole group."""
+ROWS_GAIN_MIN = 1.5
+"""The factor by which 4 bits must raise a card's rows. A small model gains less than that, and
+loses most by being quantized."""
 
 
 class Admission(BaseModel):
@@ -106,6 +116,23 @@ def smallest_card_length(spec: RunSpec) -> int | None:
     return replace(card, estimate=without_streaming).length_max(spec)
 
 
+def machines_in_4bit(spec: RunSpec) -> list[Admission]:
+    """Returns who could join the run with `rl.load_in_4bit`, or nothing if that is no better."""
+    if not (spec.rl and could_load_in_4bit(spec)):
+        return []
+    rl = spec.rl.model_copy(update={"load_in_4bit": True})
+    quantized = who_can_join(spec.model_copy(update={"rl": rl}), download_bytes=0)
+    return quantized if is_better(quantized, who_can_join(spec, download_bytes=0)) else []
+
+
+def is_better(quantized: Sequence[Admission], plain: Sequence[Admission]) -> bool:
+    """Compares two results of `who_can_join`, by the smallest card if that joins at all."""
+    if plain[0].precision:
+        num_rows = plain[0].num_rows
+        return num_rows < USEFUL_ROWS and quantized[0].num_rows >= ROWS_GAIN_MIN * num_rows
+    return _num_joining_cards(quantized) > _num_joining_cards(plain)
+
+
 def _admission(spec: RunSpec, machine: str, kind: str, free: int, download_bytes: int) -> Admission:
     """Returns the precision and memory with which a machine with `free` bytes would train."""
     assert spec.genesis
@@ -157,3 +184,7 @@ def _capacity(kind: str, free_bytes: int) -> Capacity:
     else:
         free = FreeMemory(host_bytes=sys.maxsize, gpu_bytes={kind: free_bytes})
     return Capacity(estimate=estimate, free=free, traits=best, hopeful_traits=best)
+
+
+def _num_joining_cards(machines: Sequence[Admission]) -> int:
+    return sum(card.precision is not None for card in machines[: len(CARDS_GIB)])

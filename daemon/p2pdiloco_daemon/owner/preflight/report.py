@@ -24,9 +24,8 @@ from p2pdiloco.planning.gain import rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
 from p2pdiloco.spec.traits import task_traits
 from p2pdiloco.strategies.gossip.settings import blocking_mix
-from p2pdiloco_daemon.owner.preflight.forecast import MergeCost, adapts
+from p2pdiloco_daemon.owner.preflight.forecast import MergeCost, TimeForecast, adapts
 from p2pdiloco_daemon.owner.preflight.machines import Admission, gpus_that_join
-from p2pdiloco_daemon.owner.preflight.time_report import TimeForecast
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.training.code_facts import CodeFacts

@@ -1,11 +1,14 @@
 """The steps of building a run that do not depend on its task.
 
 `build.py` calls them to complete a draft with its genesis and manifest, so that it can be signed.
+The steps check that some device has enough memory, write the initial weights, and add the base and
+what the run keeps of its checkpoint for an export.
 
-The steps check that some device has enough memory, write the initial weights, and add what the run
-keeps of its checkpoint for an export.
+The files of an adapter's base are named as early as possible, because members who have joined then
+fetch them while the owner's check goes on.
 """
 
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,8 +16,10 @@ from importlib.metadata import version
 from pathlib import Path
 
 import torch
+from huggingface_hub import file_exists, get_hf_file_metadata, hf_hub_download, hf_hub_url
 from rich.filesize import decimal
 from transformers import PretrainedConfig, PreTrainedModel
+from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.tokenizing.tokenizer import tokenizer_in_file
@@ -126,6 +131,54 @@ def completed(draft: RunSpec, genesis: GenesisSpec, data: DataFacts | None) -> R
     return draft.with_genesis(genesis.model_copy(update={"epoch_tokens": epoch_tokens}))
 
 
+def name_base_on_hub(inputs: Inputs) -> None:
+    """Names the weights that the owner has yet to download, by the hub's word on their digests."""
+    checkpoint = str(inputs.model.checkpoint)
+    if not (inputs.draft.adapter and inputs.on_base) or Path(checkpoint).is_dir():
+        return
+    folder = checkpoint_folder(checkpoint)
+    with suppress(FileNotFoundError):
+        if all((folder / name).exists() for name in weight_files(folder)):
+            return
+    hub = _source_of(checkpoint, folder)
+    # The types depend on the hub client's HTTP library. The download reports what is wrong.
+    with suppress(Exception):
+        names = [SAFE_WEIGHTS_NAME]
+        if not file_exists(checkpoint, SAFE_WEIGHTS_NAME, revision=hub.revision):
+            hf_hub_download(checkpoint, SAFE_WEIGHTS_INDEX_NAME, revision=hub.revision)
+            names = [name for name in weight_files(folder) if name.endswith(".safetensors")]
+        inputs.on_base(BaseFiles(files=tuple(_file_on(hub, name) for name in names), hub=hub))
+
+
+def write_base(inputs: Inputs, files: RunFiles, is_kept: bool) -> BaseFiles:
+    """Puts the downloaded base among the run's files, if the run has an adapter, and names it.
+
+    A run that is only checked uses symbolic links. Files in the hub's cache never change, so a hard
+    link will do for them. A user's own folder may change, so its files are copied.
+    """
+    if not inputs.draft.adapter:
+        return BaseFiles()
+    checkpoint = str(inputs.model.checkpoint)
+    folder = checkpoint_folder(checkpoint)
+    is_on_hub = not Path(checkpoint).is_dir()
+    files.base.mkdir(parents=True)
+    targets = [files.base / name for name in sorted(weight_files(folder))]
+    for target in targets:
+        source = (folder / target.relative_to(files.base)).resolve()
+        with suppress(OSError):  # Links may be unsupported, or cross file systems.
+            if not is_kept:
+                target.symlink_to(source)
+            elif is_on_hub:
+                target.hardlink_to(source)
+        if not target.exists():
+            shutil.copyfile(source, target)
+    hub = _source_of(checkpoint, folder) if is_on_hub else None
+    base = BaseFiles(files=describe_files(targets, files), hub=hub)
+    if inputs.on_base:
+        inputs.on_base(base)
+    return base
+
+
 def _write_conventions(
     inputs: Inputs, examples: Sequence[Example], files: RunFiles, task: TaskName
 ) -> None:
@@ -204,3 +257,14 @@ def _list_files(draft: RunSpec, files: RunFiles) -> tuple[RunFile, ...]:
         record = files.root / OWN_CONVENTIONS_FILE
         paths = [path for path in paths if path.parent != files.data and path != record]
     return describe_files(paths, files)
+
+
+def _source_of(checkpoint: str, folder: Path) -> HubSource:
+    """Returns a checkpoint's source. Its folder in the hub's cache is named after its revision."""
+    return HubSource(repository=checkpoint, revision=folder.name)
+
+
+def _file_on(hub: HubSource, name: str) -> RunFile:
+    """Describes a file of weights on the hub, whose ETag is its SHA-256."""
+    found = get_hf_file_metadata(hf_hub_url(hub.repository, name, revision=hub.revision))
+    return RunFile(name=f"base/{name}", num_bytes=found.size or 0, sha256=found.etag or "")

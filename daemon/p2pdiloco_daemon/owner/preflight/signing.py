@@ -9,6 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
+from pydantic import TypeAdapter, ValidationError
+
 from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.recipes.sameness import changes_to_signed
@@ -25,13 +27,17 @@ from p2pdiloco_daemon.owner.preflight.launch import (
     check_draft,
 )
 from p2pdiloco_daemon.owner.preflight.report import Report
-from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 SIGNED_SPEC_FILE = "run.spec"
+
+_UNSIGNED_KEY_FILES = {"eval_paths": "genesis/eval-paths.json", "paths": "genesis/paths.json"}
+"""The file of each key of [data] that signing leaves out; `RunSpec.with_genesis` says why. They
+stay in the bootstrap peer's directory, so that a later change is noticed."""
+_PATHS = TypeAdapter(tuple[str, ...])
 
 
 class AnyReport(Protocol):
@@ -144,3 +150,24 @@ def require_same_run(existing: SignedSpec, draft: RunSpec, owner: Identity, path
             "start a new run with `p2pdiloco train`, or with another --dir:\n  "
             + "\n  ".join(problems)
         )
+
+
+def keep_unsigned_keys(draft: RunSpec, directory: Path) -> None:
+    """Stores the unsigned keys of a draft that has been built in `directory`."""
+    for key, name in _UNSIGNED_KEY_FILES.items():
+        write_whole(directory / name, _PATHS.dump_json(getattr(draft.data, key)), ())
+
+
+def with_unsigned_keys(run: RunSpec, directory: Path) -> RunSpec:
+    """Returns the run with the unsigned keys of its draft."""
+    stored = {}
+    for key, name in _UNSIGNED_KEY_FILES.items():
+        path = directory / name
+        try:
+            if path.exists():
+                stored[key] = _PATHS.validate_json(path.read_bytes())
+        except ValidationError as error:
+            raise UserError(
+                f"{path} is damaged; write the value of data.{key} into it, as a JSON list"
+            ) from error
+    return run.model_copy(update={"data": run.data.model_copy(update=stored)})

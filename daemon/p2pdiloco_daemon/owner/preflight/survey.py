@@ -37,16 +37,15 @@ from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
 from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.traits import TRAITS
-from p2pdiloco_daemon.owner.preflight.base_precision import machines_in_4bit
-from p2pdiloco_daemon.owner.preflight.footprint import sketch_rl_run, sketch_run
-from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.owner.preflight.inputs import Inputs, require_task_for_pictures
+from p2pdiloco_daemon.owner.preflight.language_model import sketch_rl_run, sketch_run
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest, with_targets
 from p2pdiloco_daemon.owner.preflight.machines import (
     CARDS_GIB,
     gpus_that_join,
+    machines_in_4bit,
     smallest_card_length,
 )
-from p2pdiloco_daemon.owner.preflight.open_doubts import require_task_for_pictures
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.training.preview import Preview

@@ -14,7 +14,6 @@ from p2pdiloco.models.images import vision
 from p2pdiloco.models.images.image_processing import ImageProcessing
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.owner.preflight.base_files import write_base
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.report import DataFacts, ImageFacts
 from p2pdiloco_daemon.owner.preflight.run_writing import (
@@ -22,6 +21,7 @@ from p2pdiloco_daemon.owner.preflight.run_writing import (
     completed,
     finish_files,
     require_room,
+    write_base,
     write_states,
 )
 from p2pdiloco_daemon.system.progress import progress_bar

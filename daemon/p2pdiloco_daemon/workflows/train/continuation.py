@@ -26,9 +26,9 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.people import PLACEHOLDER_PREFI
 from p2pdiloco_daemon.owner.drafting.locations import data_of, eval_paths_of
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options
-from p2pdiloco_daemon.owner.preflight.input_files import training_files
-from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
-from p2pdiloco_daemon.owner.tries import given_keys
+from p2pdiloco_daemon.owner.preflight.input_record import training_files
+from p2pdiloco_daemon.owner.preflight.signing import with_unsigned_keys
+from p2pdiloco_daemon.owner.run_file import given_keys
 from p2pdiloco_daemon.storage.exports import exports_of, known_exports
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need, NoRunError, named_run
 from p2pdiloco_daemon.system.private_text import private

@@ -34,9 +34,9 @@ from p2pdiloco_daemon.member.option_checks import (
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, RELAY_INVITE
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.owner.earlier_invites import move_unsigned_run
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OnBase, OwnNode, require_gguf
-from p2pdiloco_daemon.owner.preflight.unsigned_keys import with_unsigned_keys
+from p2pdiloco_daemon.owner.preflight.signing import with_unsigned_keys
+from p2pdiloco_daemon.owner.run_file import directory_for, move_unsigned_run, owner_of
 from p2pdiloco_daemon.owner.start import (
     PEER_MODULE,
     SpecFile,
@@ -45,7 +45,6 @@ from p2pdiloco_daemon.owner.start import (
     settled,
     signed_run,
 )
-from p2pdiloco_daemon.owner.tries import directory_for, owner_of
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE

@@ -30,11 +30,14 @@ from p2pdiloco_daemon.owner.drafting.options import END_KEYS, DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.drafting.settings import excluded_columns, shapes_with, with_settings
 from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options, write_draft
-from p2pdiloco_daemon.owner.earlier_invites import inherit_invites
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
-from p2pdiloco_daemon.owner.run_file import owner_key_path, read_owner
-from p2pdiloco_daemon.owner.tries import directory_for
+from p2pdiloco_daemon.owner.run_file import (
+    directory_for,
+    inherit_invites,
+    owner_key_path,
+    read_owner,
+)
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, name_from
 from p2pdiloco_daemon.system.private_text import private

@@ -1,7 +1,7 @@
 """Does the part of `train --until` that comes before the training.
 
 It finds the deadline, says how much of the run fits, and refuses a time that cannot be met. The
-bootstrap peer then keeps the deadline; see `deadline/keeper.py`.
+bootstrap peer then keeps the deadline; see `deadline_keeper.py`.
 
 A repeated command keeps the deadline, so `--until 8h` does not start anew. A time of day always
 means its next occurrence, unless the run has ended and the command is repeated for its result.
@@ -34,9 +34,9 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.preflight.forecast import read_work_forecast
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
-from p2pdiloco_daemon.owner.preflight.work_forecast import read_work_forecast
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress

@@ -42,11 +42,11 @@ from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, secret_of
 from p2pdiloco_daemon.network import network
 from p2pdiloco_daemon.network.client import Exchange, Refused
 from p2pdiloco_daemon.network.ports import announced_address
+from p2pdiloco_daemon.owner.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.owner.bootstrap_peer.app import run_bootstrap_peer
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.orders import order_delivery
 from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
 from p2pdiloco_daemon.training.memory import resources

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
-from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
+from p2pdiloco_daemon.owner.bootstrap_peer.messages import farewell
 from p2pdiloco_daemon.status.whole_run import Answer, Evaluation, GeneralResult, Sample
 from p2pdiloco_daemon.system.private_text import unmarked
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of

@@ -15,7 +15,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import tunnelled
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.network import Network
-from p2pdiloco_daemon.owner.bootstrap_peer.relay_need import relay_when_needed
+from p2pdiloco_daemon.owner.bootstrap_peer.network_limits import relay_when_needed
 from p2pdiloco_daemon.system.waiting import in_background
 
 TCP = "/ip4/192.0.2.1/tcp/4001"

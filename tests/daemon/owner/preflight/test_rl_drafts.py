@@ -23,8 +23,7 @@ from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
-from p2pdiloco_daemon.owner.preflight.base_precision import is_better, machines_in_4bit
-from p2pdiloco_daemon.owner.preflight.machines import Admission
+from p2pdiloco_daemon.owner.preflight.machines import Admission, is_better, machines_in_4bit
 from p2pdiloco_daemon.training import compute_options
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.memory.resources import ways_to_fit

@@ -27,9 +27,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry
 from p2pdiloco_daemon.owner.preflight import input_record
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.unsigned_keys import keep_unsigned_keys
-from p2pdiloco_daemon.owner.run_file import read_owner
-from p2pdiloco_daemon.owner.tries import directory_for
+from p2pdiloco_daemon.owner.preflight.signing import keep_unsigned_keys
+from p2pdiloco_daemon.owner.run_file import directory_for, read_owner
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.workflows.train import spec

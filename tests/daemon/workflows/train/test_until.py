@@ -19,7 +19,7 @@ from p2pdiloco.protocol.deadline import MoveEnd
 from p2pdiloco.protocol.signed.orders import Amendment, Finish, Order, Start
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.deadline.signer import DeadlineSigner
+from p2pdiloco_daemon.owner.bootstrap_peer.deadline_keeper import DeadlineSigner
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, move_end
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
     DEADLINE_FILE,
@@ -27,7 +27,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
     SKIP_FILE,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
+from p2pdiloco_daemon.owner.preflight.forecast import WorkForecast, keep_work_forecast
 from p2pdiloco_daemon.workflows.train.until import Until
 
 MERGED = 100

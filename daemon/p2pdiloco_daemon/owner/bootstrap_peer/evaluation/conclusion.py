@@ -15,9 +15,9 @@ from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.farewell import farewell
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import MemberResults
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_reports import MemberResults
+from p2pdiloco_daemon.owner.bootstrap_peer.messages import farewell
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import GeneralResult, SavedModel
 from p2pdiloco_daemon.system.waiting import first_of

@@ -4,7 +4,7 @@ The schedule is `p2pdiloco.planning.evaluation`. This module gathers the facts f
 jobs to the `Evaluator`.
 
 The usual job adds a point to the curve of the merged model's held-out loss. Others evaluate the
-base model, prepare the final result (`preparation.py`) or compute it (`final_evaluation.py`).
+base model, or prepare and compute the final result (`final_evaluation.py`).
 
 The most urgent job is a check. Work that a member did alone is "unwitnessed", since no other member
 has seen it merged. The node keeps such work only after it has checked the model's loss. A check
@@ -29,13 +29,15 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import 
     NotEnoughMemory,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.final_evaluation import FinalEvaluation
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.final_evaluation import (
+    FinalEvaluation,
+    Preparation,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     EvaluationHangs,
     GaveWay,
     ModelProcess,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.preparation import Preparation
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.sample_sizes import SampleSizes
 from p2pdiloco_daemon.system.waiting import Changes, first_of, is_set_within
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore

@@ -15,8 +15,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import own_result_budget_s
 from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.deadline.keeper import DeadlineKeeper
-from p2pdiloco_daemon.owner.bootstrap_peer.deadline.signer import DeadlineSigner
+from p2pdiloco_daemon.owner.bootstrap_peer.deadline_keeper import DeadlineKeeper, DeadlineSigner
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.conclusion import Conclusion
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_loop import POLL_S, EvaluationLoop
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (
@@ -28,15 +27,14 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     NoLearner,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles, obstacles_of
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.result_publisher import ResultPublisher
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import ResultPublisher, RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import with_changes
 from p2pdiloco_daemon.owner.bootstrap_peer.retention import CheckpointRetention
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapWorkload
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.rl import RlBootstrapWorkload
-from p2pdiloco_daemon.owner.preflight.work_forecast import read_evaluated_work
+from p2pdiloco_daemon.owner.preflight.forecast import read_evaluated_work
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult

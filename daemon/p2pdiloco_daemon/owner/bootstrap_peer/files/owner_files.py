@@ -5,11 +5,16 @@ from them. Writers take turns through a lock file. All calls block.
 
 Each invite has a key, and all who join with it count as one member. The key of a person's default
 invite is kept in a file, so that the invite can be printed again.
+
+Invites are printed before the run is signed, so the membership's id is random, and the signed spec
+names it. Until that spec is served, `UnsignedRun` keeps the id in a file, so that the invites
+outlast a start that fails or is interrupted.
 """
 
 import hashlib
 import os
 import re
+import secrets
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -24,6 +29,7 @@ from p2pdiloco.errors import PeerError, UserError
 from p2pdiloco.protocol.names import DEFAULT_INVITE as DEFAULT_INVITE
 from p2pdiloco.protocol.names import valid_name
 from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderBody, OrderLog, Rollback
+from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -36,7 +42,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     read_members,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.people import InvitedRun, People
-from p2pdiloco_daemon.owner.bootstrap_peer.files.unsigned_run import UnsignedRun
 from p2pdiloco_daemon.storage.files import (
     disk_access,
     flocked,
@@ -46,12 +51,15 @@ from p2pdiloco_daemon.storage.files import (
     write_json,
 )
 from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
+from p2pdiloco_daemon.storage.lock_probe import REMOVED_FILE
 from p2pdiloco_daemon.storage.order_file import (
     add_saved_orders,
     empty_log,
     read_orders,
     write_orders,
 )
+
+UNSIGNED_FILE = f"{FOLDER}/unsigned.json"
 
 RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
@@ -70,6 +78,53 @@ INVITE_DAYS = 30
 ID_CHARS = 8
 """The length of a short id: the end of a member's peer id, or the start of an invite's key."""
 _LOCK = "owner.lock"
+
+
+class UnsignedFile(BaseModel, frozen=True):
+    """The content of `unsigned.json`."""
+
+    membership_id: str
+    owner: str
+    """The owner's public key in hex."""
+    sources: tuple[str, ...]
+    """The `sources_of` the draft, which its invites would let their holders read."""
+
+
+def sources_of(draft: RunSpec) -> tuple[str, ...]:
+    """Returns the kind and the names of the files or the dataset that the draft learns from."""
+    data = draft.data
+    code = (draft.rl.code, draft.rl.prompts) if draft.rl else ()
+    return tuple(filter(None, (data.source, data.dataset, *data.paths, *data.eval_paths, *code)))
+
+
+@dataclass(frozen=True, slots=True)
+class UnsignedRun:
+    """Stands in for the `SignedSpec` while the draft is checked. Its methods block."""
+
+    directory: Path
+    spec: RunSpec
+    """The draft, with its defaults."""
+    owner: str
+    membership_id: str
+    run_id: None = None
+
+    @classmethod
+    def open(cls, directory: Path, draft: RunSpec, owner: str) -> UnsignedRun:
+        """Takes the membership of the owner's last try in the locked directory, or founds one."""
+        stored = read_json(directory / UNSIGNED_FILE, UnsignedFile)
+        is_own = stored is not None and stored.owner == owner
+        membership_id = stored.membership_id if stored and is_own else secrets.token_hex(16)
+        unsigned = UnsignedFile(membership_id=membership_id, owner=owner, sources=sources_of(draft))
+        write_json(directory / UNSIGNED_FILE, unsigned)
+        with disk_access(directory):  # The directory no longer stands for a run that it has had.
+            (directory / REMOVED_FILE).unlink(missing_ok=True)
+        return cls(directory, draft, owner, membership_id)
+
+
+def mark_served(directory: Path) -> None:
+    """Removes the file, before any member gets the signed spec. The run then keeps its invites."""
+    with disk_access(directory):
+        (directory / UNSIGNED_FILE).unlink(missing_ok=True)
 
 
 class InviteEntry(BaseModel, frozen=True):

@@ -46,7 +46,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import (
     EvaluationHistory,
     read_history,
 )
-from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast
+from p2pdiloco_daemon.owner.preflight.forecast import WorkForecast
 from p2pdiloco_daemon.status.progress_line import losses_of
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore

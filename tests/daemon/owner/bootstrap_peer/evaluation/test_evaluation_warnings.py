@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from p2pdiloco_daemon.owner.bootstrap_peer import messages as module
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import evaluation_warnings as module
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_warnings import evaluation_warnings
-from p2pdiloco_daemon.owner.preflight.work_forecast import WorkForecast, keep_work_forecast
+from p2pdiloco_daemon.owner.bootstrap_peer.messages import evaluation_warnings
+from p2pdiloco_daemon.owner.preflight.forecast import WorkForecast, keep_work_forecast
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of, with_flags
 
 

@@ -8,8 +8,11 @@ from pydantic import ValidationError
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.learn.member_result import MemberResult, Scores
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_results import WAIT_S, MemberResults
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import MemberStages
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_reports import (
+    WAIT_S,
+    MemberResults,
+    MemberStages,
+)
 from p2pdiloco_daemon.status.stages import REPORT_BYTES_MAX, MemberStage, StageReport
 
 MODEL = 2**32 - 1

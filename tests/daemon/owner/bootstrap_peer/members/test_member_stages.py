@@ -10,7 +10,7 @@ from admission_builders import DAY_S, meet
 from p2pdiloco_bootstrap.http.peer_api import MESSAGE_BYTES_MAX
 from p2pdiloco_bootstrap.libp2p.transport.serving import new_application, serving_on_tcp
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
-from p2pdiloco_daemon.owner.bootstrap_peer.members.member_stages import (
+from p2pdiloco_daemon.owner.bootstrap_peer.members.member_reports import (
     STALE_S,
     WARNINGS_MAX,
     MemberStages,

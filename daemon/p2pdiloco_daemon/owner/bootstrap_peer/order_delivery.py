@@ -1,7 +1,8 @@
-"""Sends the owner's orders straight to members, when there is no observer to gossip them.
+"""Brings the orders that the owner's commands have written to the members.
 
-There are two such cases: the bootstrap peer does not follow the merges (`carry_orders`), or an
-owner's command runs while the bootstrap peer is down (`deliver_once`).
+Usually the `OrderWatcher` hands them to the core, which gossips them. They are sent straight to
+members in two cases: the bootstrap peer does not follow the merges (`carry_orders`), or an owner's
+command runs while the bootstrap peer is down (`deliver_once`).
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from contextlib import suppress
 
 from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.membership import FANOUT
-from p2pdiloco.protocol.signed.orders import OrderLog
+from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
@@ -24,7 +25,9 @@ from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import Outage
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
+from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.training.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.training.shell.periodic import LEARNER_ROLE
 
@@ -36,6 +39,34 @@ DELIVERY_TIMEOUT_S = 20.0
 """The time limit for sending all orders to one member."""
 
 logger = logging.getLogger(__name__)
+
+
+class OrderWatcher:
+    """Reads the file of issued orders. Without an observer, it adds them to the log itself."""
+
+    def __init__(self, peer: BootstrapPeer, observer: Observer | None) -> None:
+        self._peer = peer
+        self._observer = observer
+        self._outage = Outage("cannot read the owner's orders")
+        self._passed_on: tuple[Order, ...] = ()
+        """The orders last given to the core. They still look new until the core has handled
+        them."""
+
+    async def poll(self) -> None:
+        """Passes on any new orders. A failure to read them is logged, not raised."""
+        with self._outage:
+            await self._take_orders(self._peer.orders)
+
+    async def _take_orders(self, log: OrderLog) -> None:
+        issued = await asyncio.to_thread(self._peer.options.owner_files.issued)
+        new = tuple(set(issued).difference(log.orders))
+        if new and self._observer:
+            await self._observer.keep_state_before([o for o in new if o not in self._passed_on])
+            self._passed_on = new
+            self._observer.shell.take_orders(new)
+            return
+        for order in new:
+            log.add(order)
 
 
 def bootstrap_peer_gate(files: OwnerFiles, owner: Identity, orders: OrderLog) -> Gate:
