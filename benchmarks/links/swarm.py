@@ -23,9 +23,9 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
 
@@ -204,4 +204,4 @@ def _sign(draft: RunSpec, directory: Path) -> None:
     spec = build_run(Inputs(draft, directory), directory / "boot", is_kept=True).spec
     owner, packed = Identity.load_or_create(directory / "run.key"), canonical_bytes(spec)
     signed = SignedSpec(packed, owner.public_key, owner.sign(bytes_to_sign(packed)))
-    (directory / "boot" / SIGNED_SPEC_FILE).write_bytes(signed.pack())
+    (directory / "boot" / SPEC_FILE).write_bytes(signed.pack())

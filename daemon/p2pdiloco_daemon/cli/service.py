@@ -18,7 +18,6 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.limits.files import why_ended
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
 from p2pdiloco_daemon.service.job import (
     BOOTSTRAP_PEER,
     NODE,
@@ -39,11 +38,11 @@ from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.local_runs import Need, take_directory
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
-from p2pdiloco_daemon.storage.ownership import RELAY_FILE
+from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER, RELAY_FILE
 from p2pdiloco_daemon.storage.peer_options import flag_of
 
 _ENDS = {"left": "this node has left its run", "finished": "this node's run is finished"}
-_MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, BOOTSTRAP_PEER: FOLDER}
+_MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, BOOTSTRAP_PEER: OWNERS_FOLDER}
 """The file or folder that identifies each role's directory.
 
 A relay's directory also has the file of a node, so the relay comes first.

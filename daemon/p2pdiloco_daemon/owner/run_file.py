@@ -31,15 +31,11 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     UnsignedFile,
     sources_of,
 )
-from p2pdiloco_daemon.owner.preflight.signing import (
-    SIGNED_SPEC_FILE,
-    read_signed_spec,
-    with_unsigned_keys,
-)
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, with_unsigned_keys
 from p2pdiloco_daemon.storage.directories import bootstrap_directory
 from p2pdiloco_daemon.storage.files import disk_access, read_json, write_whole
+from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE, is_in_use
-from p2pdiloco_daemon.storage.run_names import OWNER_FILE
 
 _GIVEN_FILE = "genesis/given-keys.txt"
 """The file that lists the keys that the draft set itself when the run started.
@@ -198,7 +194,7 @@ def _matching(start: str, pattern: str) -> list[Path]:
 
 
 def _is_signed(directory: Path) -> bool:
-    return os.path.exists(directory / SIGNED_SPEC_FILE)
+    return os.path.exists(directory / SPEC_FILE)
 
 
 def _unserved_runs(named: Path | None) -> Iterator[tuple[Path, UnsignedFile]]:

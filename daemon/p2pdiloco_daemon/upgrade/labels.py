@@ -19,13 +19,14 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     read_best,
     write_best,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import (
     EvaluationHistory,
     read_history,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, write_members
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import begin_tally
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json, write_whole
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 

@@ -12,11 +12,11 @@ from saved_runs import SavedRun, export_to
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import EvaluationHistory
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.status.whole_run import ResultSummary
-from p2pdiloco_daemon.storage.exports import EXPORTS_FILE, export_command
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE, EXPORTS_FILE, export_command
 from p2pdiloco_daemon.storage.files import lock_directory, write_json
 from p2pdiloco_daemon.storage.local_runs import Need, named_run, take_directory
 from p2pdiloco_daemon.training.result.files import write_result

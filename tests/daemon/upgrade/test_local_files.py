@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import StoreError
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE, HISTORY_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import read_history
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import read_json
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE
 from p2pdiloco_daemon.storage.local_runs import OWNER_FILE

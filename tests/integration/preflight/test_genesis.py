@@ -17,8 +17,9 @@ from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
 from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
-from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE, prepare_run
+from p2pdiloco_daemon.owner.preflight.signing import prepare_run
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.private_text import unmarked
 
 pytestmark = pytest.mark.loopback
@@ -30,7 +31,7 @@ DRAFT = RunSpec(name="a")
 def test_a_draft_becomes_a_run_once(tmp_path: Path) -> None:
     owner = Identity.generate()
     signed = asyncio.run(prepare_run(DRAFT, owner, tmp_path))
-    kept = (tmp_path / SIGNED_SPEC_FILE).read_bytes()
+    kept = (tmp_path / SPEC_FILE).read_bytes()
     assert SignedSpec.unpack(kept, verify_with_key) == signed
 
     genesis = signed.spec.genesis
@@ -71,7 +72,7 @@ def test_a_run_whose_tasks_leave_no_room_for_an_answer_is_told(tmp_path: Path) -
         asyncio.run(
             prepare_run(draft, Identity.generate(), tmp_path, forkserver=shared_forkserver())
         )
-    assert not (tmp_path / SIGNED_SPEC_FILE).exists()
+    assert not (tmp_path / SPEC_FILE).exists()
     roomier = draft.model_copy(update={"data": DataSpec(sequence_length=15)})
     assert try_draft(CheckRequest(draft=roomier, directory=tmp_path)).report.task == "rl"
 
@@ -84,7 +85,7 @@ def test_a_model_that_cannot_be_built_is_told(tmp_path: Path) -> None:
         )
     message = unmarked(str(refusal.value))
     assert message.startswith("model.config does not describe a 'no-such-model'")
-    assert not (tmp_path / SIGNED_SPEC_FILE).exists()
+    assert not (tmp_path / SPEC_FILE).exists()
 
 
 def test_a_model_beyond_the_memory_is_told(tmp_path: Path) -> None:
@@ -117,6 +118,6 @@ def test_a_tokenizer_with_more_tokens_than_the_model_is_told(tmp_path: Path) -> 
 
 
 def test_a_damaged_run_file_is_told(tmp_path: Path) -> None:
-    (tmp_path / SIGNED_SPEC_FILE).write_bytes(b"\x00garbage")
+    (tmp_path / SPEC_FILE).write_bytes(b"\x00garbage")
     with pytest.raises(UserError, match=r"run\.spec: .*restore it from a backup"):
         asyncio.run(prepare_run(DRAFT, Identity.generate(), tmp_path))

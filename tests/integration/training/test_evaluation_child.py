@@ -37,8 +37,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import
 )
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
-from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.training.learner.answers import sample_prompts
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 
@@ -70,7 +70,7 @@ class Run:
         self.spec = build_run(inputs, self.directory, is_kept=True).spec
         owner, packed = Identity.generate(), canonical_bytes(self.spec)
         signed = SignedSpec(packed, owner.public_key, owner.sign(bytes_to_sign(packed)))
-        (self.directory / SIGNED_SPEC_FILE).write_bytes(signed.pack())
+        (self.directory / SPEC_FILE).write_bytes(signed.pack())
         self.account = LocalEvaluations(every_steps=0, has_own_data=False)
         self.task: Task = open_task(self.spec, RunFiles.in_directory(self.directory))
         self.base, rng = genesis_anchors(self.directory, self.spec), np.random.default_rng(0)

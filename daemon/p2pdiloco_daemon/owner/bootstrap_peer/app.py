@@ -21,7 +21,6 @@ from dataclasses import replace
 from functools import partial
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.node import Node
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
 from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
@@ -53,7 +52,6 @@ from p2pdiloco_daemon.owner.bootstrap_peer.invite_addresses import InviteAddress
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_registry import MemberRegistry
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_reports import MemberStages
 from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
-from p2pdiloco_daemon.owner.bootstrap_peer.messages import evaluation_warnings
 from p2pdiloco_daemon.owner.bootstrap_peer.network_limits import (
     keep_traffic_limit,
     relay_when_needed,
@@ -88,10 +86,8 @@ _ONLY_SERVING = "Admitting members and serving the run's files, without followin
 Companion = Callable[[BootstrapPeer, Observer, MembersWriter], Coroutine[None, None, None]]
 """Work that starts once the bootstrap peer is serving. The peer stops when the work returns."""
 
-STAYING = "this peer stays until the last member has left"
-
 ABSENT_S = 120.0
-"""A member that falls silent without a goodbye is waited for this long."""
+"""A lingering peer waits this long for a member that falls silent without a goodbye."""
 LINGER_POLL_S = 0.2
 
 
@@ -100,35 +96,12 @@ async def run_bootstrap_peer(
 ) -> None:
     """Runs the bootstrap peer until a stop signal. Raises NetworkError if p2pd keeps dying."""
     # The supervisor is the process that started this peer. Its end stops the peer, except with
-    # `outlasts`, where `_lingering` watches it instead.
+    # `outlasts`, where `_linger` watches it instead.
     with stop_signals(None if options.outlasts else options.flags.supervisor_fd) as stop:
         try:
             await run_until(stop, _serve(options, prepare, stop, companion))
         finally:
             await options.preloader.end()
-
-
-async def linger(
-    supervisor_fd: int, node: Node | None, say: Callable[[str], None], stop: Callable[[], None]
-) -> None:
-    """Calls `stop` once the supervisor and all members that `node` knows of are gone."""
-    loop = asyncio.get_running_loop()
-    is_gone = asyncio.Event()
-    loop.add_reader(supervisor_fd, is_gone.set)
-    try:
-        await is_gone.wait()
-    finally:
-        loop.remove_reader(supervisor_fd)
-    await asyncio.sleep(
-        LINGER_POLL_S
-    )  # The goodbye of the script's node may still be in the inbox.
-    if node and _has_members(node):
-        send_event("staying")
-        with suppress(OSError):
-            say(STAYING)
-    while node and _has_members(node):  # noqa: ASYNC110 (the core has no event for it)
-        await asyncio.sleep(LINGER_POLL_S)
-    stop()
 
 
 async def _serve(
@@ -187,12 +160,13 @@ async def _serve_run(
             observer = await stack.enter_async_context(running_observer(peer))
             duties = messages.following(options, page_url, *observer.evaluating.obstacles)
         obstacle, no_room = observer.evaluating.obstacles if observer else (reason, None)
-        duties += await asyncio.to_thread(evaluation_warnings, options, obstacle, no_room)
+        duties += await asyncio.to_thread(messages.evaluation_warnings, options, obstacle, no_room)
         # The network runs this work again on each new host, as after a crash of p2pd.
         work = partial(_on_the_network, peer, observer, addresses)
         await stack.enter_async_context(peer.network.working(work))
         if options.outlasts:
-            await stack.enter_async_context(_lingering(options, observer, stop))
+            lingering = in_background(_linger(options, observer, stop), "lingering")
+            await stack.enter_async_context(lingering)
         stack.callback(_warn_of_dependents, peer)
         bound_companion = partial(companion, peer, observer) if companion and observer else None
         await _attend(peer, observer, duties, addresses, printed, bound_companion, stop)
@@ -209,18 +183,36 @@ def _in_signed_run(peer: BootstrapPeer, options: BootstrapPeerOptions) -> Bootst
     return replace(peer, options=options, learning=learning)
 
 
-@asynccontextmanager
-async def _lingering(
+async def _linger(
     options: BootstrapPeerOptions, observer: Observer | None, stop: asyncio.Event
-) -> AsyncIterator[None]:
-    """Runs `linger` in the background, which stops the peer after the last member has left."""
-    assert options.flags.supervisor_fd is not None
-    node = observer.shell.node if observer else None
-    work = linger(options.flags.supervisor_fd, node, options.say, stop.set)
-    async with asyncio.TaskGroup() as tasks:
-        staying = tasks.create_task(work, name="lingering")
-        yield
-        staying.cancel()
+) -> None:
+    """Stops the peer once the script that has started it and the last member are gone.
+
+    If it stopped with the script, whatever the members learn later would never reach the owner.
+    """
+    supervisor_fd = options.flags.supervisor_fd
+    assert supervisor_fd is not None
+    loop = asyncio.get_running_loop()
+    is_gone = asyncio.Event()
+    loop.add_reader(supervisor_fd, is_gone.set)
+    try:
+        await is_gone.wait()
+    finally:
+        loop.remove_reader(supervisor_fd)
+    # The goodbye of the script's node may still be in the inbox.
+    await asyncio.sleep(LINGER_POLL_S)
+    if _has_members(observer):
+        send_event("staying")
+        with suppress(OSError):
+            options.say("this peer stays until the last member has left")
+    while _has_members(observer):  # noqa: ASYNC110 (the core has no event for it)
+        await asyncio.sleep(LINGER_POLL_S)
+    stop.set()
+
+
+def _has_members(observer: Observer | None) -> bool:
+    members = observer.shell.node.read.members() if observer else ()
+    return any(each.overdue_s <= ABSENT_S and not each.has_left for each in members)
 
 
 async def _attend(
@@ -435,7 +427,3 @@ async def _stay_announced(peer: BootstrapPeer, host: Host) -> None:
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(discovery.keep_announced((BOOTSTRAP_ROLE,)), name="announcing")
         tasks.create_task(carry_orders(peer, discovery, peer.orders), name="orders")
-
-
-def _has_members(node: Node) -> bool:
-    return any(each.overdue_s <= ABSENT_S and not each.has_left for each in node.read.members())

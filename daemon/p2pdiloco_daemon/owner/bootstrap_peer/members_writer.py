@@ -34,6 +34,9 @@ from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.stages import MemberStage
 
+_IMPERSONAL = ("", DEFAULT_INVITE, RELAY_INVITE)
+"""The names of the invites that are made for nobody in particular."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -92,7 +95,7 @@ class MembersWriter:
         unused."""
         members = self._peer.registry.entries.values()
         orders = self._peer.orders
-        named = [each for each in invites if each.name not in ("", DEFAULT_INVITE, RELAY_INVITE)]
+        named = [each for each in invites if each.name not in _IMPERSONAL]
         names = {each.key: each.name for each in named}
         used = {each.invite for each in members}
         usable = filter(self._is_usable, named)
@@ -110,7 +113,6 @@ class MembersWriter:
         options = self._peer.options
         if not options.run.spec.security.robust:  # The core cannot tell who has used which.
             return []
-        impersonal = {"", DEFAULT_INVITE, RELAY_INVITE}
         registry = self._peer.registry
         used = {each.invite for each in registry.entries.values()}
         of_relays = {
@@ -122,7 +124,7 @@ class MembersWriter:
             for each in usable
             if each.key in used or not each.name.startswith(PLACEHOLDER_PREFIX)
         ]
-        keys = {each.name: each.key for each in named if each.name not in impersonal}
+        keys = {each.name: each.key for each in named if each.name not in _IMPERSONAL}
         expected = [key for key in keys.values() if key not in of_relays]
         if self._observer and self._observer.model_work.means_to_train:
             expected.append(self._peer.gate.certificate.invite)

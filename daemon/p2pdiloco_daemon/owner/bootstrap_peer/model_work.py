@@ -105,12 +105,13 @@ class ModelWork:
         # A supervised peer that does not train leaves the cores to the nodes beside it.
         is_modest = options.flags.supervisor_fd is not None and options.learner is None
         threads = 1 if is_modest else control.threads
-        self._evaluating.process_options = ProcessOptions(
+        process_options = ProcessOptions(
             device=options.device,
             threads=threads,
             limit_bytes=control.limits.memory_bytes,
             forkserver=options.forkserver,
         )
+        self._evaluating.limit_process(process_options)
         await self._node.shell.storage.compute(torch.set_num_threads, threads)
 
     async def _work(self) -> None:

@@ -62,7 +62,7 @@ async def relay_when_needed(network: Network) -> None:
     unneeded_at = now()
     while now() < unneeded_at + RELAY_PATIENCE_S:
         await asyncio.sleep(RELAY_POLL_S)
-        if network.may_relay or network.host is None or not await is_needed(network.host):
+        if network.may_relay or network.host is None or not await _is_relay_needed(network.host):
             unneeded_at = now()
     logger.warning(
         "not all members can use the run's relays, so the bootstrap peer relays despite its limits"
@@ -70,7 +70,7 @@ async def relay_when_needed(network: Network) -> None:
     network.require_relaying()
 
 
-async def is_needed(host: Host) -> bool:
+async def _is_relay_needed(host: Host) -> bool:
     """Returns whether a peer that reaches this host by TCP has no other relay."""
     if host.connected_relays():
         return False

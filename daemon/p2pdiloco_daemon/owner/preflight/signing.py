@@ -28,11 +28,10 @@ from p2pdiloco_daemon.owner.preflight.launch import (
 )
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.storage.files import write_whole
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
-
-SIGNED_SPEC_FILE = "run.spec"
 
 _UNSIGNED_KEY_FILES = {"eval_paths": "genesis/eval-paths.json", "paths": "genesis/paths.json"}
 """The file of each key of [data] that signing leaves out; `RunSpec.with_genesis` says why. They
@@ -81,7 +80,7 @@ async def prepare_run(
         await asyncio.to_thread(on_shortened, report.length.chosen)
     on_checked(report)
     signed = sign_spec(draft.with_genesis(genesis), owner)
-    await asyncio.to_thread(write_whole, directory / SIGNED_SPEC_FILE, signed.pack(), ())
+    await asyncio.to_thread(write_whole, directory / SPEC_FILE, signed.pack(), ())
     return signed
 
 
@@ -126,7 +125,7 @@ def read_signed_spec(directory: Path) -> SignedSpec | None:
 
     A spec that `is_outdated` can only be looked at, until `upgrade` has replaced it.
     """
-    path = directory / SIGNED_SPEC_FILE
+    path = directory / SPEC_FILE
     try:
         return read_old_spec(directory) or SignedSpec.unpack(path.read_bytes(), verify_with_key)
     except FileNotFoundError:

@@ -4,10 +4,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import read_json
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.lock_probe import is_in_use

@@ -20,7 +20,6 @@ from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.export.architectures import why_no_gguf
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
     ID_CHARS,
@@ -29,7 +28,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
 )
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import SavedModel
-from p2pdiloco_daemon.storage.exports import export_command
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE, export_command
 from p2pdiloco_daemon.storage.files import (
     read_json,
     remove_killed_exports,

@@ -15,7 +15,7 @@ from typing import IO
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import (
     logging_store_errors,
     read_json,

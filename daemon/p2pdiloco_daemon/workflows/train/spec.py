@@ -31,7 +31,6 @@ from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.drafting.settings import excluded_columns, shapes_with, with_settings
 from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options, write_draft
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input
-from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.owner.run_file import (
     directory_for,
     inherit_invites,
@@ -40,6 +39,7 @@ from p2pdiloco_daemon.owner.run_file import (
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, name_from
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail, say
@@ -222,7 +222,7 @@ def _outdated(path: Path, named_directory: Path | None) -> _OutdatedRun | None:
     if not owner_key_path(path).exists():
         return None
     directory, _ = directory_for(draft, read_owner(path), named_directory)
-    if not (directory / SIGNED_SPEC_FILE).exists():
+    if not (directory / SPEC_FILE).exists():
         return None
     base = path.absolute().parent
     with logging_store_errors():

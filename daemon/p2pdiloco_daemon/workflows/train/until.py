@@ -32,11 +32,11 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import (
     move_end,
     read_deadline_file,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.forecast import read_work_forecast
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress

@@ -47,8 +47,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.app import run_bootstrap_peer
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.owner.preflight.signing import SIGNED_SPEC_FILE
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
@@ -199,7 +199,7 @@ def test_a_bootstrap_peer_that_cannot_hold_the_model_says_who_can_score(
     )
     manifest = Manifest(task="text", files=(), footprint=footprint, versions={})
     options = options_of(FOLLOWED, tmp_path, manifest)
-    (tmp_path / SIGNED_SPEC_FILE).write_bytes(options.signed.pack())
+    (tmp_path / SPEC_FILE).write_bytes(options.signed.pack())
     said = "only while a `p2pdiloco join` on this machine evaluates for it: to do so itself, the mo"
     assert said in welcome_of(options)
 

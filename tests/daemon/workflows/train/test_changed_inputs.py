@@ -23,12 +23,12 @@ from p2pdiloco.spec.genesis import CODE_FILE
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MemberEntry
 from p2pdiloco_daemon.owner.preflight import input_record
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.signing import keep_unsigned_keys
 from p2pdiloco_daemon.owner.run_file import directory_for, read_owner
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.workflows.train import spec

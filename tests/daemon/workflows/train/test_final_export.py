@@ -16,8 +16,8 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import EXPORTED_FILE
 from p2pdiloco_daemon.status.whole_run import SavedModel
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.workflows.export.launch import Written
 from p2pdiloco_daemon.workflows.train import export as train_export

@@ -21,13 +21,10 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.deadline_keeper import DeadlineSigner
 from p2pdiloco_daemon.owner.bootstrap_peer.files.deadline_file import Deadline, move_end
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import (
-    DEADLINE_FILE,
-    EXPORTED_FILE,
-    SKIP_FILE,
-)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import DEADLINE_FILE, SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.preflight.forecast import WorkForecast, keep_work_forecast
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.workflows.train.until import Until
 
 MERGED = 100

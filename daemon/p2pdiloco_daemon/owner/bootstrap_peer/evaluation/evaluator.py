@@ -175,7 +175,7 @@ class Evaluator:
 
     @property
     def _has_result(self) -> bool:
-        is_concluded = self._is_finished and not self._is_concluding
+        is_concluded = self._node.is_finished and not self._is_concluding
         return is_concluded and self._is_evaluated(self._held_states())
 
     async def result(self, is_evaluating: bool) -> RunResult:
@@ -213,7 +213,7 @@ class Evaluator:
     @property
     def _is_beaten(self) -> bool:
         """Whether the run's result is that an earlier model is clearly better than the last."""
-        if not (self.best and self._is_finished) or self._is_concluding:
+        if not (self.best and self._node.is_finished) or self._is_concluding:
             return False
         # `beaten` names the model that lost to the best one, which may not be the final model.
         return self._history.beaten == self._position_of(self._held_states())
@@ -257,8 +257,7 @@ class Evaluator:
     ) -> None:
         """Records for `export` if the best model is clearly better than the model in `states`."""
         if self._is_clearly_better(best, last):
-            self._history = self._history.model_copy(update={"beaten": self._position_of(states)})
-            self._storage.disk.save("history", write_json, self._path, self._history)
+            self._save(beaten=self._position_of(states))
 
     def _is_clearly_better(self, best: EvaluatedModel | None, last: Evaluated) -> bool:
         """Compares two models by their losses. Rewards are too noisy for this.
@@ -291,7 +290,7 @@ class Evaluator:
         """Drops a best model that may contain a false merge, and flushes writes at the run's
         end."""
         self._keeper.drop_if_tainted(self._node)
-        if self._is_finished:
+        if self._node.is_finished:
             self._storage.disk.save_deferred(ignores_budget=True)
 
     async def evaluate_base(self, evaluate: EvaluationFunction, sample_share: float) -> None:
@@ -342,10 +341,8 @@ class Evaluator:
         """Has the final model answer. That comes last, so that a deadline costs no loss."""
         anchors, _ = await self._anchors_of(states)
         findings = await self._answers_of(anchors, evaluate)
-        answers = {"samples": findings.samples, "general": findings.general}
-        self._history = self._history.model_copy(update=answers)
         self._compared_digests = _digests(states)
-        self._storage.disk.save("history", write_json, self._path, self._history)
+        self._save(samples=findings.samples, general=findings.general)
 
     async def _answers_of(
         self, anchors: Sequence[Vector], evaluate: EvaluationFunction
@@ -358,9 +355,11 @@ class Evaluator:
 
     async def _add_earlier_answers(self, evaluate: EvaluationFunction) -> None:
         """Has the best model answer too, since it is exported in place of the final one."""
-        of_final = {"samples": self._history.samples, "general": self._history.general}
+        of_final = self._history
         compared_digests = self._compared_digests
-        self._withdraw_answers()
+        # The result counts as missing meanwhile, so that it is begun again if it is interrupted.
+        self._compared_digests = ()
+        self._save(samples=None, general=None)
         earlier = None
         try:
             best, anchors = await self._keeper.read()
@@ -371,14 +370,7 @@ class Evaluator:
         except Expected as error:
             self._report_comparison_failure(reason_of(error))
         self._compared_digests = compared_digests
-        self._history = self._history.model_copy(update={**of_final, "earlier": earlier})
-        self._storage.disk.save("history", write_json, self._path, self._history)
-
-    def _withdraw_answers(self) -> None:
-        """Makes the result count as missing, so that it is begun again if it is interrupted."""
-        self._compared_digests = ()
-        self._history = self._history.model_copy(update={"samples": None, "general": None})
-        self._storage.disk.save("history", write_json, self._path, self._history)
+        self._save(samples=of_final.samples, general=of_final.general, earlier=earlier)
 
     @property
     def has_contender(self) -> bool:
@@ -391,8 +383,7 @@ class Evaluator:
         """Saves what sizes the result, so that a restart expects and chooses the same sample."""
         if timing != self.result_timing:
             self.result_timing = timing
-            self._history = self._history.model_copy(update=self._timing)
-            self._storage.disk.save("history", write_json, self._path, self._history)
+            self._save(trained_s=self.trained_s, result_timing=timing)
 
     async def evaluate_briefly(self, evaluate: EvaluationFunction) -> None:
         """Compares the final model with the base and the best one, on the curve's sample.
@@ -407,7 +398,7 @@ class Evaluator:
 
     def cut_short(self) -> None:
         """Leaves the final model with the results that it has, until the peer's next start."""
-        if not self._is_finished or self.is_up_to_date:
+        if not self._node.is_finished or self.is_up_to_date:
             return
         states = self._held_states()
         newest = self._history.newest
@@ -422,17 +413,14 @@ class Evaluator:
             last = self._scale.words(newest.loss) + newest.sample_words
             self.problem += f"; the model at {share:.0%} of the run had {last}"
 
-    @property
-    def _timing(self) -> dict[str, object]:
-        return {"trained_s": self.trained_s, "result_timing": self.result_timing}
-
-    @property
-    def _is_finished(self) -> bool:
-        return self._node.is_finished
+    def _save(self, **fields: object) -> None:
+        """Changes these fields of the history, and has it written."""
+        self._history = self._history.model_copy(update=fields)
+        self._storage.disk.save("history", write_json, self._path, self._history)
 
     def _options(self, sample_share: float) -> EvaluationOptions:
         return EvaluationOptions(
-            is_final=self._is_finished,
+            is_final=self._node.is_finished,
             sample_share=sample_share,
             answers_s=answers_budget_s(self.trained_s),
             trained_answers_s=trained_answers_budget_s(self.trained_s),
@@ -450,7 +438,7 @@ class Evaluator:
             return []
         versions = [state.version for state in states]
         has_learnt = any(versions) or self._node.config.initial_tokens > 0
-        is_merged = has_learnt if self._is_finished else all(versions)
+        is_merged = has_learnt if self._node.is_finished else all(versions)
         return states if is_merged else []
 
     def _unevaluated_states(self) -> list[FragmentState]:
@@ -462,7 +450,7 @@ class Evaluator:
         is_compared = self._history.samples is not None or self._compared_digests == _digests(
             states
         )
-        lacks_answers = self._is_finished and not is_compared
+        lacks_answers = self._node.is_finished and not is_compared
         return states if lacks_answers or not self._is_evaluated(states) else []
 
     def _is_evaluated(self, states: Sequence[FragmentState]) -> bool:
@@ -486,12 +474,11 @@ class Evaluator:
         logger.warning("%s", self._comparison_problem)
 
     def _record(self, history: EvaluationHistory, tokens: int, score: HeldOutScore) -> None:
-        """Adopts `history` and saves them, and adds the new result to the TensorBoard curves."""
-        history = history.model_copy(update=self._timing)
+        """Adopts `history` and saves it, and adds the new result to the TensorBoard curves."""
         self._history = history.with_precision(score)
-        disk = self._storage.disk
-        disk.save("history", write_json, self._path, self._history)
-        disk.save("curves", self._curves.add, tokens, self._history.scalars(score, self._scale))
+        self._save(trained_s=self.trained_s, result_timing=self.result_timing)
+        scalars = self._history.scalars(score, self._scale)
+        self._storage.disk.save("curves", self._curves.add, tokens, scalars)
 
     async def _evaluate(self, evaluate: EvaluationFunction, wanted: EvaluationOptions) -> None:
         """Evaluates the held model, and updates the curve, the best model and the kept states.
@@ -526,7 +513,7 @@ class Evaluator:
             if is_tainted(evaluated, self._node) or epoch != self._node.read.progress().epoch:
                 return
             if self.best is None or evaluated.loss < self.best.loss:
-                await self._keeper.keep(evaluated, anchors, at_once=self._is_finished)
+                await self._keeper.keep(evaluated, anchors, at_once=self._node.is_finished)
         except Expected as error:
             self._record_failure(states, error)
             return
@@ -596,11 +583,7 @@ class Evaluator:
             base = None
         if findings.problem:
             self._report_comparison_failure(findings.problem)
-        result = Result(base=base, final=final, best=best)
-        self._history = self._history.model_copy(
-            update={"result": result, "beaten": None, "earlier": None}
-        )
-        self._storage.disk.save("history", write_json, self._path, self._history)
+        self._save(result=Result(base=base, final=final, best=best), beaten=None, earlier=None)
         self._compare_with_best(states, best, score)
 
     async def _reevaluate_best(
@@ -640,7 +623,7 @@ class Evaluator:
             if self._retention:
                 await self._retention.reset_losses(best)
             if best:
-                await self._keeper.keep(best, anchors, at_once=self._is_finished)
+                await self._keeper.keep(best, anchors, at_once=self._node.is_finished)
             else:
                 self._keeper.evaluated = None
         if self._history.base and self._history.base.precision != precision:

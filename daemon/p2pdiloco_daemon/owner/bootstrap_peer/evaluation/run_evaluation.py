@@ -27,7 +27,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.model_process import (
     NoLearner,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles, obstacles_of
-from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import ResultPublisher, RunResult
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.result_publisher import ResultPublisher
+from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.curves import CurveWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import with_changes
@@ -139,13 +140,8 @@ class RunEvaluation:
         self._evaluations.wake_up()
         self._shell.changes.notify()
 
-    @property
-    def process_options(self) -> ProcessOptions:
-        """What an evaluation process may use, if the node has no learner."""
-        return self._model.options
-
-    @process_options.setter
-    def process_options(self, options: ProcessOptions) -> None:
+    def limit_process(self, options: ProcessOptions) -> None:
+        """Sets what an evaluation process may use, if the node has no learner."""
         self._model.options = options
 
     def status(self) -> Evaluation:

@@ -20,7 +20,6 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.files import (
     disk_access,
@@ -30,6 +29,7 @@ from p2pdiloco_daemon.storage.files import (
     read_head,
     write_whole,
 )
+from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 
 
@@ -126,7 +126,7 @@ def on_sample(num_examples: int, sample_share: float = STANDARD_SAMPLE) -> str:
 
 
 def best_path(directory: Path) -> Path:
-    return directory / FOLDER / "best.model"
+    return directory / OWNERS_FOLDER / "best.model"
 
 
 def write_best(directory: Path, evaluated: EvaluatedModel, anchors: Sequence[Vector]) -> None:

@@ -15,12 +15,12 @@ from tensorboardX.proto.event_pb2 import Event
 from tensorboardX.proto.summary_pb2 import Summary
 
 from p2pdiloco.node import Node
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
 from p2pdiloco_daemon.storage.files import disk_access
+from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER
 
 
 def curves_path(directory: Path) -> Path:
-    return directory.absolute() / FOLDER / "tensorboard"
+    return directory.absolute() / OWNERS_FOLDER / "tensorboard"
 
 
 class CurveWriter:

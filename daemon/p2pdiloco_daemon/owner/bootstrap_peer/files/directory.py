@@ -22,15 +22,13 @@ import logging
 from pathlib import Path
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco_daemon.storage.exports import EXPORTED_FILE as EXPORTED_FILE
 from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER
 
-FOLDER = OWNERS_FOLDER
-HISTORY_FILE = f"{FOLDER}/scores.json"
-MEMBERS_FILE = f"{FOLDER}/members.json"
-SKIP_FILE = f"{FOLDER}/skip-evaluation"
-OLLAMA_FILE = f"{FOLDER}/ollama.json"
-DEADLINE_FILE = f"{FOLDER}/deadline.json"
+HISTORY_FILE = f"{OWNERS_FOLDER}/scores.json"
+MEMBERS_FILE = f"{OWNERS_FOLDER}/members.json"
+SKIP_FILE = f"{OWNERS_FOLDER}/skip-evaluation"
+OLLAMA_FILE = f"{OWNERS_FOLDER}/ollama.json"
+DEADLINE_FILE = f"{OWNERS_FOLDER}/deadline.json"
 
 logger = logging.getLogger(__name__)
 
@@ -57,4 +55,4 @@ class Outage:
 
 
 def kept_folder(directory: Path) -> Path:
-    return directory / FOLDER / "kept"
+    return directory / OWNERS_FOLDER / "kept"

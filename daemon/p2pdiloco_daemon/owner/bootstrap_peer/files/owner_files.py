@@ -35,7 +35,7 @@ from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_bootstrap.membership.relay_urls import is_url
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER, SKIP_FILE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
     MembersFile,
@@ -58,8 +58,9 @@ from p2pdiloco_daemon.storage.order_file import (
     read_orders,
     write_orders,
 )
+from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER
 
-UNSIGNED_FILE = f"{FOLDER}/unsigned.json"
+UNSIGNED_FILE = f"{OWNERS_FOLDER}/unsigned.json"
 
 RELAY_INVITE = "relay"
 """The name of the invite that the bootstrap peer hands to the relays of `--relay`."""
@@ -193,7 +194,7 @@ class OwnerFiles:
 
     def locked(self) -> AbstractContextManager[None]:
         """Returns a lock that keeps other commands out during one update or one delivery."""
-        folder = self.directory / FOLDER
+        folder = self.directory / OWNERS_FOLDER
         with disk_access(folder):
             folder.mkdir(exist_ok=True)
         return flocked(folder / _LOCK)
@@ -342,7 +343,7 @@ class OwnerFiles:
         write_json(self.directory / OWNER_FILE, self.read().model_copy(update=fields))
 
     def _path(self, name: str) -> Path:
-        return self.directory / FOLDER / name
+        return self.directory / OWNERS_FOLDER / name
 
     def _damaged(self, error: PeerError) -> UserError:
         return UserError(
@@ -357,7 +358,7 @@ def lock_after_commands(directory: Path) -> BinaryIO:
     While the peer is down, an owner's command locks the directory to deliver an order in its place.
     This waits for such a command, which would otherwise make the start fail.
     """
-    path = directory / FOLDER / _LOCK
+    path = directory / OWNERS_FOLDER / _LOCK
     with flocked(path) if os.path.exists(path) else nullcontext():
         return lock_directory(directory)
 

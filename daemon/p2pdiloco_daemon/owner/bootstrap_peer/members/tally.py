@@ -16,10 +16,10 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import MEMBERS_MAX
 from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Chain, Record
 from p2pdiloco.protocol.signed.orders import Target
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import FOLDER
 from p2pdiloco_daemon.storage.files import read_json, write_json
+from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER
 
-_FILE = f"{FOLDER}/tally.json"
+_FILE = f"{OWNERS_FOLDER}/tally.json"
 
 UNSETTLED_MAX = RECORDS_KEPT * 3 // 4
 """The most merges of a fragment that stay unsettled.
