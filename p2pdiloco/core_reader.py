@@ -27,7 +27,7 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import Roster, RosterEntry, targets_of
-from p2pdiloco.protocol.state import Lease
+from p2pdiloco.protocol.state import Term
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import Head, Heartbeat, Seal, Speed
 from p2pdiloco.strategies.base import Strategy
@@ -209,10 +209,10 @@ class CoreReader:
             lacks_quorum=state.lacks_quorum,
         )
 
-    def leases(self) -> list[Lease]:
+    def terms(self) -> list[Term]:
         """Returns who makes the next version of each fragment."""
         with self._state.restoring_caches():
-            return [self._strategy.synchronizer_of(each) for each in self._state.registers]
+            return [self._strategy.next_term(each) for each in self._state.registers]
 
     def may_synchronize(self, peer: PeerId, fragment: int) -> bool:
         with self._state.restoring_caches():

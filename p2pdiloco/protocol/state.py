@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import NamedTuple
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
@@ -100,11 +101,13 @@ class RoundOutcome:
     duration_s: float | None
 
 
-Lease = tuple[PeerId | None, int, int]
-"""The (synchronizer, term, attempt) of a fragment's next version.
+class Term(NamedTuple):
+    """The term in which a fragment's next version is made, and who leads its current attempt."""
 
-The synchronizer is None if there is no candidate.
-"""
+    synchronizer: PeerId | None
+    """It is None if there is no candidate."""
+    number: int
+    attempt: int
 
 
 @dataclass

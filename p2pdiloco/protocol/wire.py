@@ -201,7 +201,7 @@ class Heartbeat:
     attempts: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     """For each fragment, the highest attempt seen in the term of its next version.
 
-    A term is a synchronizer's lease on some versions, and an attempt is one election within it.
+    A term is a synchronizer's turn to make some versions, and an attempt is one election within it.
     """
     asks_for_time: Annotated[tuple[FragmentIndex, ...], Field(max_length=FRAGMENTS_MAX)] = ()
     """In a paced run, the fragments whose merge would now disturb the sender's other work."""

@@ -12,7 +12,7 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.presence.heartbeats import Heartbeats
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.state import CoreState, Lease
+from p2pdiloco.protocol.state import CoreState, Term
 from p2pdiloco.protocol.state_fetcher import StateFetcher
 from p2pdiloco.protocol.wire import Message
 
@@ -114,9 +114,9 @@ class Strategy(ABC):
         """At the end of the run: whether a member holds a model that is to replace ours."""
         return any(map(self.state.better_heads, self.state.registers))
 
-    def synchronizer_of(self, register: FragmentProgress) -> Lease:
+    def next_term(self, register: FragmentProgress) -> Term:
         """Returns who makes the fragment's next version. That is nobody, without elections."""
-        return None, 0, 0
+        return Term(None, 0, 0)
 
     def may_synchronize(self, peer: PeerId, register: FragmentProgress) -> bool:
         """Returns whether this node would work for the peer on the fragment's next version."""

@@ -54,7 +54,7 @@ def test_a_swarm_that_is_read_has_the_same_history_and_leaves_old_views_alone(
     assert kept and all(repr(views) == then for views, then in kept.values())
 
 
-def test_reading_leaves_no_lease_or_speed_in_the_caches() -> None:
+def test_reading_leaves_no_term_or_speed_in_the_caches() -> None:
     script = training(B, C)
     script.wait(0.1)
     script.beat(B, step_s=0.01)
@@ -62,8 +62,8 @@ def test_reading_leaves_no_lease_or_speed_in_the_caches() -> None:
     state = script.node.state
     assert isinstance(state, QuorumState)
     state._speed_caps.measured.clear()
-    state._posts.clear()
+    state._terms.clear()
     read_all(script.node)
-    assert not state._posts and not state._speed_caps.measured
+    assert not state._terms and not state._speed_caps.measured
     state.swarm_step_s()
     assert state._speed_caps.measured, "the core's own question does fill the cache"

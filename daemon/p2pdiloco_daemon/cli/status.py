@@ -340,7 +340,7 @@ def _overview(status: JsonObject) -> list[tuple[str, str | None]]:
 
 
 def _synchronizer(status: JsonObject) -> str:
-    """Names the node that merges at present, and its term, the number of its lease on that role."""
+    """Names the node that merges at present, and its term."""
     known = status["synchronizer"]
     if not known:
         who = "not known yet"

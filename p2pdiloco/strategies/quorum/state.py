@@ -1,12 +1,11 @@
 """The state that the quorum roles share, on top of `CoreState`.
 
-It answers three questions: what the current plan is, who holds the lease to make each fragment's
-next version, and whether a fragment's round is due.
+It answers three questions: what the current plan is, who is elected to make each fragment's next
+version, and whether a fragment's round is due.
 
 An adaptive run plans its period and density from the measured step times and uplinks, whereas fixed
-rounds keep those of the spec. A lease names the elected synchronizer, with its term and attempt
-(`election.py`). The state also decides whether our learner counts as slow, and how the run's last
-merges are made.
+rounds keep those of the spec. `election.py` explains terms and attempts. The state also decides
+whether our learner counts as slow, and how the run's last merges are made.
 
 The parameter `ready` lists other nodes that can contribute, each with its last heartbeat, whereas
 `self.ready` says whether we can.
@@ -31,7 +30,7 @@ from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.learning.speed import is_behind, learning_speed
 from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Lease
+from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Term
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election, shares_due, stream_tree
 from p2pdiloco.strategies.quorum.claims import SpeedCaps
@@ -102,8 +101,8 @@ class QuorumState(CoreState):
     _seats: election.Seats = field(default_factory=election.Seats)
     """The candidates grouped by invite, in a robust run."""
     _drawings: dict[election.Turn, election.Drawing] = field(default_factory=dict)
-    _posts: dict[int, tuple[int, tuple[int, int], Lease]] = field(default_factory=dict)
-    """For each fragment, a cached lease with the version and the fence that it follows from."""
+    _terms: dict[int, tuple[int, tuple[int, int], Term]] = field(default_factory=dict)
+    """For each fragment, a cached term with the version and the fence that it follows from."""
     syncs_s: deque[float] = field(default_factory=lambda: deque(maxlen=SYNCS_KEPT))
     """The durations of the last merges, from our invitation until we held the result."""
     takes_last_step: bool = False
@@ -136,12 +135,12 @@ class QuorumState(CoreState):
 
     @contextmanager
     def restoring_caches(self) -> Iterator[None]:
-        leases = dict(self._posts)
+        terms = dict(self._terms)
         speeds = dict(self._speed_caps.measured)
         try:
             yield
         finally:
-            self._posts = leases
+            self._terms = terms
             self._speed_caps.measured = speeds
 
     def merge_partners(self, ago_s: float = 0.0) -> list[tuple[str, Heartbeat]]:
@@ -440,7 +439,7 @@ class QuorumState(CoreState):
         if standing == self._standing:
             return False
         self._standing = standing
-        terms = {self._next_term(r) for r in self.registers}
+        terms = {self._next_term_number(r) for r in self.registers}
         self._drawings = {turn: d for turn, d in self._drawings.items() if turn.term in terms}
         changed = [*self.membership.changed, self.me]
         for peer in changed:
@@ -450,7 +449,7 @@ class QuorumState(CoreState):
         for drawing, peer in product(self._drawings.values(), changed):
             drawing.changed(peer)
         self.membership.changed.clear()
-        self._posts.clear()
+        self._terms.clear()
         return True
 
     def _update_candidate(self, peer: PeerId) -> None:
@@ -465,14 +464,14 @@ class QuorumState(CoreState):
         if uplink_mb_s is not None and (self.credential_of(peer) or not self.config.is_robust):
             self._candidates[peer] = uplink_mb_s
 
-    def review_leases(self) -> None:
-        """Forgets the cached leases that skipped a peer, which may be eligible again."""
+    def review_terms(self) -> None:
+        """Forgets the cached terms that skipped a peer, which may be eligible again."""
         for register in self.registers:
-            if register.index not in self._posts:
+            if register.index not in self._terms:
                 continue
-            _, _, (_, term, attempt) = self._posts[register.index]
+            _, _, (_, term, attempt) = self._terms[register.index]
             if attempt > register.attempt_in(term):
-                del self._posts[register.index]
+                del self._terms[register.index]
 
     def drawing(self, fragment: int, term: int, attempt: int) -> election.Drawing:
         """Returns the election for this attempt."""
@@ -492,43 +491,43 @@ class QuorumState(CoreState):
 
     def attempt(self, register: QuorumRegister) -> int:
         """Returns the highest attempt seen at the next version of a fragment."""
-        return register.attempt_in(self._next_term(register))
+        return register.attempt_in(self._next_term_number(register))
 
-    def _next_term(self, register: QuorumRegister) -> int:
+    def _next_term_number(self, register: QuorumRegister) -> int:
         return election.term_of(register.version + 1, self.config.term_merges)
 
-    def synchronizer_of(self, register: QuorumRegister) -> Lease:
-        """Returns the lease for the fragment's next version, according to our view."""
-        cached = self._posts.get(register.index)
+    def next_term(self, register: QuorumRegister) -> Term:
+        """Returns the term of the fragment's next version, according to our view."""
+        cached = self._terms.get(register.index)
         if cached:
-            version, fence, lease = cached
-            leader = lease[0]
+            version, fence, term = cached
+            leader = term.synchronizer
             is_current = version == register.version and fence == register.fence
             if is_current and leader and self.is_eligible(leader):
-                return lease
-        lease = self._find_lease(register)
-        self._posts[register.index] = (register.version, register.fence, lease)
-        return lease
+                return term
+        term = self._find_term(register)
+        self._terms[register.index] = (register.version, register.fence, term)
+        return term
 
-    def _find_lease(self, register: QuorumRegister) -> Lease:
-        """Returns the lease of the first attempt, from the highest seen on, that can be led."""
+    def _find_term(self, register: QuorumRegister) -> Term:
+        """Returns the term at its first attempt, from the highest seen on, that can be led."""
         p = register.index
-        term = self._next_term(register)
+        term = self._next_term_number(register)
         seen = register.attempt_in(term)
         if not self._candidates:
-            return None, term, seen
+            return Term(None, term, seen)
         last = seen + DEAD_ENDS_MAX - 1
         for attempt in range(seen, last + 1):
             first = self.drawing(p, term, attempt).first
             if first and self.is_eligible(first):
-                return first, term, attempt
+                return Term(first, term, attempt)
         order = self.drawing(p, term, last).in_order()
-        # If nobody is eligible, the lease stays with the winner of the last attempt.
-        return next(filter(self.is_eligible, order), order[0]), term, last
+        # If nobody is eligible, the term stays with the winner of the last attempt.
+        return Term(next(filter(self.is_eligible, order), order[0]), term, last)
 
     def deputies(self, register: QuorumRegister) -> list[PeerId]:
         """Returns the peers that take over if the synchronizer fails."""
-        _, term, attempt = self.synchronizer_of(register)
+        _, term, attempt = self.next_term(register)
         attempts = range(attempt + 1, attempt + 1 + NUM_DEPUTIES)
         return [*filter(None, (self.drawing(register.index, term, k).first for k in attempts))]
 

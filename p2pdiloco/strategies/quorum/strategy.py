@@ -19,7 +19,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning import learner
 from p2pdiloco.protocol.ledger import BRANCH
 from p2pdiloco.protocol.membership import REPORTERS_MAX
-from p2pdiloco.protocol.state import Lease
+from p2pdiloco.protocol.state import Term
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import (
     Committed,
@@ -136,8 +136,8 @@ class QuorumStrategy(Strategy):
         self.fetcher.changes.poll()
         renewed = self.state.renew(self._beats) or self._renewed
         if self.heartbeats.is_due:
-            self.state.review_leases()
-        if renewed or self._beats or not _keeps_leases(event):
+            self.state.review_terms()
+        if renewed or self._beats or not _keeps_terms(event):
             self.synchronizer.update_owned()
 
     def poll(self, beats: bool) -> None:
@@ -242,8 +242,8 @@ class QuorumStrategy(Strategy):
             case _:
                 raise PeerError("it gossips, this run has synchronizers")
 
-    def synchronizer_of(self, register: QuorumRegister) -> Lease:
-        return self.state.synchronizer_of(register)
+    def next_term(self, register: QuorumRegister) -> Term:
+        return self.state.next_term(register)
 
     def may_synchronize(self, peer: PeerId, register: QuorumRegister) -> bool:
         """Returns whether the peer is elected in our current attempt, or in a nearby one.
@@ -252,13 +252,13 @@ class QuorumStrategy(Strategy):
         """
         if self.state.stands_aside:
             return False
-        elected, term, attempt = self.synchronizer_of(register)
+        elected, term, attempt = self.next_term(register)
         near = range(max(0, attempt - NUM_DEPUTIES), attempt + NUM_DEPUTIES + 1)
         drawn = (self.state.drawing(register.index, term, each).first for each in near)
         return peer == elected or peer in drawn
 
     def announce_due(self, register: QuorumRegister) -> None:
-        synchronizer = self.synchronizer_of(register)[0]
+        synchronizer = self.next_term(register).synchronizer
         if synchronizer and synchronizer != self.state.me and self._should_report():
             self.heartbeats.report_to(synchronizer)
 
@@ -271,7 +271,7 @@ class QuorumStrategy(Strategy):
         state = self.state
         is_sparing = state.membership.tells_all(state.now)
         held = [r for r in state.registers if r.chain and (self._is_awaited(r) or not is_sparing)]
-        elected = {self.synchronizer_of(r)[0] for r in held}
+        elected = {self.next_term(r).synchronizer for r in held}
         others = sorted(peer for peer in elected if peer and peer != state.me)
         deputies = [] if is_sparing else self._deputies()
         return [*(peer for peer in others if self._should_report()), *deputies]
@@ -411,8 +411,8 @@ class QuorumStrategy(Strategy):
         return [p for r in self.synchronizer.owned for p in state.deputies(r) if p != state.me]
 
 
-def _keeps_leases(event: events.Event) -> bool:
-    """Returns whether the leases need no update after this event.
+def _keeps_terms(event: events.Event) -> bool:
+    """Returns whether the terms need no update after this event.
 
     A heartbeat updates them itself. A peer that has fallen silent or come back is noticed at our
     own next heartbeat.

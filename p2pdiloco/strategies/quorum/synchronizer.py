@@ -76,9 +76,9 @@ class Synchronizer:
     # ---------------------------------------------------------------- when to open
 
     def update_owned(self) -> None:
-        """Updates `owned`. Call it whenever a lease may have changed."""
+        """Updates `owned`. Call it whenever a term may have changed."""
         self.owned = [
-            r for r in self.node.registers if self.node.synchronizer_of(r)[0] == self.node.me
+            r for r in self.node.registers if self.node.next_term(r).synchronizer == self.node.me
         ]
 
     def poll(self) -> None:
@@ -126,7 +126,7 @@ class Synchronizer:
     def skip_synchronizer(self, register: QuorumRegister, why: str) -> None:
         """Moves on to the next attempt, and makes the synchronizer ineligible for a while."""
         node = self.node
-        silent, term, attempt = node.synchronizer_of(register)
+        silent, term, attempt = node.next_term(register)
         register.fence = max(register.fence, (term, attempt + 1))
         if silent and silent != node.me:
             node.idle.begin(node.member_of(silent), node.now)
@@ -237,7 +237,7 @@ class Synchronizer:
         node = self.node
         chain = register.chain
         assert chain
-        _, term, attempt = node.synchronizer_of(register)
+        _, term, attempt = node.next_term(register)
         round_id = RoundId(register.index, chain.version + 1, term, attempt)
         groups = self._groups(round_id)
         invited = list(groups) or self._invited(register)
@@ -399,7 +399,7 @@ class Synchronizer:
 
     def _is_orphaned(self, register: QuorumRegister, group: Round) -> bool:
         """Returns whether the group's synchronizer was replaced, perhaps by this node."""
-        leader, term, attempt = self.node.synchronizer_of(register)
+        leader, term, attempt = self.node.next_term(register)
         newest = (term, attempt) if leader == self.node.me else register.fence
         return newest > group.id.fence
 

@@ -25,7 +25,7 @@ def may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
     if not node.config.is_robust or not register.chain:
         return True
     invite = node.invite_of(peer)
-    elected = node.synchronizer_of(register)[0]
+    elected = node.next_term(register).synchronizer
     if invite == node.invite_of(node.me) or not elected or invite == node.invite_of(elected):
         return True
     newest = register.chain.records[-max(TURNS_SEEN, 4 * node.config.term_merges) :]

@@ -238,7 +238,7 @@ def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed:
     friends = Friends(seed)
     assert friends.observer.node.attendance.have_all_merged_since(())
     state = friends.members[0].node.state
-    leader = friends.world.machines[state.synchronizer_of(state.registers[0])[0]]
+    leader = friends.world.machines[state.next_term(state.registers[0]).synchronizer]
     friends.world.crash(friends.observer)
     friends.world.crash(leader)
     assert friends.rests()

@@ -76,7 +76,7 @@ class MemberTable:
         self._names = names
         self._now = now
         self._fragments = node.read.fragments()
-        self._synchronizers = {peer for peer, _, _ in node.read.leases()}
+        self._synchronizers = {peer for peer, _, _ in node.read.terms()}
 
     def own_row(self) -> view.Member:
         config = self._node.config

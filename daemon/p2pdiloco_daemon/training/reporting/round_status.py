@@ -19,7 +19,7 @@ def with_rounds(status: view.Status, shell: NodeShell, started: float, now: floa
     fragments = node.read.fragments()
     first_merge_at = shell.first_merge_at
     # The status names one synchronizer, which is that of the first fragment.
-    peer, term, attempt = node.read.leases()[0]
+    peer, term, attempt = node.read.terms()[0]
     is_self = peer == node.config.me
     return replace(
         status,

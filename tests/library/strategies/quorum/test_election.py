@@ -27,7 +27,7 @@ def order(
     return tuple(Drawing(run_id, Turn(term, attempt, slot), dict(members)).in_order())
 
 
-def test_a_term_is_a_lease_of_some_merges() -> None:
+def test_a_term_lasts_for_some_merges() -> None:
     assert [term_of(version, 4) for version in (1, 4, 5, 8, 9)] == [0, 0, 1, 1, 2]
 
 

@@ -568,7 +568,7 @@ def test_impatience_moves_the_attempt() -> None:
 def test_a_synchronizer_that_never_closes_its_rounds_is_passed_over() -> None:
     script = training(B, C)
     register = script.node.state.registers[1]
-    while (silent := script.node.state.synchronizer_of(register)[0]) == A:
+    while (silent := script.node.state.next_term(register).synchronizer) == A:
         register.fence = (0, register.fence[1] + 1)
     for _ in range(30):
         script.now += 1.0
@@ -668,7 +668,7 @@ def test_a_heartbeat_says_the_highest_attempt_seen() -> None:
 
 def test_a_synchronizer_that_was_passed_over_is_not_waited_for_in_its_next_terms() -> None:
     script = late(B, since_s=0.0)
-    assert script.node.state.synchronizer_of(script.node.state.registers[1])[0] == B
+    assert script.node.state.next_term(script.node.state.registers[1]).synchronizer == B
     for _ in range(26):
         script.now += 1.0
         script.beat(B, local_steps=(0, H))
@@ -682,7 +682,7 @@ def test_a_synchronizer_that_was_passed_over_is_not_waited_for_in_its_next_terms
 def test_a_peer_that_is_left_alone_is_not_waited_for_as_a_synchronizer() -> None:
     script = late(B, since_s=0.0)
     script.do(events.WrongBytes(B, "bytes of another digest"))
-    assert script.node.state.synchronizer_of(script.node.state.registers[1])[0] == A
+    assert script.node.state.next_term(script.node.state.registers[1]).synchronizer == A
 
 
 def test_a_merge_ends_the_doubt_about_a_synchronizer() -> None:

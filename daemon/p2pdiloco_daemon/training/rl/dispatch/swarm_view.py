@@ -40,7 +40,7 @@ class SwarmView:
         chain = self._read.fragment(0).chain
         if not chain or self._read.progress().pauses_learner:
             return None
-        peer, _, _ = self._read.leases()[0]
+        peer, _, _ = self._read.terms()[0]
         return peer if peer and _may_share_lineage(self._read.member(peer), chain) else None
 
     @property

@@ -369,7 +369,7 @@ def sees_another_dispatch(node: RlNode, dispatcher: PeerId) -> bool:
     is none near."""
     register = node.living.node.state.registers[0]
     before = register.fence
-    _, term, attempt = node.living.node.state.synchronizer_of(register)
+    _, term, attempt = node.living.node.state.next_term(register)
     for further in range(1, NUM_DEPUTIES + 1):
         register.fence = (term, attempt + further)
         if node.view.dispatcher not in (dispatcher, node.me):
