@@ -80,7 +80,7 @@ EVENTS: dict[str, dict[str, Any]] = {
     "silent": {"num_silent": 2},
     "newcomer": {"num_unready": 1, "hears_anybody": True},
     "faulty": {"is_faulty": True},
-    "refusing": {"why_work_is_refused": "the lone work of invite ab is refused: too fast"},
+    "refusing": {"why_work_is_refused": "the unwitnessed work of invite ab is refused: too fast"},
     "resting": {"why_waiting": "Waiting up to 60 min for Anna."},
     "deserted": {"left_behind": "Anna"},
     "early": {"awaited": "Waiting to start: 2 of 3 members are ready."},

@@ -66,7 +66,7 @@ def test_a_friend_that_is_faster_alone_waits_until_its_tokens_count(factor) -> N
 @pytest.mark.parametrize(
     ("outage_s", "merges_alone"), [exhaustive(6, False), (10, False), (25, True)]
 )
-def test_only_a_long_outage_leaves_lone_work(outage_s: float, merges_alone: bool) -> None:
+def test_only_a_long_outage_leaves_unwitnessed_work(outage_s: float, merges_alone: bool) -> None:
     world, own, friend = evening(steps_s=(0.5, 0.5))
     chains = [register.chain for register in own.node.state.registers]
     before = {record for chain in chains for record in chain.records}
@@ -81,7 +81,9 @@ def test_only_a_long_outage_leaves_lone_work(outage_s: float, merges_alone: bool
 
 
 @pytest.mark.parametrize("who", [0, 1], ids=["owner", "friend"])
-def test_one_failed_download_leaves_no_lone_work(who: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_failed_download_leaves_no_unwitnessed_work(
+    who: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world, *members = evening()
     before, pull = set(world.records), world.errands.pull
     failed: list[RoundId] = []
@@ -161,15 +163,15 @@ def test_a_merge_that_the_owner_slept_on_displaces_none_of_the_friends_work(
     while not is_under_way():
         world.run(world.now + 0.001)
     world.run(inflict(world, [(world.now, Sleep(own.name, wakes_after_s))]) - 5)
-    lone = {state.digest for state in friend.replica}
+    unwitnessed = {state.digest for state in friend.replica}
     end_night(world, world.now + 200)
     heads = [world.records[head.digest] for head in world.node(GENESIS_DONOR).state.heads]
     if is_committed:  # An interrupted round is given up, so only a committed merge makes a fork.
         assert world.checkers.forks
-    assert lone <= {r.state_digest for head in heads for r in world.checkers.chain_of(head)}
+    assert unwitnessed <= {r.state_digest for head in heads for r in world.checkers.chain_of(head)}
 
 
-def test_the_owners_lone_work_allows_no_false_speed_after_it() -> None:
+def test_the_owners_unwitnessed_work_allows_no_false_speed_after_it() -> None:
     world, own, friend = evening(run_s=5000.0)
     world.leave(friend)
     own.learner.step_s /= 5

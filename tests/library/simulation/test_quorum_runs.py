@@ -131,7 +131,7 @@ def test_members_agree_although_one_has_missed_the_last_witnessed_merge(
     assert simulate_defaults(seed).model_checks.num_trials
 
 
-def test_lone_work_from_before_any_speed_was_known_is_taken_once_one_is() -> None:
+def test_unwitnessed_work_from_before_any_speed_was_known_is_taken_once_one_is() -> None:
     assert simulate_defaults(10356).model_checks.num_trials
 
 

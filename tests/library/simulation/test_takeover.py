@@ -78,11 +78,13 @@ def test_what_a_member_trains_alone_is_kept(seed: int) -> None:
     world, alone, others = left_alone(seed)
     before = digests(world, alone)
     world.run(until=120.0)
-    lone = digests(world, alone) - before
+    unwitnessed = digests(world, alone) - before
     for machine in others:
         world.start(machine)
     world.run(until=160.0)
-    assert len(lone) > 10 and all(lone <= digests(world, machine) for machine in world.up)
+    assert len(unwitnessed) > 10 and all(
+        unwitnessed <= digests(world, machine) for machine in world.up
+    )
     assert all(world.records[head.digest].witnesses for head in world.node(alone.name).state.heads)
 
 
@@ -91,13 +93,13 @@ def test_a_far_faster_lone_member_of_an_endless_run_loses_count_but_no_work(seed
     world, alone, others = left_alone(seed)
     alone.learner.step_s /= 5
     world.run(until=120.0)
-    lone = digests(world, alone)
+    unwitnessed = digests(world, alone)
     for machine in others:
         world.start(machine)
     world.run(until=140.0)
-    discounted = sum(world.records[digest].discounted for digest in lone)
+    discounted = sum(world.records[digest].discounted for digest in unwitnessed)
     assert 0 < discounted <= world.checkers.totals(alone).rejected[DISCOUNTED]
-    assert all(lone <= digests(world, machine) for machine in world.up)
+    assert all(unwitnessed <= digests(world, machine) for machine in world.up)
 
 
 def test_who_returns_to_a_sealed_run_leaves_with_its_model_however_slowly_it_scores(
@@ -175,7 +177,7 @@ def test_a_fork_is_left_by_a_snapshot_of_a_merge_that_both_sides_hold(seed: int)
     assert not simulate_takeover(seed, ATTACKS[1], strategy="scaled").num_ruined
 
 
-def test_a_member_that_could_not_go_back_takes_no_lone_work() -> None:
+def test_a_member_that_could_not_go_back_takes_no_unwitnessed_work() -> None:
     world, alone, (other, *_) = left_alone(WITHOUT)
     world.run(until=80.0)
     inflict(world, [(80.0, FullDisk(other.name, 20.0))])
@@ -209,11 +211,11 @@ def test_scores_that_fail_during_the_fetch_only_delay_the_verdict(is_ruinous: bo
     if is_ruinous:
         Forger(world, alone, ATTACKS[1]).begin()
     world.run(until=80.0)
-    lone, world.model_checks.failing[other.name] = digests(world, alone), 3
+    unwitnessed, world.model_checks.failing[other.name] = digests(world, alone), 3
     world.start(other)
     world.run(until=135.0)
     assert not world.model_checks.failing[other.name] and not is_ruined(world, other)
-    assert (lone <= digests(world, other)) != is_ruinous
+    assert (unwitnessed <= digests(world, other)) != is_ruinous
 
 
 @pytest.mark.slow
@@ -227,7 +229,11 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     if is_ruinous:
         Forger(world, alone, ATTACKS[1]).begin()
     world.run(until=80.0)
-    lone, score, changes = digests(world, alone), world.model_checks._evaluate, [{"loss": 0.1}]
+    unwitnessed, score, changes = (
+        digests(world, alone),
+        world.model_checks._evaluate,
+        [{"loss": 0.1}],
+    )
 
     def in_4_bits_from_the_second(machine: Machine) -> ModelEvaluated:
         change = changes.pop() if changes else {"precision": "4bit"}
@@ -236,7 +242,7 @@ def test_a_trial_whose_scores_differ_in_precision_is_repeated(
     monkeypatch.setattr(world.model_checks, "_evaluate", in_4_bits_from_the_second)
     world.start(other)
     world.run(until=135.0)
-    assert not is_ruined(world, other) and (lone <= digests(world, other)) != is_ruinous
+    assert not is_ruined(world, other) and (unwitnessed <= digests(world, other)) != is_ruinous
     assert bool(world.node(other.name).state.trial.refusal) == is_ruinous
 
 
@@ -247,7 +253,7 @@ def test_a_trial_whose_second_score_is_missing_keeps_the_work_without_a_repetiti
     world, alone, (other, *_) = left_alone(WITHOUT)
     world.swarm = replace(world.swarm, end_tokens=10**9)
     world.run(until=80.0)
-    lone = digests(world, alone)
+    unwitnessed = digests(world, alone)
     score = world.model_checks._evaluate
     asked: list[Machine] = []
 
@@ -259,12 +265,12 @@ def test_a_trial_whose_second_score_is_missing_keeps_the_work_without_a_repetiti
     monkeypatch.setattr(world.model_checks, "_evaluate", only_the_first)
     world.start(other)
     world.run(until=135.0)
-    assert lone <= digests(world, other) and asked.count(other) == 2
+    assert unwitnessed <= digests(world, other) and asked.count(other) == 2
     assert world.node(other.name).read.progress().has_unchecked_work
 
 
 @pytest.mark.exhaustive
-def test_a_newcomer_takes_no_lone_work_that_the_bootstrap_peer_has_refused() -> None:
+def test_a_newcomer_takes_no_unwitnessed_work_that_the_bootstrap_peer_has_refused() -> None:
     world, alone, (newcomer, *_) = left_alone(WITH_BOOTSTRAP_PEER)
     world.swarm = replace(world.swarm, end_tokens=10**9)
     newcomer.disk = newcomer.disk.empty(world.swarm.num_fragments, newcomer.disk.incarnation)
@@ -276,7 +282,7 @@ def test_a_newcomer_takes_no_lone_work_that_the_bootstrap_peer_has_refused() -> 
     assert not any(world.model_checks.is_ruined(r) for r in world.records.values() if r.witnesses)
 
 
-def test_a_witnessed_merge_without_its_parent_claims_no_more_than_lone_work() -> None:
+def test_a_witnessed_merge_without_its_parent_claims_no_more_than_unwitnessed_work() -> None:
     world, alone, (other, *_) = left_alone(WITHOUT)
     world.start(other)
     world.crash(alone)
@@ -307,8 +313,8 @@ def split_pair(
 
     def score(machine: Machine) -> ModelEvaluated:
         heads = [r.chain.head for r in world.node(machine.name).state.registers]
-        lone = [losses[h.synchronizer == light.name] for h in heads if not h.witnesses]
-        return ModelEvaluated(max(lone, default=2.0), tuple(head.digest for head in heads))
+        unwitnessed = [losses[h.synchronizer == light.name] for h in heads if not h.witnesses]
+        return ModelEvaluated(max(unwitnessed, default=2.0), tuple(head.digest for head in heads))
 
     monkeypatch.setattr(world.model_checks, "_evaluate", score)
     for machine in (heavy, light, *(m for m in world.machines.values() if m.is_observer)):
@@ -343,7 +349,9 @@ def test_a_member_takes_the_witnessed_merge_before_the_work_that_it_refuses(monk
     assert merges <= witnessed(world, heavy) and merges <= witnessed(world, light)
 
 
-def test_lone_work_that_is_not_served_holds_up_the_others_only_for_a_while(monkeypatch) -> None:
+def test_unwitnessed_work_that_is_not_served_holds_up_the_others_only_for_a_while(
+    monkeypatch,
+) -> None:
     monkeypatch.setattr(Machine, "offered", lambda m, p: m.disk.fragments[p].offered())
     world, alone, others = left_alone(WITHOUT)
     world.run(until=60.0)
@@ -371,13 +379,13 @@ def test_refused_work_does_not_hold_up_the_trial_of_other_work(seed: int) -> Non
     while heads_of(world, alone) <= witnessed(world, alone):
         assert world.now < 120.0
         world.run(until=world.now + 0.05)
-    lone = heads_of(world, alone) - witnessed(world, alone)
+    unwitnessed = heads_of(world, alone) - witnessed(world, alone)
     alone.learner.step_s *= 1000
     for machine in returning:
         world.start(machine)
     world.run(until=world.now + 30)
     for machine in returning:
-        assert lone <= digests(world, machine)
+        assert unwitnessed <= digests(world, machine)
     # Meanwhile the work's maker has heard of a refusal, and has tried a rival's lineage in vain.
     world.run(until=world.now + REVERT_S)
     for machine in returning:

@@ -118,7 +118,7 @@ def play(directory: Path, scenario: Scenario) -> None:
     run_virtual(main())
 
 
-# -------------------------------------------------------------------- checks of lone work
+# ------------------------------------------------------------- checks of unwitnessed work
 
 
 def hold_genesis(bench: Bench) -> None:

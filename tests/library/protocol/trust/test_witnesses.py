@@ -40,17 +40,19 @@ def check(record: Record) -> None:
     witnesses.check_proof([record], node.config, node.signer)
 
 
-def test_a_lone_merge_keeps_the_witnessed_weight_and_proves_it_by_itself() -> None:
-    _, witnessed, lone = history()
-    assert lone.tokens_witnessed == witnessed.tokens_witnessed > 0 and not lone.witnesses
-    for record in (witnessed, lone):
+def test_an_unwitnessed_merge_keeps_the_witnessed_weight_and_proves_it_by_itself() -> None:
+    _, witnessed, unwitnessed = history()
+    assert (
+        unwitnessed.tokens_witnessed == witnessed.tokens_witnessed > 0 and not unwitnessed.witnesses
+    )
+    for record in (witnessed, unwitnessed):
         check(unpack_record(record.pack()))
 
 
-def test_one_witnessed_merge_outweighs_any_lone_tokens() -> None:
-    _, witnessed, lone = history()
-    sibling = replace(witnessed, tokens_attested=lone.tokens_attested)
-    assert sibling.weight > replace(lone, tokens_total=2**60).weight
+def test_one_witnessed_merge_outweighs_any_unwitnessed_tokens() -> None:
+    _, witnessed, unwitnessed = history()
+    sibling = replace(witnessed, tokens_attested=unwitnessed.tokens_attested)
+    assert sibling.weight > replace(unwitnessed, tokens_total=2**60).weight
 
 
 def test_two_keys_of_one_invite_are_no_witnesses() -> None:
@@ -87,30 +89,32 @@ def test_attestations_hold_for_their_round_alone(what: str) -> None:
 
 
 def test_a_bystander_witnesses_its_round_alone_and_is_no_contributor() -> None:
-    node, _, lone = history()
+    node, _, unwitnessed = history()
     other = credential_for(PeerId("slow"), invite_key("slow"))
     signer, config = KeyedSigner(other.peer), replace(node.config, me=other.peer)
-    signed = witnesses.attest_as_bystander(signer, config, str(lone.subject))
+    signed = witnesses.attest_as_bystander(signer, config, str(unwitnessed.subject))
     part = witnesses.bystander(other.peer, signed)
-    seen = replace(lone, bystander=part, credentials=(*lone.credentials, other), voucher=None)
+    seen = replace(
+        unwitnessed, bystander=part, credentials=(*unwitnessed.credentials, other), voucher=None
+    )
     check(unpack_record(seen.pack()))
-    assert seen.witnesses and seen.tokens == lone.tokens
-    check(replace(lone, voucher=witnesses.voucher_after(seen, seen.epoch)))
+    assert seen.witnesses and seen.tokens == unwitnessed.tokens
+    check(replace(unwitnessed, voucher=witnesses.voucher_after(seen, seen.epoch)))
     with pytest.raises(PeerError, match="have not signed"):
         check(replace(seen, tokens_attested=seen.tokens_attested + 1))
-    assert not is_attested(signer, config.run_id, str(lone.subject), part)
+    assert not is_attested(signer, config.run_id, str(unwitnessed.subject), part)
 
 
 def test_a_voucher_cannot_be_raised_or_left_out() -> None:
-    _, witnessed, lone = history()
-    assert lone.voucher
-    raised = lone.voucher.subject._replace(tokens_attested=2**60)
+    _, witnessed, unwitnessed = history()
+    assert unwitnessed.voucher
+    raised = unwitnessed.voucher.subject._replace(tokens_attested=2**60)
     with pytest.raises(PeerError, match="have not signed"):
-        check(replace(lone, voucher=replace(lone.voucher, subject=raised)))
+        check(replace(unwitnessed, voucher=replace(unwitnessed.voucher, subject=raised)))
     with pytest.raises(PeerError, match="another lineage"):
-        check(replace(lone, fragment=1))
+        check(replace(unwitnessed, fragment=1))
     with pytest.raises(PeerError, match="does not follow"):
-        witnesses.check_successor(witnessed, replace(lone, voucher=None))
+        witnesses.check_successor(witnessed, replace(unwitnessed, voucher=None))
 
 
 def test_heads_of_other_runs_keep_their_three_fields_on_the_wire() -> None:

@@ -19,12 +19,12 @@ def records_of(shell: NodeShell) -> list[Record]:
 
 
 def scoring(each: Member, refuses: bool) -> Member:
-    """If it `refuses`, the member finds that any lone work of another doubles the loss."""
+    """If it `refuses`, the member finds that any unwitnessed work of another doubles the loss."""
 
     def tamper(shell: NodeShell) -> None:
         async def score(anchors: object) -> HeldOutScore:
-            lone = {r.synchronizer for r in records_of(shell) if not r.witnesses}
-            return HeldOutScore(2.0 if refuses and lone - {shell.node.state.me} else 1.0)
+            unwitnessed = {r.synchronizer for r in records_of(shell) if not r.witnesses}
+            return HeldOutScore(2.0 if refuses and unwitnessed - {shell.node.state.me} else 1.0)
 
         shell.held_out_loss = score
 
@@ -33,7 +33,7 @@ def scoring(each: Member, refuses: bool) -> Member:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("bytes_per_day", [write_budget.BYTES_PER_DAY, 1], ids=["disk", "memory"])
-def test_a_witnessed_merge_outlasts_the_lone_work_after_it(
+def test_a_witnessed_merge_outlasts_the_unwitnessed_work_after_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bytes_per_day: int
 ) -> None:
     monkeypatch.setattr(write_budget, "BYTES_PER_DAY", bytes_per_day)
