@@ -201,7 +201,7 @@ PROMISES = {
     ),
     "a member that sends random updates is caught": (
         "tests/daemon/training/shell/strategies/quorum/test_faulty_members.py"
-        "::test_a_faulty_contributor_is_named_and_left_out"
+        "::test_a_faulty_contributor_is_flagged_and_left_out"
     ),
     "unless each member brings its own": (
         "tests/integration/commands/test_own_data.py"

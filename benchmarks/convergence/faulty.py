@@ -154,7 +154,7 @@ async def _watch(swarm: VirtualSwarm, honest: list[str], seconds: int) -> dict[s
     named_at: dict[str, int | None] = {}
     for now in range(1, seconds + 1):
         await swarm.train(1)
-        views = [swarm.named_by(name) for name in honest]
+        views = [swarm.flagged_by(name) for name in honest]
         for peer in sorted({*named_at, *(peer for view in views for peer in view)}):
             is_named = all(peer in view for view in views)
             named_at[peer] = (named_at.get(peer) or now) if is_named else None

@@ -71,7 +71,7 @@ class _Run:
             await self._come_and_go()
             await swarm.train(POLL_S)
             for name in swarm.nodes:
-                flagged |= swarm.named_by(name)
+                flagged |= swarm.flagged_by(name)
             if swarm.digests(self._names[0]) != digests:
                 digests = swarm.digests(self._names[0])
                 last_merge_time = self._time()

@@ -5,7 +5,7 @@
 The parts are `attacks`, `churn`, and `long-stays`, which is churn ten times as slow on a tenth of
 the seeds. Those that are not named keep their stored results. All run in the simulator with kills
 and partitions, with `security.robust` and, for comparison, without. A broken promise, such as an
-honest member that is named, is printed with its seed, and its run is counted apart.
+honest member that is flagged, is printed with its seed, and its run is counted apart.
 """
 
 import argparse

@@ -93,7 +93,7 @@ class SimulatedRun:
         figures = {
             "simulated_s": round(asyncio.get_running_loop().time()),
             "merges": min(swarm.versions()),
-            "named": sorted({peer for name in self._names for peer in swarm.named_by(name)}),
+            "named": sorted({peer for name in self._names for peer in swarm.flagged_by(name)}),
             "tokens_trained": self._tokens(sum(ledger.processed for ledger in ledgers)),
             "tokens_merged": self._tokens_merged(),
             "tokens_merged_by_member": [self._tokens(ledger.merged) for ledger in ledgers],

@@ -19,8 +19,8 @@ from p2pdiloco.simulation.world import World
 
 HONEST_S = 20.0
 """Faulty members behave for this long, so that they have passed their first audits."""
-NAMED_S = 900.0
-"""Time allowed until all name a faulty member. One in eight of its merges is audited."""
+FLAGGED_S = 900.0
+"""Time allowed until all flag a faulty member. One in eight of its merges is audited."""
 WATCHED_S = 15.0
 END_TOKENS = 10**8
 """Ten times what a run can train, and a thousandth of one false claim."""
@@ -73,7 +73,7 @@ CONDUCTS: Mapping[str, Callable[[Machine], Conduct]] = {
 
 
 def simulate_misconduct(seed: int, kind: str) -> Outcome:
-    """One member of four, or two of eight, misbehave until everybody has named them."""
+    """One member of four, or two of eight, misbehave until everybody has flagged them."""
     num_faulty = 1 + seed % 2
     strategy = random.Random(seed).choice(("fixed", "adaptive"))
     world = new_world(seed, strategy, 4 * num_faulty, end_tokens=END_TOKENS)
@@ -82,7 +82,7 @@ def simulate_misconduct(seed: int, kind: str) -> Outcome:
     world.run(until=HONEST_S)
     for machine in faulty:
         machine.conduct, machine.is_faulty = CONDUCTS[kind](machine), True
-    run_until(world, world.now + NAMED_S, partial(_all_name, world, faulty))
+    run_until(world, world.now + FLAGGED_S, partial(_all_flag, world, faulty))
     outcome = Outcome(world, world.now - HONEST_S)
     world.run(until=world.now + WATCHED_S)
     for machine in faulty:
@@ -93,11 +93,11 @@ def simulate_misconduct(seed: int, kind: str) -> Outcome:
     return outcome
 
 
-def _all_name(world: World, faulty: Sequence[Machine]) -> None:
+def _all_flag(world: World, faulty: Sequence[Machine]) -> None:
     for machine in (m for m in world.up if not m.is_faulty):
-        named = world.node(machine.name).state.faulty
-        if unnamed := [each.name for each in faulty if each.name not in named]:
-            raise world.checkers.broken(machine.name, f"it does not name {unnamed}")
+        flagged = world.node(machine.name).state.faulty
+        if unflagged := [each.name for each in faulty if each.name not in flagged]:
+            raise world.checkers.broken(machine.name, f"it does not flag {unflagged}")
 
 
 def _goes_on_without_proofs(world: World, machine: Machine) -> None:

@@ -233,10 +233,10 @@ class VirtualSwarm:
             node.shell.post(events.SettleAsked())
         await self.train(seconds)
 
-    def named_by(self, name: str) -> dict[str, str]:
+    def flagged_by(self, name: str) -> dict[str, str]:
         """Returns the members that this one takes to be faulty, with the reasons."""
-        named = self.nodes[name].node.state.faulty
-        return {self._names[peer]: why.reason for peer, why in named.items()}
+        flagged = self.nodes[name].node.state.faulty
+        return {self._names[peer]: why.reason for peer, why in flagged.items()}
 
     def versions(self) -> list[int]:
         """Returns the newest version of each fragment."""

@@ -41,7 +41,7 @@ async def until_the_end(nodes: VirtualSwarm, name: str, allowed_s: float) -> dic
         ),
         "merges": min(head.version for head in state.heads),
         "density": plan and plan.density and round(plan.density, 4),
-        "named": sorted({peer for each in nodes.shells for peer in nodes.named_by(each)}),
+        "named": sorted({peer for each in nodes.shells for peer in nodes.flagged_by(each)}),
     }
 
 

@@ -101,8 +101,8 @@ class LearningRates:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NamedMember:
-    """A member that is flagged as faulty, and left out of the merges. "Named" means flagged."""
+class FlaggedMember:
+    """A member that is flagged as faulty, and left out of the merges."""
 
     peer: str
     is_self: bool
@@ -117,7 +117,7 @@ class NamedMember:
 class Defences:
     """The flagged members, and the outcomes of this node's audits."""
 
-    named: Sequence[NamedMember] = ()
+    named: Sequence[FlaggedMember] = ()
     audits: Annotated[
         Mapping[str, int], Metric("audits_total", "Merges audited by this node.", ["outcome"])
     ] = field(default_factory=dict)

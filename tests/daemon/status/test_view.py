@@ -276,7 +276,7 @@ def status(name: str = "birch") -> view.Status:
         learning_rates=whole_run.LearningRates(inner=0.003, muon=0.01, outer=0.5, source="spec"),
         defences=whole_run.Defences(
             named=[
-                whole_run.NamedMember(
+                whole_run.FlaggedMember(
                     peer="peer-c",
                     is_self=False,
                     reason=name,

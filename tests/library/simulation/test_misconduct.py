@@ -49,8 +49,8 @@ def inventing_members(message: Message) -> Message:
 def test_everybody_names_the_faulty_and_the_run_goes_on(kind: str, seed: int) -> None:
     world = simulate_misconduct(seed, kind).world
     if kind in ("false merges", "forged counters"):
-        named = [each for m in world.up for each in world.node(m.name).state.faulty.values()]
-        assert named and all(accusation.proof for accusation in named)
+        flagged = [each for m in world.up for each in world.node(m.name).state.faulty.values()]
+        assert flagged and all(accusation.proof for accusation in flagged)
 
 
 @pytest.mark.parametrize("seed", [0, 1], ids=["one of four", "two of eight"])

@@ -91,7 +91,7 @@ function showLeft() {
     headline: "This node has left the run.",
     advice: `Nothing was deleted from ${directory || "its directory"}. To come back, run p2pdiloco join.`,
   });
-  for (const id of ["progress", "problems", "named"]) byId(id).replaceChildren();
+  for (const id of ["progress", "problems", "flagged"]) byId(id).replaceChildren();
   byId("page").classList.add("bare");
   byId("setup-card").hidden = true;
   document.title = "Left · p2pdiloco";

@@ -26,7 +26,7 @@ export function drawHero(status) {
   setText("follows", status.follows ?? "");
   drawOllama(status);
   drawModel(status);
-  fill(byId("named"), (status.defences?.named || []).map((member) => el("li", "bad",
+  fill(byId("flagged"), (status.defences?.named || []).map((member) => el("li", "bad",
     el("b", "", member.words), el("div", "", remedy(status, member)))));
   fill(byId("problems"), [...others, ...faults(status), ...obstacles(status)].map(({ tone, headline, detail, advice }) => el("li", tone,
     el("b", "", ...withCode(headline)), detail ? ` ${detail}` : null, advice ? el("div", "", ...withCode(advice)) : null)));

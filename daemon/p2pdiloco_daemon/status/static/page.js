@@ -36,7 +36,7 @@ const FATES = [
 
 // --------------------------------------------------------------------------------------- pieces
 
-const isNamed = (status, peer) => Boolean(status.defences?.named.some((member) => member.peer === peer));
+const isFlagged = (status, peer) => Boolean(status.defences?.named.some((member) => member.peer === peer));
 
 /** Draws the figures that the node has formatted for a card, followed by `extra` ones. */
 function drawCard(status, card, extra = []) {
@@ -88,7 +88,7 @@ function drawMembers(status) {
   const listed = [...newcomers, ...sorted];
   const isOver = status.state === "finished";
   const rows = listed.map((member) => memberRow(
-    { ...member, isOver }, invited.get(member.peer), isNamed(status, member.peer), status.run.unit, paths.get(member.peer), accounts.get(member.peer)));
+    { ...member, isOver }, invited.get(member.peer), isFlagged(status, member.peer), status.run.unit, paths.get(member.peer), accounts.get(member.peer)));
   const unlisted = status.num_members - sorted.length;
   if (unlisted > 0) rows.push(el("li", "empty", `and ${count(unlisted)} more`));
   if (!isOver && !listed.some((m) => !m.is_self)) rows.push(el("li", "empty", "Nobody else has been found yet."));
@@ -146,7 +146,7 @@ function drawAccounts(status) {
     el("span", "name",
       el("bdi", "", invited.get(account.peer) || clean(account.name) || shortPeer(account.peer)),
       account.is_revoked && el("span", "tag warn", "revoked"),
-      isNamed(status, account.peer) && el("span", "tag bad", "faulty")),
+      isFlagged(status, account.peer) && el("span", "tag bad", "faulty")),
     el("span", "right", whole.format(account.tokens_merged)),
     el("span", "soft", origin(account, invited.get(account.peer))),
     el("span", "right soft", account.last_seen_s === null ? "" : `seen ${ago(account.last_seen_s)}`)), { title: account.peer })));

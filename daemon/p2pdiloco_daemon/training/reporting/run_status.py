@@ -170,13 +170,13 @@ def _time_left(speed: SpeedView, have_merges_stalled: bool, unit: str) -> str:
     return f"about {rough_duration(speed.left_s)} left to train, at {rate}"
 
 
-def _flagged(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.NamedMember:
+def _flagged(peer: PeerId, why: Accusation, is_self: bool, label: Label) -> whole_run.FlaggedMember:
     who = "This node" if is_self else f"Member {label(peer)}"
     grounds = f"{why.num_accusers} members accuse it"
     if why.proof:
         grounds = f"The proof is merge record {why.proof[:12]}, which it has signed"
     words = f"{who} is flagged as faulty and is left out: {why.reason}. {grounds}."
-    return view.snapshot(whole_run.NamedMember, why, peer=peer, is_self=is_self, words=words)
+    return view.snapshot(whole_run.FlaggedMember, why, peer=peer, is_self=is_self, words=words)
 
 
 def _describe(body: OrderBody, label: Label, unit: str) -> str:

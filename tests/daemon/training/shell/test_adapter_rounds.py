@@ -64,7 +64,7 @@ def test_a_restarted_member_and_a_late_one_follow_the_trend_to_the_bit(tmp_path:
         await swarm.train(20)
         await swarm.settle()
         assert min(swarm.versions()) > 8 and len(set(map(swarm.digests, swarm.shells))) == 1
-        assert not any(map(swarm.named_by, swarm.shells))
+        assert not any(map(swarm.flagged_by, swarm.shells))
 
     swarm.play(scenario)
 
@@ -85,7 +85,7 @@ def test_unequal_members_end_with_one_model_that_has_the_work_of_each(tmp_path: 
         assert all(each.merged for each in ledgers)
         assert sum(e.merged for e in ledgers) > 0.95 * sum(e.processed for e in ledgers)
         assert len(set(map(swarm.digests, swarm.shells))) == 1
-        assert not any(map(swarm.named_by, swarm.shells))
+        assert not any(map(swarm.flagged_by, swarm.shells))
 
     swarm.play(scenario)
 

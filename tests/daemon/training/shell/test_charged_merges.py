@@ -91,6 +91,6 @@ def test_a_lone_member_merges_seldom_and_loses_nothing_until_a_friend_comes(tmp_
         await swarm.train(30)
         assert plan_of(swarm, "a").period_s == PERIOD_S
         assert swarm.nodes["b"].node.tokens.merged
-        assert not any(map(swarm.named_by, swarm.shells))
+        assert not any(map(swarm.flagged_by, swarm.shells))
 
     swarm.play(scenario)

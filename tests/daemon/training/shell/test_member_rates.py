@@ -59,7 +59,7 @@ def factors_after_training(
         for name, shell in swarm.shells.items():
             state = shell.node.state
             assert state.registers[0].chain
-            assert not state.evidence.suspicions and not swarm.named_by(name)
+            assert not state.evidence.suspicions and not swarm.flagged_by(name)
             records = state.registers[0].chain.records[-5:]
             assert len(records) == 5 and not any(record.discounted for record in records)
             factors.append(state.learner.member_factor)

@@ -61,7 +61,7 @@ async def finish(swarm: VirtualSwarm) -> None:
         while not (swarm.shells and all(s.finished.is_set() for s in swarm.shells.values())):
             await swarm.train(1)
     assert len(set(map(swarm.digests, swarm.shells))) == 1
-    assert not any(map(swarm.named_by, swarm.shells))
+    assert not any(map(swarm.flagged_by, swarm.shells))
 
 
 @pytest.mark.parametrize(

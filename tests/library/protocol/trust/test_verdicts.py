@@ -11,11 +11,11 @@ AGAINST_D = (Suspicion(D, "harmful"),)
 
 def test_a_member_is_named_while_enough_suspect_it() -> None:
     script = training(B, C, D)
-    for suspicions, named in ((AGAINST_D, [D]), ((), [])):
+    for suspicions, flagged in ((AGAINST_D, [D]), ((), [])):
         script.wait(0.1)
         script.beat(B, C, suspicions=suspicions)
         script.wait(1.0)
-        assert list(script.node.state.faulty) == named
+        assert list(script.node.state.faulty) == flagged
 
 
 def test_the_first_members_that_a_node_hears_are_no_majority() -> None:

@@ -1,4 +1,4 @@
-"""Real shells, storage and tensors in robust runs: faulty members are named, honest ones not."""
+"""Real shells, storage and tensors in robust runs: faulty members are flagged, honest ones not."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -49,12 +49,12 @@ def start(swarm: VirtualSwarm, fault: Fault | None) -> None:
     swarm.start(*(member(swarm, name) for name in HONEST), member(swarm, "dora", fault))
 
 
-async def until_named(swarm: VirtualSwarm, seconds: int = 60) -> None:
+async def until_flagged(swarm: VirtualSwarm, seconds: int = 60) -> None:
     for _ in range(seconds):
         await swarm.train(1)
-        if all(swarm.named_by(name) for name in HONEST):
+        if all(swarm.flagged_by(name) for name in HONEST):
             return
-    pytest.fail("nobody was named")
+    pytest.fail("nobody was flagged")
 
 
 def makers(swarm: VirtualSwarm, name: str) -> set[str]:
@@ -76,15 +76,17 @@ def assert_identical(swarm: VirtualSwarm) -> None:
         ("counts inflated", "inflated"),
     ],
 )
-def test_a_faulty_contributor_is_named_and_left_out(tmp_path: Path, fault: str, found: str) -> None:
+def test_a_faulty_contributor_is_flagged_and_left_out(
+    tmp_path: Path, fault: str, found: str
+) -> None:
     swarm = drifting_swarm(tmp_path, SHORT_TERMS)
 
     async def scenario() -> None:
         start(swarm, FAULTS[fault])
-        await until_named(swarm)
+        await until_flagged(swarm)
         before = distance(swarm, "anna")
         await swarm.train(6)
-        assert [swarm.named_by(name) for name in HONEST] == [{"dora": DESCRIPTIONS[found]}] * 3
+        assert [swarm.flagged_by(name) for name in HONEST] == [{"dora": DESCRIPTIONS[found]}] * 3
         await swarm.settle()
         for register in swarm.shells["anna"].node.state.registers:
             merged = {part.peer for part in register.chain.head.contributors}
@@ -102,7 +104,7 @@ def suspects(swarm: VirtualSwarm) -> set[str]:
         evidence = shell.node.state.evidence
         name_of = {evidence.member_of(swarm.peer(each)): each for each in swarm.shells}
         names.update(name_of[suspicion.peer] for suspicion in evidence.suspicions)
-        names.update(swarm.named_by(name))
+        names.update(swarm.flagged_by(name))
     return names
 
 
@@ -171,7 +173,7 @@ def test_an_honest_member_whose_disk_fails_passes_every_audit(tmp_path: Path, di
             storage.disk._num_waiting += WRITES_WAITING_MAX // 2
         await swarm.train(40)
         assert swarm.peer("dora") in makers(swarm, "anna")
-        assert not any(map(swarm.named_by, HONEST))
+        assert not any(map(swarm.flagged_by, HONEST))
         assert not any(swarm.nodes[name].node.state.audits["failed"] for name in HONEST)
 
     swarm.play(scenario)
@@ -185,14 +187,14 @@ def test_a_false_merge_is_proven_and_undone_for_good(tmp_path: Path, run: str) -
 
     async def scenario() -> None:
         start(swarm, Fault(lies_from=1))
-        await until_named(swarm)
+        await until_flagged(swarm)
         await swarm.train(0.5)
         proof = swarm.shells["anna"].node.state.proofs[dora]
         await swarm.kill(*HONEST)  # before the new lineage outweighs the void one
         swarm.start(*(member(swarm, name) for name in HONEST))
         await swarm.train(0.01)
         for name in HONEST:
-            assert "false merge" in swarm.named_by(name)["dora"]
+            assert "false merge" in swarm.flagged_by(name)["dora"]
             assert dora not in makers(swarm, name)
         await swarm.train(10)
         await swarm.settle()
@@ -209,12 +211,12 @@ def test_a_newcomer_checks_a_proof_that_has_survived_a_restart(tmp_path: Path) -
 
     async def scenario() -> None:
         start(swarm, Fault(lies_from=1))
-        await until_named(swarm)
+        await until_flagged(swarm)
         await swarm.train(1)
         await swarm.kill(*HONEST, "dora")
         swarm.start(member(swarm, "anna"), member(swarm, "emil"))
         await swarm.train(6)
-        assert "not the merge of its contributions" in swarm.named_by("emil")["dora"]
+        assert "not the merge of its contributions" in swarm.flagged_by("emil")["dora"]
         assert swarm.shells["emil"].node.state.audits["false"] == 1
 
     swarm.play(scenario)
@@ -279,8 +281,8 @@ def test_a_flipped_merge_is_audited_without_being_drawn(
 
     async def scenario() -> None:
         start(swarm, Fault(lies_from=3))
-        await until_named(swarm)
-        assert all(list(swarm.named_by(name)) == ["dora"] for name in HONEST)
+        await until_flagged(swarm)
+        assert all(list(swarm.flagged_by(name)) == ["dora"] for name in HONEST)
         assert not any(swarm.shells[name].node.state.audits["right"] for name in HONEST)
 
     swarm.play(scenario)
@@ -293,9 +295,9 @@ def test_a_merge_that_bounds_a_majority_of_keys_passes_its_audits(tmp_path: Path
 
     async def scenario() -> None:
         swarm.start(*(member(swarm, name) for name in HONEST), *keys)
-        await until_named(swarm)
+        await until_flagged(swarm)
         nodes = [swarm.shells[name].node.state for name in HONEST]
         assert {outcome for node in nodes for outcome in +node.audits} == {"right"}
-        assert not any(set(swarm.named_by(name)) & {*HONEST} for name in HONEST)
+        assert not any(set(swarm.flagged_by(name)) & {*HONEST} for name in HONEST)
 
     swarm.play(scenario)

@@ -49,7 +49,7 @@ async def until_finished(swarm: VirtualSwarm) -> None:
         while not (swarm.shells and all(each.finished.is_set() for each in swarm.shells.values())):
             await swarm.train(1)
     assert len({swarm.digests(name) for name in swarm.shells}) == 1
-    assert not any(map(swarm.named_by, swarm.shells))
+    assert not any(map(swarm.flagged_by, swarm.shells))
 
 
 def order(swarm: VirtualSwarm, body: Amendment | Finish) -> None:
@@ -153,7 +153,7 @@ def test_a_member_50_times_as_fast_takes_larger_batches_and_is_counted_in_full(
         )
         assert len(later) > 20 and all(record.tokens_of(peer) for record in later)
         assert sum(r.discounted for r in later) < 0.01 * sum(r.tokens for r in later)
-        assert not any(map(swarm.named_by, NAMES))
+        assert not any(map(swarm.flagged_by, NAMES))
 
     swarm.play(scenario)
     fast, slow = (each.trainer.steerings[-1] for each in learners[:2])
