@@ -31,9 +31,9 @@ from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.sharing import with_own_weights
-from p2pdiloco.rollout.fused_llama import Pass, lean_pass
+from p2pdiloco.rollout.cache import Rows
+from p2pdiloco.rollout.fused_llama import Pass, fused_pass
 from p2pdiloco.rollout.packed import Segment, forward, prepare
-from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.spec import AdapterSpec
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 
@@ -85,7 +85,7 @@ def kernels_and_ms(step: Callable[[], object]) -> tuple[int, float]:
 
 def measure(base: Path, precision: Precision) -> list[list[object]]:
     model = policy_of(base, precision)
-    fused = lean_pass(model)
+    fused = fused_pass(model)
     assert fused is not None
     passes: dict[str, Pass] = {"ordinary": partial(forward, model), "fused": fused}
     rows: list[list[object]] = []

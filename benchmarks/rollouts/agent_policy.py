@@ -20,7 +20,7 @@ from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.recipes.inner import LORA_LEARNING_RATE
-from p2pdiloco.rollout.policy import overwrite
+from p2pdiloco.rollout.backend import overwrite_weights
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.rollout.request import Token
 from p2pdiloco.spec import AdapterSpec
@@ -38,7 +38,7 @@ def load_agent(source: str, adapter_file: Path) -> tuple[PreTrainedModel, Prompt
     if not adapter_file.exists():
         _practise(model, source, prompter)
         save_file({k: v.detach() for k, v in trained_parameters(model).items()}, adapter_file)
-    overwrite(model, load_file(adapter_file))
+    overwrite_weights(model, load_file(adapter_file))
     return model, prompter
 
 

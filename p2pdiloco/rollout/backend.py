@@ -1,4 +1,4 @@
-"""The interface of a generation engine.
+"""The interface of a generation engine, and the parts that all engines share.
 
 It is implemented by the built-in `engine.Engine`, by `fallback.FallbackEngine`, and by the daemon's
 client of vLLM.
@@ -11,9 +11,16 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.errors import UserError
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
-from p2pdiloco.rollout.pace import Pace
+from p2pdiloco.models.presets import has_adapter
+from p2pdiloco.rollout.costs import Pace
+from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.request import Progress, Request
+
+_HALVINGS_MAX = 6
+"""How often the limits may be halved. Six halvings leave 1 of 96 rows, and 4 of 256 prompt tokens
+per step."""
 
 
 class Backend(Protocol):
@@ -135,3 +142,78 @@ def with_room[T](
                 raise
         engine.shrink()
         on_shrink()
+
+
+class Allowance:
+    """The limits on the cache, the rows and the prompt chunks, which a lack of memory halves."""
+
+    def __init__(self, cache_bytes: int, num_rows: int, chunk_tokens: int) -> None:
+        self._cache_bytes_max = cache_bytes
+        self._cache_bytes = cache_bytes
+        self._num_rows = num_rows
+        self._chunk_tokens = chunk_tokens
+        self._num_halvings = 0
+
+    @property
+    def cache_bytes(self) -> int:
+        return self._cache_bytes >> self._num_halvings
+
+    @property
+    def num_rows(self) -> int:
+        return max(1, self._num_rows >> self._num_halvings)
+
+    @property
+    def chunk_tokens(self) -> int:
+        return max(1, self._chunk_tokens >> self._num_halvings)
+
+    def limit_cache(self, num_bytes: int) -> None:
+        """Sets the size of the cache before any halving. It never exceeds the initial size."""
+        self._cache_bytes = min(num_bytes, self._cache_bytes_max)
+
+    def halve(self, device: torch.device) -> None:
+        """Halves all limits after the device has run out of memory, or raises UserError."""
+        if self._num_halvings == _HALVINGS_MAX:
+            raise UserError(
+                f"out of memory on {device} with one sequence at a time; close other "
+                "programs, choose a lower --precision, or join from a larger machine"
+            )
+        self._num_halvings += 1
+
+    def undo_halving(self) -> None:
+        """Undoes the last halving, if there was one."""
+        self._num_halvings = max(0, self._num_halvings - 1)
+
+
+def require_answerable(model: PreTrainedModel, request: Request) -> None:
+    """Raises ValueError for a request that the model can never serve."""
+    positions = num_positions(model)
+    if request.length_max > positions:
+        raise ValueError(
+            f"request {request.id!r} may grow to {request.length_max} tokens, but the model"
+            f" knows {positions} positions; shorten the prompt or ask for fewer tokens"
+        )
+    vocabulary: int = model.config.get_text_config().vocab_size
+    if not all(0 <= token < vocabulary for token in request.prompt):
+        raise ValueError(
+            f"the prompt has a token that is not one of the {vocabulary} that the model knows"
+        )
+
+
+@torch.inference_mode()
+def overwrite_weights(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> None:
+    """Copies the weights into the model. Raises ValueError if they belong to another model."""
+    for name, parameter in _replaced(model, weights).items():
+        parameter.copy_(weights[name].to(parameter.dtype))
+
+
+def _replaced(model: PreTrainedModel, weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+    parameters = dict(model.named_parameters())
+    if has_adapter(model):  # The frozen base is not replaced.
+        parameters = {name: value for name, value in parameters.items() if name in weights}
+    if weights.keys() != parameters.keys():
+        raise ValueError(
+            "the new weights are of another model: they lack"
+            f" {sorted(parameters.keys() - weights.keys())[:3]} and add"
+            f" {sorted(weights.keys() - parameters.keys())[:3]}"
+        )
+    return parameters

@@ -26,17 +26,22 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.models.hardware.accelerators import synchronize
 from p2pdiloco.models.presets import has_adapter, trained_parameters
-from p2pdiloco.rollout.allowance import Allowance
+from p2pdiloco.rollout.backend import Allowance, overwrite_weights, require_answerable
 from p2pdiloco.rollout.cache import Cache
-from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
+from p2pdiloco.rollout.costs import WIDTHS, CostTable, Pace, Reliability, Searching, paying_lengths
 from p2pdiloco.rollout.fused_llama import FusedLlama
-from p2pdiloco.rollout.likelihoods import reported, score_prompt
 from p2pdiloco.rollout.model_check import prepare_and_check
-from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import Segment, in_pass_order, num_positions
-from p2pdiloco.rollout.policy import overwrite, require_answerable
 from p2pdiloco.rollout.prepacked import Prepacking, prepack, wrap_frozen_layers
-from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
+from p2pdiloco.rollout.request import (
+    Finish,
+    Progress,
+    Request,
+    Running,
+    Token,
+    reported_tokens,
+    score_prompt,
+)
 from p2pdiloco.rollout.sampling import Choice, Sampling, decide
 from p2pdiloco.rollout.scheduler import Scheduler
 from p2pdiloco.rollout.suffix import Draft, Drafter
@@ -194,7 +199,7 @@ class Engine:
         the engine was made without `recomputes`."""
         if self._is_prepacked and not weights.keys() <= self._trained:
             raise ValueError("the base is prepacked, so only the adapter's weights can be replaced")
-        overwrite(self.model, weights)
+        overwrite_weights(self.model, weights)
         self.version = version
         self.cache.forget()
         if self._recomputes:
@@ -289,7 +294,9 @@ class Engine:
                 span = slice(start, start + work.num_wanted)
                 start = span.stop
                 of_work = self._settled(work, choices[span])
-                tokens = reported(work.running.request, of_work, logits_NV[span], self.version)
+                tokens = reported_tokens(
+                    work.running.request, of_work, logits_NV[span], self.version
+                )
                 settled.append((work, tokens))
         progress = [work.running.commit_scores(tokens) for work, tokens in scored]
         progress += [self._commit(work, tokens) for work, tokens in settled]

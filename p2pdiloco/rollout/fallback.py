@@ -19,16 +19,20 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.models.hardware.accelerators import synchronize
-from p2pdiloco.rollout.allowance import Allowance
-from p2pdiloco.rollout.cache_check import measure_row, proven_abilities
-from p2pdiloco.rollout.costs import CostTable
+from p2pdiloco.rollout.backend import Allowance, overwrite_weights, require_answerable
+from p2pdiloco.rollout.costs import CostTable, Pace
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
-from p2pdiloco.rollout.likelihoods import reported, score_prompt
-from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import num_positions
-from p2pdiloco.rollout.padded_batch import PaddedBatch
-from p2pdiloco.rollout.policy import overwrite, require_answerable
-from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
+from p2pdiloco.rollout.padded_batch import PaddedBatch, measure_row, proven_abilities
+from p2pdiloco.rollout.request import (
+    Finish,
+    Progress,
+    Request,
+    Running,
+    Token,
+    reported_tokens,
+    score_prompt,
+)
 from p2pdiloco.rollout.sampling import Sampling, decide
 from p2pdiloco.rollout.scheduler import require_place, too_long
 
@@ -144,7 +148,7 @@ class FallbackEngine:
                 self._progress.append(Progress(request_id, (), Finish.CANCELLED))
 
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
-        overwrite(self.model, weights)
+        overwrite_weights(self.model, weights)
         self.version = version
         if self._recomputes:
             self._preempt()
@@ -280,7 +284,9 @@ class FallbackEngine:
         samplings = [running.request.sampling for running in sequences]
         choices = decide(logits_RV, samplings, [running.noise_key() for running in sequences])
         for running, choice, logits_V in zip(sequences, choices, logits_RV, strict=True):
-            self._commit(running, reported(running.request, [choice], logits_V[None], self.version))
+            self._commit(
+                running, reported_tokens(running.request, [choice], logits_V[None], self.version)
+            )
 
     def _commit(self, running: Running, tokens: Sequence[Token]) -> None:
         running.num_held = len(running.tokens)

@@ -24,9 +24,8 @@ from torch.nn.functional import linear, rms_norm, silu
 from transformers import PreTrainedModel
 
 from p2pdiloco.models.presets import has_adapter
-from p2pdiloco.rollout.attention import Window
-from p2pdiloco.rollout.packed import Packed, Segment
-from p2pdiloco.rollout.rows import Rows
+from p2pdiloco.rollout.cache import Rows
+from p2pdiloco.rollout.packed import Packed, Segment, Window
 
 LARGE = 1 << 18
 """A weight with this many elements does not stay in the CPU cache between steps."""
@@ -41,7 +40,7 @@ type _Projections = Callable[[Tensor], Sequence[Tensor]]
 """Linear layers that share an input [T, I]. It returns the output [T, O] of each."""
 
 
-def lean_pass(model: PreTrainedModel) -> Pass | None:
+def fused_pass(model: PreTrainedModel) -> Pass | None:
     """Returns the fused pass, or None if it would not compute this model. Joins weights."""
     dtypes = {each.dtype for each in model.parameters() if each.is_floating_point()}
     is_served = (

@@ -5,17 +5,20 @@ prefills and decodes a few sequences together, and compares their logits with th
 unmodified model.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UnsupportedModelError, UserError, one_line
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
-from p2pdiloco.rollout.fused_llama import Pass, lean_pass
+from p2pdiloco.rollout.cache import Rows
+from p2pdiloco.rollout.fused_llama import Pass, fused_pass
 from p2pdiloco.rollout.packed import (
     ATTENTION,
     Segment,
@@ -24,8 +27,6 @@ from p2pdiloco.rollout.packed import (
     num_positions,
     prepare,
 )
-from p2pdiloco.rollout.routing import RouterTies
-from p2pdiloco.rollout.rows import Rows
 
 TOLERANCE = 1e-3
 """The allowed error, relative to the largest logit. Float32 rounding stays below 1e-4, and losing
@@ -37,6 +38,10 @@ _ENDS = ((33, 34, 37, 38), (2, 3, 4, 5))
 _LAYER_TYPES = frozenset({"full_attention", "sliding_attention"})
 _MODEL_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
+ROUTER_TIE = 1e-5
+"""Router scores this close, relative to a token's largest, count as tied. That is about 100 float32
+roundings."""
+
 
 @torch.no_grad()
 def prepare_and_check(model: PreTrainedModel) -> Pass:
@@ -44,7 +49,7 @@ def prepare_and_check(model: PreTrainedModel) -> Pass:
 
     Raises UserError unless the engine's logits match those of the unmodified model.
     """
-    if cause := unsupported_feature(model):
+    if cause := _unsupported_feature(model):
         raise _refusal(model, cause)
     with refusing_errors(model):
         sequences = trial_sequences(model)
@@ -57,7 +62,7 @@ def prepare_and_check(model: PreTrainedModel) -> Pass:
         return passing
 
     with suppress(UnsupportedModelError), refusing_errors(model):
-        if fused := lean_pass(model):
+        if fused := fused_pass(model):
             return checked(fused)
     with refusing_errors(model):
         return checked(partial(forward, model))
@@ -75,24 +80,6 @@ def refusing_errors(model: PreTrainedModel) -> Iterator[None]:
             raise
         cause = f"a test pass fails ({type(error).__name__}: {one_line(error)})"
         raise _refusal(model, cause) from error
-
-
-def rounding_of(logits_TV: Tensor, dtype: torch.dtype) -> float:
-    """Returns the largest deviation from these logits that rounding can explain."""
-    return max(TOLERANCE, _ROUNDINGS * torch.finfo(dtype).eps) * logits_TV.abs().max().item()
-
-
-def unsupported_feature(model: PreTrainedModel) -> str | None:
-    """Names a feature that the engine lacks, and that the short test sequences might not reveal."""
-    config = model.config.get_text_config()
-    unsupported = sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES)
-    if unsupported:
-        return f"it has layers of the type {', '.join(unsupported)}"
-    if getattr(config, "attention_chunk_size", None):
-        return "it attends in chunks"
-    if any(name.endswith(".sinks") for name, _parameter in model.named_parameters()):
-        return "it has attention sinks"
-    return None
 
 
 def trial_sequences(model: PreTrainedModel) -> list[list[int]]:
@@ -135,6 +122,83 @@ def unmodified_logits(model: PreTrainedModel, sequences: Sequence[Sequence[int]]
     return logits
 
 
+def require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> None:
+    """Refuses the model if these logits differ by more than rounding explains."""
+    if not len(wanted_TV):
+        return
+    # In 16 bits, rounding can decide whether an early token becomes an attention sink.
+    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1 and got_TV.isfinite().all())
+    difference = (wanted_TV - got_TV).abs().amax(dim=1).topk(1 + num_outliers).values[-1]
+    allowed = _rounding_of(wanted_TV, model.dtype)
+    if not difference <= allowed:
+        raise _refusal(
+            model,
+            f"its logits in decoding differ from those of a plain pass by {difference:.2g}, where"
+            f" rounding explains {allowed:.2g}",
+        )
+
+
+class RouterTies(TorchFunctionMode):
+    """Records where a mixture of experts nearly chose other experts, in a pass over one sequence.
+
+    At a near tie, rounding decides which experts run. That moves the token's logits much further
+    than rounding does, and those of later tokens a little, so a comparison of logits ends there.
+    """
+
+    def __init__(self, num_tokens: int) -> None:
+        super().__init__()
+        self._num_tokens = num_tokens
+        self.places: set[int] = set()
+
+    @property
+    def first(self) -> int:
+        """The position of the first near tie, or the sequence's length if there is none.
+
+        The tokens before that position are not affected by any tie.
+        """
+        return min(self.places, default=self._num_tokens)
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        # A router is recognized as a top-k selection from a matrix with one row for each token.
+        # The indexer of sparse attention, which chooses the tokens to attend to, is one too.
+        shapes = ((self._num_tokens,), (1, self._num_tokens))
+        if func in (torch.topk, Tensor.topk) and args[0].shape[:-1] in shapes:
+            self._note(args[0].flatten(0, -2), result[0].shape[-1])
+        return result
+
+    def _note(self, scores_TE: Tensor, num_chosen: int) -> None:
+        if num_chosen < scores_TE.shape[1]:
+            best_TK = scores_TE.topk(num_chosen + 1).values
+            is_tied_T = best_TK[:, -2] - best_TK[:, -1] <= ROUTER_TIE * best_TK.abs().amax(dim=1)
+            is_tied_T &= best_TK[:, -1].isfinite()  # A masked score competes with none.
+            self.places.update(is_tied_T.nonzero()[:, 0].tolist())
+
+
+def _rounding_of(logits_TV: Tensor, dtype: torch.dtype) -> float:
+    """Returns the largest deviation from these logits that rounding can explain."""
+    return max(TOLERANCE, _ROUNDINGS * torch.finfo(dtype).eps) * logits_TV.abs().max().item()
+
+
+def _unsupported_feature(model: PreTrainedModel) -> str | None:
+    """Names a feature that the engine lacks, and that the short test sequences might not reveal."""
+    config = model.config.get_text_config()
+    unsupported = sorted(set(getattr(config, "layer_types", None) or ()) - _LAYER_TYPES)
+    if unsupported:
+        return f"it has layers of the type {', '.join(unsupported)}"
+    if getattr(config, "attention_chunk_size", None):
+        return "it attends in chunks"
+    if any(name.endswith(".sinks") for name, _parameter in model.named_parameters()):
+        return "it has attention sinks"
+    return None
+
+
 def _decoded(
     model: PreTrainedModel, passing: Pass, sequences: Sequence[Sequence[int]]
 ) -> list[Tensor]:
@@ -158,22 +222,6 @@ def _decoded(
     if not all(keys.any() for keys, _values in rows.layers):
         raise _refusal(model, "its layers do not all attend to the engine's cache")
     return [torch.stack(of_row) for of_row in logits]
-
-
-def require_same(model: PreTrainedModel, wanted_TV: Tensor, got_TV: Tensor) -> None:
-    """Refuses the model if these logits differ by more than rounding explains."""
-    if not len(wanted_TV):
-        return
-    # In 16 bits, rounding can decide whether an early token becomes an attention sink.
-    num_outliers = int(model.dtype.itemsize == 2 and len(wanted_TV) > 1 and got_TV.isfinite().all())
-    difference = (wanted_TV - got_TV).abs().amax(dim=1).topk(1 + num_outliers).values[-1]
-    allowed = rounding_of(wanted_TV, model.dtype)
-    if not difference <= allowed:
-        raise _refusal(
-            model,
-            f"its logits in decoding differ from those of a plain pass by {difference:.2g}, where"
-            f" rounding explains {allowed:.2g}",
-        )
 
 
 def _refusal(model: PreTrainedModel, cause: str) -> UnsupportedModelError:

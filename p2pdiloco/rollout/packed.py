@@ -5,16 +5,17 @@ with explicit positions. Its matrix products therefore see no padding. Only atte
 sequences apart: our attention function (`ATTENTION`, installed by `prepare`) writes the new keys
 and values into the cache, and attends group by group.
 
-Each sequence has a row of the KV cache (rows.py). Neighbouring rows attend as a group, whose
+Each sequence has a row of the KV cache (cache.py). Neighbouring rows attend as a group, whose
 queries are padded to one width and so form a grid.
 
 An architecture works if its tokens interact only through causal attention, with or without a
-sliding window. model_check.py refuses all others.
+sliding window and a soft cap. model_check.py refuses all others.
 
-Called without a `packed` argument, the same model is a plain causal model.
+Called without a `packed` argument, the same model is a plain causal model, whose attention needs
+only linear memory.
 
-Shapes: T new tokens of the pass, R rows of a group, W its width, L its longest context, H heads,
-K key-value heads, D head size, V vocabulary, P = R * W cells of a group.
+Shapes: T new tokens of the pass, B sequences, R rows of a group, W its width, L its longest
+context, H query heads, K key-value heads, D head size, V vocabulary, P = R * W cells of a group.
 """
 
 import sys
@@ -23,15 +24,23 @@ from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import scaled_dot_product_attention
 from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
 
-from p2pdiloco.rollout.attention import Window, attend, attend_whole, causal_mask, first_seen
-from p2pdiloco.rollout.rows import Rows
+from p2pdiloco.rollout.cache import Rows
 
 ATTENTION = "p2pdiloco_packed"
 WIDTH_SHARED_MAX = 32
 """Segments up to this long share one padded group over all rows; a longer one is a group by itself,
 so that a chunk of a prompt does not pad the others."""
+
+QUERIES_AT_ONCE = 256
+"""Queries per attention call. At 8,000 keys, their float32 scores take 8 MB per head."""
+FOLDED_WIDTH_MAX = 32
+"""Up to this many queries, the heads that share keys are folded into one head.
+
+With few queries, as in a speculative draft, reading the keys takes much of the time.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +55,16 @@ class Segment:
     def end(self) -> int:
         """Tokens of the sequence that the row holds after the pass."""
         return self.start + len(self.tokens)
+
+
+@dataclass(frozen=True, slots=True)
+class Window:
+    """A sliding attention window: a query sees the last `size` tokens, including its own.
+
+    Layers receive this object in place of an attention mask.
+    """
+
+    size: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +97,12 @@ class _Group:
         """
         if window not in self._views:
             lowest = min(map(min, self.positions))
-            first = first_seen(lowest, window)
+            first = _first_seen(lowest, window)
             mask = None
             # No mask is needed if every query is at the last position.
             if lowest < self.length - 1:
                 position_RW = torch.tensor(self.positions, device=like.device)
-                mask = causal_mask(position_RW, first, self.length, window, like.dtype)
+                mask = _causal_mask(position_RW, first, self.length, window, like.dtype)
             self._views[window] = slice(first, self.length), mask
         return self._views[window]
 
@@ -208,6 +227,83 @@ def forward(
     return logits[0]
 
 
+def _causal_mask(
+    position_BW: Tensor, first: int, end: int, window: Window | None, dtype: torch.dtype
+) -> Tensor:
+    """Returns the mask [B, 1, W, L] for the keys at positions [first, end).
+
+    An entry is 0 where the query sees the key, and -inf elsewhere.
+    """
+    distance_B1WL = position_BW[:, None, :, None] - torch.arange(
+        first, end, device=position_BW.device
+    )
+    is_hidden_B1WL = distance_B1WL < 0
+    if window is not None:
+        is_hidden_B1WL |= distance_B1WL >= window.size
+    return torch.zeros_like(distance_B1WL, dtype=dtype).masked_fill_(is_hidden_B1WL, -torch.inf)
+
+
+def _first_seen(position: int, window: Window | None) -> int:
+    """Returns the position of the first key that a query sees."""
+    return 0 if window is None else max(0, position + 1 - window.size)
+
+
+def _attend(
+    query_BHWD: Tensor,
+    key_BKLD: Tensor,
+    value_BKLD: Tensor,
+    mask_B1WL: Tensor | None,
+    scaling: float | None,
+    softcap: float | None,
+) -> Tensor:
+    """Returns the attention output [B, H, W, D].
+
+    The soft cap is that of Gemma 2: cap * tanh(score / cap).
+    """
+    batch, num_heads, width, head_size = query_BHWD.shape
+    num_shared = num_heads // key_BKLD.shape[1]
+    if softcap is None and width > FOLDED_WIDTH_MAX:
+        return scaled_dot_product_attention(
+            query_BHWD, key_BKLD, value_BKLD, mask_B1WL, scale=scaling, enable_gqa=num_shared > 1
+        )
+    # Heads that share their keys become further queries of one head, which reads the keys once.
+    query = query_BHWD.reshape(batch, -1, num_shared * width, head_size)
+    mask = mask_B1WL
+    if mask is not None and width > 1:
+        mask = mask.repeat(1, 1, num_shared, 1)
+    if softcap is None:
+        output = scaled_dot_product_attention(query, key_BKLD, value_BKLD, mask, scale=scaling)
+    else:
+        scores = (query @ key_BKLD.mT).mul_((scaling or head_size**-0.5) / softcap).tanh_()
+        scores.mul_(softcap)
+        if mask is not None:
+            scores += mask
+        output = scores.softmax(dim=-1) @ value_BKLD
+    return output.reshape(batch, num_heads, width, -1)
+
+
+def _attend_whole(
+    query_BHLD: Tensor,
+    key_BKLD: Tensor,
+    value_BKLD: Tensor,
+    scaling: float | None,
+    window: Window | None,
+    softcap: float | None,
+) -> Tensor:
+    """Returns the attention output [B, H, L, D] of whole sequences, in chunks of queries."""
+    length = query_BHLD.shape[2]
+    outputs = []
+    for start in range(0, length, QUERIES_AT_ONCE):
+        first = _first_seen(start, window)
+        end = min(length, start + QUERIES_AT_ONCE)
+        position_1W = torch.arange(start, end, device=query_BHLD.device)[None]
+        mask = _causal_mask(position_1W, first, end, window, query_BHLD.dtype)
+        key = key_BKLD[:, :, first:end]
+        value = value_BKLD[:, :, first:end]
+        outputs.append(_attend(query_BHLD[:, :, start:end], key, value, mask, scaling, softcap))
+    return torch.cat(outputs, dim=2)
+
+
 def _window(local_size: int | None = None, **_options: object) -> Window | None:
     """Implements transformers' mask interface. Only it shows reliably if a layer has a window.
 
@@ -233,7 +329,7 @@ def _attention(
         raise ValueError("its layers attend with a mask of their own")
     options = scaling, attention_mask, softcap
     if packed is None:
-        return attend_whole(query, key, value, *options).transpose(1, 2).contiguous(), None
+        return _attend_whole(query, key, value, *options).transpose(1, 2).contiguous(), None
     layer: int = module.layer_idx  # type: ignore[assignment]
     query_THD, key_TKD, value_TKD = (each[0].transpose(0, 1) for each in (query, key, value))
     return packed.attend(layer, query_THD, key_TKD, value_TKD, *options).contiguous()[None], None
@@ -256,6 +352,6 @@ def _attend_group(
     else:
         query_RWHD = query_THD[group.source_RW]
     seen = keys[rows, :, slots], values[rows, :, slots]
-    output_RHWD = attend(query_RWHD.transpose(1, 2), *seen, mask, scaling, softcap)
+    output_RHWD = _attend(query_RWHD.transpose(1, 2), *seen, mask, scaling, softcap)
     output_PHD = output_RHWD.transpose(1, 2).flatten(0, 1)
     return output_PHD if group.source_RW is None else output_PHD[group.cell_T]

@@ -160,9 +160,9 @@ class _Declined(Exception):
 
 
 def _suits_the_kernel(inputs_TK: Tensor) -> bool:
-    """Excludes prefill, and the tie-breaker's passes in float64."""
+    """Returns whether the product has few enough tokens, which excludes prefill."""
     num_tokens = inputs_TK.numel() // inputs_TK.shape[-1]
-    return inputs_TK.dtype == torch.float32 and inputs_TK.ndim > 1 and 0 < num_tokens <= TOKENS_MAX
+    return inputs_TK.ndim > 1 and 0 < num_tokens <= TOKENS_MAX
 
 
 def _scaled_for_float16(weight_NK: Tensor) -> tuple[Tensor, Tensor]:

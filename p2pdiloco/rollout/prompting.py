@@ -123,7 +123,7 @@ class Prompter:
         `arguments` are variables of the template, such as `enable_thinking`. Raises PromptTooLong
         if the chat is far beyond `tokens_max`.
         """
-        require_template_variables(arguments or (), self.tokenizer)
+        _require_template_variables(arguments or (), self.tokenizer)
         text = self._render(messages, tools, opens_turn=True, arguments=arguments)
         self._require_room(text, tokens_max)
         return self._encode(text)
@@ -240,7 +240,7 @@ class Prompter:
         return self.tokenizer
 
 
-def require_template_variables(names: Iterable[str], tokenizer: PreTrainedTokenizerBase) -> None:
+def _require_template_variables(names: Iterable[str], tokenizer: PreTrainedTokenizerBase) -> None:
     """Raises ValueError for a name that the renderer uses itself."""
     for name in names:
         if name in _RESERVED_VARIABLES or name in tokenizer.special_tokens_map:

@@ -4,8 +4,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from itertools import chain
 
-from p2pdiloco.rollout.cache import Cache
-from p2pdiloco.rollout.prefixes import BLOCK_TOKENS
+from p2pdiloco.rollout.cache import BLOCK_TOKENS, Cache
 from p2pdiloco.rollout.request import QueueFull, Request, Running
 
 

@@ -9,8 +9,8 @@ from fused_models import FAMILIES, assert_follows_merges, fused, learner_of, pol
 
 from benchmarks.harness.null_gpu.counters import num_operations
 from p2pdiloco.models.memory.fit import Precision
+from p2pdiloco.rollout.cache import Rows
 from p2pdiloco.rollout.packed import Segment, forward
-from p2pdiloco.rollout.rows import Rows
 
 pytestmark = pytest.mark.slow
 

@@ -14,10 +14,10 @@ from p2pdiloco.models.hardware.accelerators import float_type, traits_of
 from p2pdiloco.models.memory.fit import Precision, product_type
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.models.sharing import with_own_weights
-from p2pdiloco.rollout.fused_llama import Pass, lean_pass
+from p2pdiloco.rollout.backend import overwrite_weights
+from p2pdiloco.rollout.cache import Rows
+from p2pdiloco.rollout.fused_llama import Pass, fused_pass
 from p2pdiloco.rollout.packed import Segment, in_pass_order, prepare
-from p2pdiloco.rollout.policy import overwrite
-from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.spec import AdapterSpec
 
 SIZES = {
@@ -72,7 +72,7 @@ def policy_of(learner: PreTrainedModel, precision: Precision) -> PreTrainedModel
 
 def fused(model: PreTrainedModel) -> Pass:
     prepare(model)
-    passing = lean_pass(model)
+    passing = fused_pass(model)
     assert passing is not None
     return passing
 
@@ -113,7 +113,7 @@ def assert_follows_merges(
         before = decoded(policy, passing)
         weights = merged_weights(learner, seed)
         for model in (policy, unmodified):
-            overwrite(model, weights)
+            overwrite_weights(model, weights)
         wanted = _plain_logits(unmodified)
         allowed = max(1e-5, 4 * torch.finfo(policy.dtype).eps) * wanted.norm()
         assert (decoded(policy, passing) - wanted).norm() < allowed

@@ -20,7 +20,7 @@ from p2pdiloco.tasks.rl.dispatch.turns import Load
 CHUNK_TOKENS = 256
 """Of prompts, per step: the default of `rollout.engine.Limits`."""
 BLOCK_TOKENS = 16
-"""That of `rollout/prefixes.py`."""
+"""That of `rollout/cache.py`."""
 _BATCHES = (1, 2, 4, 8, 16, 32, 64)
 
 

@@ -25,7 +25,7 @@ from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.models.skeleton import load_skeleton, meta_model
 from p2pdiloco.recipes import fine_tuning, with_defaults
-from p2pdiloco.rollout.policy import overwrite
+from p2pdiloco.rollout.backend import overwrite_weights
 from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec, InnerSpec, ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles, listed
 from p2pdiloco.tasks import open_task
@@ -156,7 +156,7 @@ def test_a_rollout_worker_follows_the_adapter() -> None:
     task = start(LORA)
     learner, policy = learner_of(task), task.model().requires_grad_(False)
     trained(learner)
-    overwrite(policy, trained_parameters(learner.model))
+    overwrite_weights(policy, trained_parameters(learner.model))
     torch.testing.assert_close(probe_logits(policy), probe_logits(learner.model))
 
 

@@ -4,9 +4,7 @@ import weakref
 import torch
 from rollout_builders import small_model
 
-from p2pdiloco.rollout.cache import Cache
-from p2pdiloco.rollout.prefixes import BLOCK_TOKENS, PrefixTree
-from p2pdiloco.rollout.rows import Rows
+from p2pdiloco.rollout.cache import BLOCK_TOKENS, Cache, PrefixTree, Rows
 
 
 def marked(start: int, end: int) -> torch.Tensor:

@@ -27,11 +27,11 @@ from p2pdiloco.models.presets import cast, config_table, trained_parameters
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.rollout.backend import Backend
-from p2pdiloco.rollout.cache_check import Abilities
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.engines import explain_fallback, open_engine
 from p2pdiloco.rollout.fallback import FallbackEngine
 from p2pdiloco.rollout.model_check import plain_logits
+from p2pdiloco.rollout.padded_batch import Abilities
 from p2pdiloco.rollout.request import Finish, Progress, QueueFull, Request, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.spec import AdapterSpec, ModelSpec, RunSpec

@@ -23,11 +23,11 @@ from transformers import PreTrainedModel
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.rollout import fused_llama
+from p2pdiloco.rollout.backend import overwrite_weights
+from p2pdiloco.rollout.cache import Rows
 from p2pdiloco.rollout.engine import Engine
-from p2pdiloco.rollout.fused_llama import FusedLlama, lean_pass
+from p2pdiloco.rollout.fused_llama import FusedLlama, fused_pass
 from p2pdiloco.rollout.packed import Segment
-from p2pdiloco.rollout.policy import overwrite
-from p2pdiloco.rollout.rows import Rows
 
 PRECISIONS = ("float32", "bf16", "4bit")
 
@@ -79,7 +79,7 @@ def test_an_engine_takes_the_fused_pass_and_follows_a_swap(family: str, tmp_path
     weights = merged_weights(learner, seed=1)
     engine.swap(weights, version=1)
     learnt = policy_of(learner, "4bit")
-    overwrite(learnt, weights)
+    overwrite_weights(learnt, weights)
     assert_generates_as(engine, learnt)
 
 
@@ -142,13 +142,13 @@ def test_only_the_wanted_logits_are_returned() -> None:
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_families_have_a_fused_pass_only_with_their_usual_activation(family: str) -> None:
-    assert isinstance(lean_pass(random_model(family)), FusedLlama)
-    assert lean_pass(random_model(family, hidden_act="gelu")) is None
+    assert isinstance(fused_pass(random_model(family)), FusedLlama)
+    assert fused_pass(random_model(family, hidden_act="gelu")) is None
 
 
 @pytest.mark.parametrize("family", ["gemma", "granite", "ministral3"])
 def test_families_with_the_same_modules_and_other_math_have_none(family: str) -> None:
-    assert lean_pass(random_model(family, hidden_act="silu", pad_token_id=None)) is None
+    assert fused_pass(random_model(family, hidden_act="silu", pad_token_id=None)) is None
 
 
 @pytest.mark.filterwarnings("ignore:`lora_bias=True` was passed")
@@ -164,8 +164,8 @@ def test_families_with_the_same_modules_and_other_math_have_none(family: str) ->
 def test_other_adapters_have_none(adapter: PeftConfig) -> None:
     model = random_model("llama")
     get_peft_model(model, adapter)
-    assert lean_pass(model) is None
+    assert fused_pass(model) is None
 
 
 def test_an_adapter_in_another_type_than_its_base_has_none(tmp_path: Path) -> None:
-    assert lean_pass(learner_of("qwen3", "bf16", "cpu", tmp_path)) is None
+    assert fused_pass(learner_of("qwen3", "bf16", "cpu", tmp_path)) is None

@@ -14,7 +14,7 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.presets import cast
 from p2pdiloco.models.towers import drop_towers
-from p2pdiloco.rollout import attention, model_check
+from p2pdiloco.rollout import model_check, packed
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.model_check import plain_logits
 from p2pdiloco.rollout.packed import num_positions
@@ -115,7 +115,7 @@ def assert_generates_as_the_unmodified(model: PreTrainedModel) -> None:
 def test_windows_soft_caps_and_experts_are_computed_right(
     model_type: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(attention, "QUERIES_AT_ONCE", 25)
+    monkeypatch.setattr(packed, "QUERIES_AT_ONCE", 25)
     assert_generates_as_the_unmodified(model_of(model_type, RIGHT[model_type]))
 
 

@@ -12,9 +12,8 @@ from rollout_builders import generate, requests, small_model
 from p2pdiloco.rollout import engine as engine_module
 from p2pdiloco.rollout import fallback
 from p2pdiloco.rollout.backend import Backend
-from p2pdiloco.rollout.costs import CostTable
+from p2pdiloco.rollout.costs import CostTable, Pace
 from p2pdiloco.rollout.engine import Engine, Limits
-from p2pdiloco.rollout.pace import Pace
 
 
 def pace() -> Pace:

@@ -1,8 +1,8 @@
 import torch
 from rollout_builders import small_model
 
+from p2pdiloco.rollout.cache import Rows
 from p2pdiloco.rollout.packed import Segment, forward, in_pass_order, prepare
-from p2pdiloco.rollout.rows import Rows
 
 
 def test_packed_sequences_have_the_logits_of_plain_ones() -> None:

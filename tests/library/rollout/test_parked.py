@@ -7,9 +7,9 @@ import pytest
 from rollout_builders import VOCABULARY, requests, small_engine, small_model
 from seeds import seeds
 
+from p2pdiloco.rollout.cache import Rows
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.request import Request
-from p2pdiloco.rollout.rows import Rows
 from p2pdiloco.rollout.suffix import SuffixDrafter
 
 NUM_ROWS = 4

@@ -2,8 +2,7 @@ import torch
 from rollout_builders import VOCABULARY
 from transformers import MixtralConfig, MixtralForCausalLM, PreTrainedModel
 
-from p2pdiloco.rollout.model_check import plain_logits
-from p2pdiloco.rollout.routing import RouterTies
+from p2pdiloco.rollout.model_check import RouterTies, plain_logits
 
 
 @torch.no_grad()

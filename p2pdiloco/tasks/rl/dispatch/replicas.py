@@ -68,7 +68,7 @@ class PrefixMemory:
     """An LRU estimate of what a replica has cached.
 
     The prefix cache holds group prompts, and each trajectory's suffix. Besides, a whole history
-    stays parked in its row until another trajectory needs that row (rollout/parked.py).
+    stays parked in its row until another trajectory needs that row (rollout/cache.py).
     """
 
     def __init__(self) -> None:

@@ -17,7 +17,7 @@ import torch
 
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.rollout.backend import Backend, with_room
-from p2pdiloco.rollout.pace import REPORT_SMOOTHING
+from p2pdiloco.rollout.costs import REPORT_SMOOTHING
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice

@@ -14,8 +14,8 @@ from transformers import AutoModelForCausalLM, LlamaConfig
 
 from p2pdiloco.learn.muon import Muon
 from p2pdiloco.models.loader import load_model
+from p2pdiloco.rollout.cache import Rows
 from p2pdiloco.rollout.packed import Segment
-from p2pdiloco.rollout.rows import Rows
 from p2pdiloco_daemon.system.processes.channel import MessageReader
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages

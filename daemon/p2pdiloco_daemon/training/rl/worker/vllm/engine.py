@@ -23,11 +23,10 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.rollout.costs import CostTable
+from p2pdiloco.rollout.backend import overwrite_weights, require_answerable
+from p2pdiloco.rollout.costs import CostTable, Pace
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
-from p2pdiloco.rollout.pace import Pace
 from p2pdiloco.rollout.packed import num_positions
-from p2pdiloco.rollout.policy import overwrite, require_answerable
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.rollout.scheduler import require_place, too_long
@@ -160,7 +159,7 @@ class VllmEngine:
                 self._unreported.append(Progress(request_id, (), Finish.CANCELLED))
 
     def swap(self, weights: Mapping[str, Tensor], version: int) -> None:
-        overwrite(self.model, weights)
+        overwrite_weights(self.model, weights)
         self._interrupt(list(self._running))
         self._run(self._server.load_adapter(*_adapter_files(self.model)))
         self.version = version
