@@ -209,6 +209,14 @@ class Reliability:
         return list(accumulate(map(self.chance, claimed, count(length)), mul))
 
 
+def timed_batches(num_rows: int) -> list[int]:
+    """Returns the batch sizes to measure: the powers of two below `num_rows`, and that itself.
+
+    Beyond the largest one, time counts as proportional to the batch, which on a GPU it is not.
+    """
+    return [*(1 << power for power in range((num_rows - 1).bit_length())), num_rows]
+
+
 def paying_lengths(
     path_chances: Sequence[Sequence[float]], batch: int, seconds: Callable[[int, int], float]
 ) -> list[int]:

@@ -28,7 +28,15 @@ from p2pdiloco.models.hardware.accelerators import synchronize
 from p2pdiloco.models.presets import has_adapter, trained_parameters
 from p2pdiloco.rollout.backend import Allowance, overwrite_weights, require_answerable
 from p2pdiloco.rollout.cache import Cache
-from p2pdiloco.rollout.costs import WIDTHS, CostTable, Pace, Reliability, Searching, paying_lengths
+from p2pdiloco.rollout.costs import (
+    WIDTHS,
+    CostTable,
+    Pace,
+    Reliability,
+    Searching,
+    paying_lengths,
+    timed_batches,
+)
 from p2pdiloco.rollout.fused_llama import FusedLlama
 from p2pdiloco.rollout.model_check import prepare_and_check
 from p2pdiloco.rollout.packed import Segment, in_pass_order, num_positions
@@ -330,8 +338,7 @@ class Engine:
         assert not self.has_work, "calibrate an idle engine"
         started = self._clock()
         num_fitting = max(1, self.cache.num_slots_allowed // _CALIBRATION_SLOTS)
-        num_rows_max = min(self.scheduler.num_rows_max, num_fitting)
-        batches = [1 << power for power in range(num_rows_max.bit_length())]
+        batches = timed_batches(min(self.scheduler.num_rows_max, num_fitting))
         self.cache.clear()
         self.costs.measure(batches, self._time_step)
         chunk_tokens = self._allowance.chunk_tokens

@@ -20,7 +20,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.models.hardware.accelerators import synchronize
 from p2pdiloco.rollout.backend import Allowance, overwrite_weights, require_answerable
-from p2pdiloco.rollout.costs import CostTable, Pace
+from p2pdiloco.rollout.costs import CostTable, Pace, timed_batches
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.padded_batch import PaddedBatch, measure_row, proven_abilities
@@ -187,8 +187,7 @@ class FallbackEngine:
             decide(logits_RV, [Sampling()] * num_rows, [0] * num_rows)
             return self._clock() - step_started
 
-        num_rows_max = max(1, self.num_rows_of(2 * length))
-        self._costs.measure([1 << power for power in range(num_rows_max.bit_length())], time_step)
+        self._costs.measure(timed_batches(max(1, self.num_rows_of(2 * length))), time_step)
         self.busy_s += self._clock() - started
 
     @torch.inference_mode()

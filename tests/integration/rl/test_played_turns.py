@@ -126,7 +126,7 @@ async def move_on(worker: Worker) -> None:
     load = (await rollouts.load()).load
     assert load.num_rows == ROWS_MAX
     assert {held.turn.trajectory for held in load.held} == {0, 1, 2, 3}
-    assert [number for number, _seconds in load.token_s] == [1, 2, 4, 8, 16, 32, 64]
+    assert [number for number, _seconds in load.token_s] == [1, 2, 4, 8, 16, 32, 64, ROWS_MAX]
     assert all(seconds > 0 for _number, seconds in load.token_s)
     assert load.prefill_tokens_per_s > 0
     await worker.serve(Policy(STEP + 1, [taught_digits(SPEC)]))

@@ -149,6 +149,13 @@ def test_a_calibrated_engine_gives_the_same_tokens() -> None:
     assert tokens_of(generate(engine, wanted)) == tokens_of(generate(small_engine(), wanted))
 
 
+def test_a_full_batch_is_timed_even_if_its_size_is_no_power_of_two() -> None:
+    ticks = count()  # As on a GPU, every step takes the same time.
+    engine = Engine(small_model(), Limits(num_rows_max=7), lambda: next(ticks) / 1000)
+    engine.calibrate()
+    assert dict(engine.pace.token_s) == pytest.approx(dict.fromkeys([1, 2, 4, 7], 0.001))
+
+
 @pytest.mark.parametrize("positions", [8, 64])
 def test_a_model_that_learnt_its_positions_is_timed_within_them(positions: int) -> None:
     config = GPT2Config(n_embd=8, n_layer=1, n_head=2, n_positions=positions, vocab_size=VOCABULARY)

@@ -24,7 +24,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.rollout.backend import overwrite_weights, require_answerable
-from p2pdiloco.rollout.costs import CostTable, Pace
+from p2pdiloco.rollout.costs import CostTable, Pace, timed_batches
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
@@ -44,7 +44,7 @@ _FREE_SHARE_MIN = 0.01
 """vLLM refuses to start unless this share of the GPU is free, although the size of its cache is
 given. Its default leaves no room for the learner."""
 _DRAFT_TOKENS_MAX = 7
-"""The memory plan counts 8 rows of logits for each request."""
+"""The longest draft. The memory plan counts 256 rows of logits, which no pass then exceeds."""
 _DRAFTS_BY_BATCH = ((1, 8, _DRAFT_TOKENS_MAX), (9, 16, 3), (17, 17, 0))
 """Each entry has the least and the greatest batch size, and the tokens drafted for each request.
 vLLM extends the last entry to all larger batches. WAR (arXiv 2607.17299, figure 10) found on H100s
@@ -193,10 +193,10 @@ class VllmEngine:
         )
 
     def calibrate(self) -> None:
-        """Times decoding at the batch sizes 1, 2, 4 and so on, and then one prefill."""
+        """Times decoding at several batch sizes, and then one prefill."""
         num_rows = max(1, self.num_rows_of(self.length_max))
         self._costs.measure(
-            [1 << power for power in range(num_rows.bit_length())],
+            timed_batches(num_rows),
             lambda batch, _width: self._time_requests(batch, 1, _TIMED_TOKENS) / _TIMED_TOKENS,
         )
         num_tokens = min(CALIBRATION_TOKENS, self.length_max - 1)
