@@ -47,8 +47,8 @@ class Conditions:
     example_s: float = 1.5
     """The time for an example, as in the cells `qlora` of `benchmarks.worth`."""
     overhead_s: float = 5.0
-    """The fixed cost of an update. It has the ratio to `example_s` that `step_cost` measures for
-    short chats on a CPU, so that members choose the batches that they would there."""
+    """The fixed cost of an update. It has the ratio to `example_s` that short chats have on a
+    CPU, so that members choose the batches that they would there."""
     uplink_mbit_s: float = 20.0
     alive_s: tuple[float, float] = (90.0, 150.0)
     """The range of the time from a life's first step to its kill: two or three merges."""

@@ -17,7 +17,7 @@ from transformers import (
     TrainerCallback,
     set_seed,
 )
-from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
+from trl import SFTConfig, SFTTrainer
 
 from benchmarks.finetuning.trl_setting import GROUPED, Candidates, TrlSetting
 from p2pdiloco.spec import AdapterSpec
@@ -35,7 +35,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class TrlSteps:
-    """Trains an adapter with `DPOTrainer` if the rows are pairs, and else with `SFTTrainer`."""
+    """Trains an adapter with `SFTTrainer`."""
 
     model: str
     adapter: AdapterSpec
@@ -80,11 +80,7 @@ class TrlSteps:
         with logits_of_answers_only():
             return candidates.screen(cost_s)
 
-    def _trainer(
-        self, setting: TrlSetting, rows: Sequence[Row], scratch: str
-    ) -> SFTTrainer | DPOTrainer:
-        has_pairs = "chosen" in rows[0].columns
-        trainer, config = (DPOTrainer, DPOConfig) if has_pairs else (SFTTrainer, SFTConfig)
+    def _trainer(self, setting: TrlSetting, rows: Sequence[Row], scratch: str) -> SFTTrainer:
         set_seed(0)
         model = AutoModelForCausalLM.from_pretrained(
             self.model,
@@ -92,7 +88,7 @@ class TrlSteps:
             attn_implementation=setting.attention,
             **{"num_hidden_layers": self.num_layers} if self.num_layers else {},
         )
-        settings = config(
+        settings = SFTConfig(
             scratch,
             num_train_epochs=1,
             bf16=self.precision == "bf16",
@@ -109,7 +105,7 @@ class TrlSteps:
             target_modules="all-linear",
         )
         data = Dataset.from_list([row.columns for row in rows])
-        return trainer(model, args=settings, train_dataset=data, peft_config=lora)
+        return SFTTrainer(model, args=settings, train_dataset=data, peft_config=lora)
 
 
 def logits_of_answers_only() -> AbstractContextManager[object]:

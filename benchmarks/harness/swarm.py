@@ -1,9 +1,7 @@
 """A swarm of real daemons, for tests and benchmarks alike."""
 
 import re
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Self
@@ -15,10 +13,8 @@ from benchmarks.harness.daemons import (
     NodeProcess,
     wait_until,
 )
-from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, Machine
+from benchmarks.harness.launchers import FORKED, LOOPBACK, Launcher, Machine
 from benchmarks.harness.small_run import SPEC
-from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.status.view import JsonObject
 
 
@@ -113,15 +109,6 @@ class Swarm:
         return node
 
 
-@contextmanager
-def running_swarm(draft: RunSpec) -> Iterator[Swarm]:
-    """Yields a swarm with the defaults of a new run, in a temporary directory."""
-    with tempfile.TemporaryDirectory(prefix="p2pdiloco-benchmark-") as name:
-        write_draft(Path(name, "run.toml"), draft)
-        with Swarm(Path(name), spec=None, launcher=EXECUTED) as swarm:
-            yield swarm
-
-
 def all_reached(versions: Sequence[int], wanted: Sequence[int]) -> bool:
     """Returns whether each fragment has its version or a later one; False for no versions."""
     return bool(versions) and all(v >= w for v, w in zip(versions, wanted, strict=True))
@@ -149,8 +136,3 @@ def has_two_relays(status: JsonObject) -> bool:
 def merged(num_merges: int) -> Callable[[JsonObject], bool]:
     """Returns the condition that a node has seen that many merges."""
     return lambda status: status["merges_total"] >= num_merges
-
-
-def merged_together(num_merges: int) -> Callable[[JsonObject], bool]:
-    """Returns the condition of `merged`, for a node that is not isolated."""
-    return lambda status: status["state"] == "training" and status["merges_total"] >= num_merges
