@@ -13,7 +13,7 @@ from benchmarks.harness.stand_in_device import DEVICE, LEDGER, imitating
 from p2pdiloco.models.frozen_base import frozen_ends
 from p2pdiloco.models.frozen_base.streaming import PackedWeight
 from p2pdiloco.models.hardware.devices import AMPERE
-from p2pdiloco_daemon.workflows.doctor import sample_runs, variants
+from p2pdiloco_daemon.workflows.doctor import comparisons, sample_runs
 from p2pdiloco_daemon.workflows.doctor.device_process import try_part
 from p2pdiloco_daemon.workflows.doctor.finding import Level
 
@@ -30,8 +30,8 @@ def card(device: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.fixture
 def short_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(variants, "LENGTHS", (90, 50))
-    monkeypatch.setattr(variants, "PREFIX_TOKENS", 30)
+    monkeypatch.setattr(comparisons, "VARIANT_LENGTHS", (90, 50))
+    monkeypatch.setattr(comparisons, "VARIANT_PREFIX_TOKENS", 30)
 
 
 @pytest.mark.exhaustive

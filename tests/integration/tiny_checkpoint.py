@@ -8,7 +8,7 @@ import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 
-from p2pdiloco_daemon.workflows.demo.word_problems import SAMPLE_QUESTION, write_word_problems
+from p2pdiloco_daemon.workflows.demo.sample_data import SAMPLE_QUESTION, write_word_problems
 
 END_OF_TURN = 2
 SIZES = {

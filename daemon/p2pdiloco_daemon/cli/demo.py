@@ -43,12 +43,15 @@ from p2pdiloco_daemon.system.number_arguments import count_of, positive_number_o
 from p2pdiloco_daemon.system.output import require_output
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.workflows.demo import orders, reading
-from p2pdiloco_daemon.workflows.demo.digits import write_digits
-from p2pdiloco_daemon.workflows.demo.directory import SPEC_FILE, claim_demo_directory
 from p2pdiloco_daemon.workflows.demo.outcome import report
-from p2pdiloco_daemon.workflows.demo.script import DemoOptions, run_demo
+from p2pdiloco_daemon.workflows.demo.sample_data import write_digits, write_word_problems
+from p2pdiloco_daemon.workflows.demo.script import (
+    SPEC_FILE,
+    DemoOptions,
+    claim_demo_directory,
+    run_demo,
+)
 from p2pdiloco_daemon.workflows.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
-from p2pdiloco_daemon.workflows.demo.word_problems import write_word_problems
 
 NODES_MAX = 16
 """The most nodes of a demo. More training processes would only overload one machine."""

@@ -36,11 +36,10 @@ from p2pdiloco_daemon.storage.local_runs import (
 from p2pdiloco_daemon.storage.page_file import running_page
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.workflows.doctor.checks import examine
-from p2pdiloco_daemon.workflows.doctor.connection_report import connection_report
 from p2pdiloco_daemon.workflows.doctor.deadline import DISK_S, within
 from p2pdiloco_daemon.workflows.doctor.device_check import NO_GPU, examine_device
-from p2pdiloco_daemon.workflows.doctor.device_report import TITLE, report_text
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, conclusion, document, is_fine
+from p2pdiloco_daemon.workflows.doctor.public_reports import TITLE, connection_report, report_text
 from p2pdiloco_daemon.workflows.doctor.target import Target, read_target
 from p2pdiloco_daemon.workflows.doctor.torch_check import TorchRequest
 

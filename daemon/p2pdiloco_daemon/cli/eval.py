@@ -86,7 +86,7 @@ def run(arguments: argparse.Namespace) -> int:
     quiet_libraries()
     # Imported late, because torch takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.workflows.evaluate.job import evaluate
-    from p2pdiloco_daemon.workflows.evaluate.wording import paragraphs_of
+    from p2pdiloco_daemon.workflows.evaluate.report import paragraphs_of
 
     with redirect_stdout(sys.stderr):  # Remarks and questions are no part of the result.
         report = evaluate(options, tell=lambda line: print(printable(line)))

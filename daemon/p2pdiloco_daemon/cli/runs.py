@@ -10,8 +10,7 @@ from rich.filesize import decimal
 
 from p2pdiloco.display import printable
 from p2pdiloco_daemon.storage.local_runs import Need
-from p2pdiloco_daemon.workflows.runs.overview import RunOverview, Score, overviews
-from p2pdiloco_daemon.workflows.runs.settings import SHORT_NAMES
+from p2pdiloco_daemon.workflows.runs.overview import SHORT_NAMES, RunOverview, Score, overviews
 
 ITEMS_MAX = 3
 CHARS_MAX = 28

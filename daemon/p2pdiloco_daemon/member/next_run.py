@@ -16,7 +16,7 @@ from p2pdiloco_daemon.storage.node_directory import (
 )
 from p2pdiloco_daemon.storage.succession import enter_staged_run, stage_spec
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
-from p2pdiloco_daemon.upgrade.lead import lead_of
+from p2pdiloco_daemon.upgrade.old_log import lead_of
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 logger = logging.getLogger(__name__)

@@ -5,13 +5,11 @@ same members, whose version 0 is the earlier run's newest model.
 
 - `run_file.py` drops the keys of run files that have gone.
 - `old_spec.py` reads an old signed spec, for commands that only look at it.
-- `old_log.py` reads the old models, and `old_step.py` has the arithmetic of their merges.
-- `old_files.py` lets `export` use an old directory as it is.
-- `successor.py` signs the successor. `origin.py` chooses its model, and `labels.py` keeps the
-  owner's results.
-- `run_files.py`, `local_files.py` and `input_record.py` convert the directory's other files.
+- `old_log.py` reads the old models, with the arithmetic of their merges.
+- `successor.py` chooses the model and signs the successor. `labels.py` keeps the owner's results.
+- `run_files.py` converts the run's files, also for an `export` of an old directory as it is.
+- `local_files.py` converts the directory's other files.
 - `second_peer.py` folds the separate node that `train` used to run into the owner's one node.
-- `lead.py` finds a member's model that was ahead of the owner's.
 - `tilde.py` finds a directory whose name 0.1.0 took literally.
 
 The change of a directory to the next run is in `storage.succession`, which knows no releases.

@@ -6,6 +6,9 @@ here are for the fields whose absence meant something else than today's default.
 Each conversion only adds what is missing, so it may be repeated. The files are read as plain JSON,
 and their names are those that the releases have used. A damaged file is left for its reader to
 report. All calls block.
+
+Those releases kept no record of a run's inputs. The time of signing is all that tells whether a
+file is still the one that the run was built from.
 """
 
 import json
@@ -13,7 +16,18 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from p2pdiloco.recipes import with_defaults
+from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.owner.preflight.input_record import (
+    RECORD_FILE,
+    InputFile,
+    Stamp,
+    begin_record,
+    save_record,
+    with_digests,
+)
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
+from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 
 _JOIN_FILE = "join.json"
 _OPTIONS_FILE = "join-options.json"
@@ -21,6 +35,9 @@ _OWNER_FILE = "first-peer/owner.json"
 _MEMBERS_FILE = "first-peer/members.json"
 _SCORES_FILE = "first-peer/scores.json"
 _EXPORTED_FILE = "first-peer/exported.json"
+
+_OTHER_CONTENT = InputFile(stamp=Stamp(num_bytes=0, mtime_ns=0, ctime_ns=0, inode=0))
+"""The entry of a file whose content at the signing is lost. No file matches it."""
 
 
 def upgrade_local_files(directory: Path) -> None:
@@ -35,6 +52,29 @@ def upgrade_local_files(directory: Path) -> None:
     _confirm_finished_run(directory)
     _name_precision_of_curve(directory)
     _count_exported_tokens(directory)
+
+
+def record_inputs(draft: RunSpec, base: Path, directory: Path) -> None:
+    """Records the inputs of the run in a bootstrap peer's directory, unless it has a record.
+
+    A file that was modified after the signing is recorded as changed, so this must be called while
+    the directory still has the spec that was signed first. `base` is the folder of the draft's
+    file. Raises StoreError if the disk fails.
+    """
+    path = directory / RECORD_FILE
+    if path.exists():
+        return
+    with disk_access(directory):
+        signed_at_ns = (directory / SPEC_FILE).stat().st_mtime_ns
+        path.parent.mkdir(exist_ok=True)
+    resolved = with_defaults(draft)
+    record = with_digests(begin_record(resolved, base), resolved, copies=(), pictures=(), base=base)
+    modified = {
+        name: _OTHER_CONTENT
+        for name, file in record.files.items()
+        if file.stamp and file.stamp.mtime_ns > signed_at_ns
+    }
+    save_record(record.model_copy(update={"files": record.files | modified}), directory)
 
 
 def _keep_public_relays_off(directory: Path) -> None:

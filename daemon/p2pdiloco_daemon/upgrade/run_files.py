@@ -17,11 +17,11 @@ that peft gave them before the rules "0.5", and their scale.
 
 import json
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import torch
@@ -82,16 +82,24 @@ from p2pdiloco_daemon.owner.preflight.workloads.rl_code import inspect_code
 from p2pdiloco_daemon.training.code_facts import Contents
 from p2pdiloco_daemon.training.rl.user_code.contents import CONTENTS_FILE
 from p2pdiloco_daemon.training.rl.user_code.task import limited
-
-Values = dict[str, Any]
-"""A signed spec, or one of its tables, as plain JSON."""
-
+from p2pdiloco_daemon.upgrade.old_spec import OldSpec, Values, todays_form
 
 _RETIRED_KEYS = ("has_default_system", "needs_fallback_engine")
 """These keys of a manifest only kept older nodes out."""
 
 _TASKS_WITHOUT_TOKENS = ("rl", "script", "vision")
 """The tasks whose runs have no shards of tokens."""
+
+
+@contextmanager
+def in_todays_form(old: OldSpec, stored: RunFiles) -> Iterator[tuple[RunSpec, RunFiles]]:
+    """Yields the run's spec and its files, of which those that need no change are links."""
+    with TemporaryDirectory(prefix="p2pdiloco-") as folder:
+        files = RunFiles.in_directory(Path(folder))
+        files.root.mkdir()
+        values = upgrade_run_files(old.values, stored.root, files.root, for_training=False)
+        _link_missing(stored.root, files.root)
+        yield todays_form(values), files
 
 
 def upgrade_run_files(
@@ -120,6 +128,15 @@ def upgrade_run_files(
     entries |= {file.name: file.model_dump() for file in describe_files(paths, new)}
     manifest["files"] = list(entries.values())
     return values
+
+
+def _link_missing(source: Path, target: Path) -> None:
+    for path in source.glob("*"):
+        link = target / path.name
+        if link.is_dir():
+            _link_missing(path, link)
+        elif not link.exists():
+            link.symlink_to(path)
 
 
 def _known[Table: BaseModel](table_class: type[Table], table: Values) -> Table:
@@ -233,11 +250,13 @@ def _record_conventions(values: Values, old: RunFiles, new: RunFiles) -> None:
     if traits.num_sequences > 1:
         examples = [example.sequences(traits.num_sequences)[0] for example in examples]
     has_rows = traits.packs_documents and bool(values["data"].get("prompt_column"))
-    conventions = shown_conventions(examples, load_tokenizer(str(old.tokenizer)), has_rows=has_rows)
+    conventions = _shown_conventions(
+        examples, load_tokenizer(str(old.tokenizer)), has_rows=has_rows
+    )
     conventions.write(new, is_private=values["data"]["source"] == "own")
 
 
-def shown_conventions(
+def _shown_conventions(
     examples: Sequence[Example], tokenizer: PreTrainedTokenizerBase, *, has_rows: bool
 ) -> ChatConventions:
     """Returns the conventions that examples show by themselves."""

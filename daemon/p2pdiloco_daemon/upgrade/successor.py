@@ -1,29 +1,36 @@
 """Signs the successor of an earlier release's run, in the directory of its bootstrap peer.
 
 The successor is the next run of the same members. It has today's rules and recipe, the earlier
-run's files, and the newest model as its version 0. Its progress, the owner's orders, the scores and
-the members' credits go on. The outer momentum, the error buffers and the optimizers' states do not.
-
-All calls block.
+run's files, and the newest model as its version 0, which is its `Origin`. Its progress, the owner's
+orders, the evaluations and the members' credits go on. The outer momentum, the error buffers and
+the optimizers' states do not. All calls block.
 """
 
 import sys
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.optim.averaging import Average, Position
-from p2pdiloco.optim.fragments import fragments_of
+from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.vector_pieces import check_finite
-from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderLog, Rollback, Roster
+from p2pdiloco.protocol.signed.orders import (
+    Amendment,
+    Order,
+    OrderLog,
+    Rollback,
+    Roster,
+    targets_of,
+)
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import Predecessor
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles, lock_after_commands
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, sign_spec
 from p2pdiloco_daemon.owner.run_file import changes_to
@@ -31,18 +38,17 @@ from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.average_files import AverageFiles, Label, digest_of, with_newest
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.storage.genesis_states import genesis_state, write_base, write_genesis
+from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.succession import enter_staged_run, has_staged_run, staging
 from p2pdiloco_daemon.system.terminal import say, warn
-from p2pdiloco_daemon.upgrade.input_record import record_inputs
 from p2pdiloco_daemon.upgrade.labels import Relabelling
-from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
+from p2pdiloco_daemon.upgrade.local_files import record_inputs, upgrade_local_files
 from p2pdiloco_daemon.upgrade.old_log import OldLog, Standing
 from p2pdiloco_daemon.upgrade.old_spec import OldSpec, read_old_spec, todays_form
-from p2pdiloco_daemon.upgrade.origin import Origin, members_origin, owners_origin
 from p2pdiloco_daemon.upgrade.second_peer import SecondPeer, retire_second_peer
 
 _TUNED_TABLES = ("inner", "outer", "sync", "security")
@@ -61,6 +67,42 @@ def continue_run(
     if read_old_spec(directory) or has_staged_run(directory) or members_model:
         _sign_successor(file, draft, owner, directory, members_model)
     retire_second_peer(directory)  # Every start does this, in case a crash has prevented it.
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """A model in an old directory: its newest, or else a `kept` one."""
+
+    log: OldLog
+    standing: Standing
+    kept: KeptState | None = None
+    is_sent: bool = False
+    """Whether the directory is a member's copy, which can be made again if it is damaged."""
+
+    def anchor(self, fragment: Fragment) -> tuple[Position | None, Vector]:
+        """Returns a fragment's weights, with their position unless they are the initial ones."""
+        if self.kept:
+            version = self.kept.targets[fragment.index].version
+            position = Position(version, self.kept.digests[fragment.index])
+            return position, self.log.kept(self.kept, fragment)
+        if self.log.has_model:
+            return self.log.newest(fragment)
+        return None, self.log.initial(fragment)
+
+    def standing_at(self, positions: Sequence[Position]) -> Standing:
+        """Returns the standing of the model that was read, which damaged files may have cut short.
+
+        Raises UserError if that has happened to a member's copy.
+        """
+        num_merges = sum(position.version for position in positions)
+        if num_merges == self.standing.num_merges:
+            return self.standing
+        if self.is_sent:
+            raise UserError(f"--continue-from: {self.log.directory} is damaged; copy it again")
+        tokens = self.standing.tokens  # Gossip counts them apart from its states.
+        if not self.log.signed.spec.sync.gossips:
+            tokens = min(each.records[-1].tokens_total if each.records else 0 for each in positions)
+        return Standing(self.standing.epoch, tokens, num_merges)
 
 
 def _sign_successor(
@@ -136,14 +178,14 @@ def _origin(
     """Returns the model to go on from, or None if the run has gone on from that one already."""
     if isinstance(signed, OldSpec):
         nodes_log = OldLog.open(second.directory) if second.directory else None
-        own = owners_origin(OldLog(directory, signed), nodes_log, orders)
+        own = _owners_origin(OldLog(directory, signed), nodes_log, orders)
         if members_model is None:
             return own
         owners = own.standing
     else:
         owners = Standing.of(signed.spec.predecessor) if signed.spec.predecessor else Standing()
     assert members_model
-    origin = members_origin(members_model, signed)
+    origin = _members_origin(members_model, signed)
     if origin.standing < owners:
         raise UserError(
             f"--continue-from: the model in {members_model} is behind the one from which the run "
@@ -246,3 +288,35 @@ def _signed_again(
             elif isinstance(order.body, Roster):
                 order = replace(order, body=second.relabelled(order.body))
             yield replace(order, signature=owner.sign(order.bytes_to_sign(successor.run_id)))
+
+
+def _owners_origin(own: OldLog, node: OldLog | None, orders: OrderLog) -> Origin:
+    """Returns the newest model of the bootstrap peer and of the owner's own node.
+
+    If the owner has ordered a rollback that neither has carried out, it is that order's target.
+    """
+    logs = (own, node) if node else (own,)
+    newest = max((Origin(log, log.standing()) for log in logs), key=lambda each: each.standing)
+    if newest.standing.epoch < orders.epoch:
+        targets = targets_of(orders.rollback)
+        for kept in KeptStates(kept_folder(own.directory), Scratch(None)).listed():
+            if kept.targets == targets:
+                num_merges = sum(target.version for target in targets)
+                return Origin(own, Standing(orders.epoch, kept.tokens, num_merges), kept)
+        warn("your last rollback is not carried out, because its state is not kept here any more")
+    return newest
+
+
+def _members_origin(folder: Path, signed: SignedSpec) -> Origin:
+    """Returns the model that a member has sent. Raises UserError unless it is of this run."""
+    log = OldLog.open(folder)
+    if log is None:
+        raise UserError(
+            f"--continue-from: {folder} holds no run of an earlier release; give the folder "
+            "`before` that the member's `join` has named"
+        )
+    if log.signed.run_id != signed.membership_id:
+        raise UserError(f"--continue-from: {folder} holds another run, {log.signed.spec.name}")
+    if not log.has_model:
+        raise UserError(f"--continue-from: {folder} lacks a part of the model; copy all of it")
+    return Origin(log, log.standing(), is_sent=True)

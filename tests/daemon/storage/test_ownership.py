@@ -8,7 +8,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.ownership import RESERVED_NAMES, claim_directory
-from p2pdiloco_daemon.workflows.demo.directory import claim_demo_directory, move_checkpoint
+from p2pdiloco_daemon.workflows.demo.script import claim_demo_directory, move_checkpoint
 
 
 @pytest.mark.parametrize("name", RESERVED_NAMES)

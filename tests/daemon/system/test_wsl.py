@@ -13,9 +13,12 @@ from p2pdiloco_daemon.service.launchd import Launchd
 from p2pdiloco_daemon.system import wsl
 from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.training.memory import resources
-from p2pdiloco_daemon.workflows.doctor.disk_check import disk_finding, examine_disk
 from p2pdiloco_daemon.workflows.doctor.finding import Level
-from p2pdiloco_daemon.workflows.doctor.system_check import system_findings
+from p2pdiloco_daemon.workflows.doctor.machine_checks import (
+    disk_finding,
+    examine_disk,
+    system_findings,
+)
 from tests.daemon.training.memory.test_estimates import SPEC, join
 
 GB = 10**9

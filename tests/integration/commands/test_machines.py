@@ -19,7 +19,7 @@ from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.system.log_file import LOG_FILE
 from p2pdiloco_daemon.system.processes.command import cli_command
-from p2pdiloco_daemon.workflows.doctor import disk_check
+from p2pdiloco_daemon.workflows.doctor import machine_checks
 
 pytestmark = [
     pytest.mark.exhaustive,
@@ -141,8 +141,10 @@ def test_a_script_and_its_node_train_and_export_on_exfat(tmp_path: Path) -> None
         optimizer.step()
 
     with exfat(tmp_path) as drive, running(tmp_path) as run:
-        lacks = disk_check.examine_disk(drive).lacks
-        assert {disk_check.SOCKETS, disk_check.MODES, disk_check.HARD_LINKS} < set(lacks)
+        lacks = machine_checks.examine_disk(drive).lacks
+        assert {machine_checks.SOCKETS, machine_checks.MODES, machine_checks.HARD_LINKS} < set(
+            lacks
+        )
         directory, invite = drive / "node", f"<{run.bootstrap_peer.invite}>."
         swarm = attach(model, optimizer, invite, directory=directory)
         try:

@@ -2,8 +2,7 @@
 
 Rank 0 finds or starts the node, and for the run's owner also the bootstrap peer. It broadcasts the
 run's description, against which each rank checks its model. The node then sends the weights.
-
-`group.lead(work)` runs `work` on rank 0 alone, and gives its result or error to every rank.
+`Group.lead(work)` runs `work` on rank 0 alone, and gives its result or error to every rank.
 
 This is the only place where `attach` waits before the loop has ended.
 """
@@ -12,12 +11,14 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from pathlib import Path
 
 import safetensors.torch
+from torch import distributed as dist
 from torch import nn
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.models.attached.module_file import FIXED_FILE, ModuleLayout, describe
 from p2pdiloco.models.attached.module_match import MatchedState, layout_of
 from p2pdiloco.models.attached.module_state import ModuleState
@@ -30,16 +31,69 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.owner.install_line import find_own_source
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, open_directory
+from p2pdiloco_daemon.training.learner.ranks import GroupTensors, Ranks
 from p2pdiloco_daemon.workflows.attach.daemons import OwnDaemon
-from p2pdiloco_daemon.workflows.attach.group import Group
 from p2pdiloco_daemon.workflows.attach.leader import Leader
 from p2pdiloco_daemon.workflows.attach.link import Attachment, NodeLink
 from p2pdiloco_daemon.workflows.attach.owner import BootstrapPeer, write_run
-from p2pdiloco_daemon.workflows.attach.samples import fingerprints
+from p2pdiloco_daemon.workflows.attach.weight_changes import fingerprints
 
 POLL_S = 0.05
 TELL_S = 10.0
 """The reason for a wait is first shown after this long, and then at most this often."""
+
+
+class _Signal(IntEnum):
+    DONE = 0
+    FAILED = 1
+
+
+class Group:
+    """The ranks of a script, led by rank 0.
+
+    Every rank must make the same calls of `lead` and `broadcast`, in the same order.
+    """
+
+    def __init__(self) -> None:
+        has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+        self._ranks = Ranks() if has_ranks else None
+        self._tensors: GroupTensors | None = None
+        self.size = self._ranks.size if self._ranks else 1
+        self.leads = self._ranks is None or self._ranks.rank == 0
+
+    def spread(self, tensors: FragmentTensors) -> FragmentAccess:
+        """Wraps `tensors` so that, within `lead`, all ranks repeat rank 0's operations on them."""
+        if self._ranks is None:
+            return tensors
+        self._tensors = GroupTensors(tensors, self._ranks)
+        return self._tensors
+
+    def lead(self, work: Callable[[], int | None]) -> int:
+        """Calls `work` on rank 0. Every rank gets the result, or an error if it raised
+        P2PDilocoError."""
+        ranks = self._ranks
+        if ranks is None:
+            return work() or 0
+        if not self.leads:
+            return self._follow(ranks)
+        try:
+            answer = work() or 0
+        except P2PDilocoError as error:
+            ranks.send(_Signal.FAILED)
+            ranks.shared_text(str(error))
+            raise
+        ranks.send(_Signal.DONE, answer)
+        return answer
+
+    def broadcast(self, data: bytes) -> bytes:
+        """Returns, on every rank, the bytes that rank 0 has passed."""
+        return self._ranks.shared_bytes(data) if self._ranks else data
+
+    def _follow(self, ranks: Ranks) -> int:
+        signal, answer, _ = self._tensors.follow() if self._tensors else ranks.receive()
+        if signal == _Signal.FAILED:
+            raise UserError(ranks.shared_text(""))
+        return answer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

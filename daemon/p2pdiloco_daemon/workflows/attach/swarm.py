@@ -33,13 +33,14 @@ from p2pdiloco.models.hardware.sharding import reshard
 from p2pdiloco.spec import WAIT_FOR_MAX
 from p2pdiloco_bootstrap.membership.invite import find_invite
 from p2pdiloco_daemon.owner.preflight.forecast import adapts
-from p2pdiloco_daemon.workflows.attach.group import Group
-from p2pdiloco_daemon.workflows.attach.joining import AttachRequest, Membership
-from p2pdiloco_daemon.workflows.attach.optimizer_steps import OptimizerSteps, optimizers_in
-from p2pdiloco_daemon.workflows.attach.samples import LastWeights, fingerprints
-from p2pdiloco_daemon.workflows.attach.step_tokens import StepTokens
-from p2pdiloco_daemon.workflows.attach.stray_changes import StrayChanges
-from p2pdiloco_daemon.workflows.attach.unmerged import Unmerged
+from p2pdiloco_daemon.workflows.attach.joining import AttachRequest, Group, Membership
+from p2pdiloco_daemon.workflows.attach.script_steps import OptimizerSteps, StepTokens, optimizers_in
+from p2pdiloco_daemon.workflows.attach.weight_changes import (
+    LastWeights,
+    StrayChanges,
+    Unmerged,
+    fingerprints,
+)
 
 POLL_S = 0.2
 """The interval between reads of the loss, which wait for the device."""

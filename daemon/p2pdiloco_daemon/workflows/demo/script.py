@@ -6,7 +6,8 @@
     p2pdiloco sample MODEL
 
 The owner does not train, so that any node may be killed. An amendment ends the run, and not
-`finish`, because a second demo can take it back.
+`finish`, because a second demo can take it back. The user's own files in the demo's directory are
+never replaced.
 """
 
 import asyncio
@@ -26,6 +27,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.ownership import claim_directory, is_ours, require_absent
 from p2pdiloco_daemon.storage.page_file import note_page, running_page
 from p2pdiloco_daemon.system.processes.child_command import ChildCommand, start_command
 from p2pdiloco_daemon.system.processes.command import CommandOutput, Event
@@ -33,9 +35,8 @@ from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import calling_on_signals
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.workflows.demo import orders, reading
-from p2pdiloco_daemon.workflows.demo.directory import EXPORT, OWNER, SPEC_FILE, move_checkpoint
 from p2pdiloco_daemon.workflows.demo.outcome import Node, outcome_of, progress_line
-from p2pdiloco_daemon.workflows.demo.word_problems import SAMPLE_QUESTION
+from p2pdiloco_daemon.workflows.demo.sample_data import SAMPLE_QUESTION
 
 LINE_PERIOD_S = 5.0
 """The time between two lines of progress."""
@@ -45,6 +46,18 @@ NODES_FINISH_S = 60.0
 
 _TIMEOUT = aiohttp.ClientTimeout(total=2)
 """A page answers from memory, so this is ample. A slower peer is shown with its last status."""
+
+SPEC_FILE = "run.toml"
+OWNER = "bootstrap"
+"""The name of the owner's directory and log."""
+EXPORT = "run-model"
+"""The folder to which `train` exports. Its files then move to the checkpoint."""
+
+_OPTIONAL_FILES = (
+    *("chat_template.jinja", "generation_config.json", "tokenizer.json", "tokenizer_config.json"),
+    "preprocessor_config.json",
+)
+"""Files that only some checkpoints have. Leftovers would change the meaning of a new one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +72,20 @@ class DemoOptions:
     """How long to train, or None to train until Ctrl-C or the run's end."""
     device: str
     forkserver: Forkserver | None
+
+
+def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
+    """Marks the directory as a demo's, unless a demo has already run in it.
+
+    Raises UserError if a file of the user has the name of a log or of the checkpoint.
+    """
+    log = directory / f"{OWNER}.log"
+    if is_ours(directory / OWNER) and log.exists():
+        return
+    logs = [f"node-{index + 1}.log" for index in range(num_nodes_max)]
+    require_absent(directory, ["checkpoint", log.name, *logs])
+    claim_directory(directory / OWNER)
+    log.touch()
 
 
 async def run_demo(options: DemoOptions) -> JsonObject:
@@ -242,6 +269,16 @@ class _Demo:
 
     def _log(self, name: str) -> Path:
         return self._options.directory / f"{name}.log"
+
+
+def move_checkpoint(export: Path, checkpoint: Path) -> None:
+    """Replaces the checkpoint's files by those of an export. Unrelated files are kept."""
+    checkpoint.mkdir(parents=True, exist_ok=True)
+    for name in _OPTIONAL_FILES:
+        (checkpoint / name).unlink(missing_ok=True)
+    for path in list(export.iterdir()):
+        path.replace(checkpoint / path.name)
+    export.rmdir()
 
 
 def _prompt(spec: RunSpec) -> str | None:

@@ -23,13 +23,24 @@ from p2pdiloco_daemon.system.sensors import container_limit_bytes, free_host_byt
 from p2pdiloco_daemon.training.memory.estimates import disk_bytes, estimate_memory, first_files
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 from p2pdiloco_daemon.workflows.doctor.deadline import DISK_S, within
-from p2pdiloco_daemon.workflows.doctor.dialing import dial_all
-from p2pdiloco_daemon.workflows.doctor.disk_check import Disk, disk_finding, examine_disk
+from p2pdiloco_daemon.workflows.doctor.dialing import Visitor, VisitReport, dial_all
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
-from p2pdiloco_daemon.workflows.doctor.memory_check import Memory, memory_finding
-from p2pdiloco_daemon.workflows.doctor.network_check import CHECKS, network_findings, skipped
-from p2pdiloco_daemon.workflows.doctor.python_check import Interpreter, python_finding
-from p2pdiloco_daemon.workflows.doctor.system_check import system_findings
+from p2pdiloco_daemon.workflows.doctor.machine_checks import (
+    Disk,
+    Interpreter,
+    Memory,
+    disk_finding,
+    examine_disk,
+    memory_finding,
+    python_finding,
+    system_findings,
+)
+from p2pdiloco_daemon.workflows.doctor.network_check import (
+    CHECKS,
+    network_findings,
+    skipped,
+    tunnel_findings,
+)
 from p2pdiloco_daemon.workflows.doctor.target import Target, run_finding
 from p2pdiloco_daemon.workflows.doctor.torch_check import (
     TorchReport,
@@ -38,8 +49,6 @@ from p2pdiloco_daemon.workflows.doctor.torch_check import (
     torch_finding,
     try_torch,
 )
-from p2pdiloco_daemon.workflows.doctor.tunnel_check import tunnel_findings
-from p2pdiloco_daemon.workflows.doctor.visit_report import Visitor, VisitReport
 
 
 def examine(target: Target, options: JoinOptions) -> Iterator[Finding]:

@@ -21,19 +21,17 @@ from p2pdiloco_daemon.workflows.doctor.comparisons import (
     LIMITS,
     RESNET_HALF_LIMITS,
     Deviations,
+    Outcome,
     Speed,
     compare_rollouts,
     compare_training,
-    measure_speed,
-)
-from p2pdiloco_daemon.workflows.doctor.device_check import TRY_DEVICE, DeviceRequest, advice_for
-from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
-from p2pdiloco_daemon.workflows.doctor.variants import (
-    Outcome,
     fit_variants,
+    measure_speed,
     shortcut_variants,
     try_variants,
 )
+from p2pdiloco_daemon.workflows.doctor.device_check import TRY_DEVICE, DeviceRequest, advice_for
+from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
 
 WORKSPACE_BYTES = 100_000_000
 """The memory allowed beyond the plan and its reserve, for the buffers of kernel libraries."""

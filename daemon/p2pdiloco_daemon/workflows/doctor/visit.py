@@ -44,8 +44,9 @@ from p2pdiloco_bootstrap.membership.relay_urls import is_free_relay
 from p2pdiloco_bootstrap.membership.visits import REFUSED, VISIT_HEADER
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel, running_tunnel
 from p2pdiloco_daemon.network.client import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
-from p2pdiloco_daemon.workflows.doctor.dialing import Attempt, Stage
-from p2pdiloco_daemon.workflows.doctor.visit_report import (
+from p2pdiloco_daemon.workflows.doctor.dialing import (
+    Attempt,
+    Stage,
     TunnelSummary,
     Upload,
     Visitor,

@@ -81,9 +81,9 @@ from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.training.result.files import read_weights, saved_result
 from p2pdiloco_daemon.training.result.signed import Result
-from p2pdiloco_daemon.upgrade.old_files import in_todays_form
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
+from p2pdiloco_daemon.upgrade.run_files import in_todays_form
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 from p2pdiloco_daemon.workflows.export.freshness import is_beaten, signed_spec_of
 

@@ -1,13 +1,16 @@
 """Takes a run's model into this machine's Ollama, by the same rules for every command.
 
-`choose_type` fits the GGUF file to the card, and `deliver_to_ollama` imports the file.
+`choose_type` fits the GGUF file to the card, and `deliver_to_ollama` imports the file. A child
+process finds the card's size, because the process of `train` must not initialize a GPU's driver.
 """
 
 import asyncio
 import sys
 from contextlib import suppress
 from pathlib import Path
+from types import NoneType
 
+from pydantic import BaseModel
 from rich.filesize import decimal
 
 from p2pdiloco.errors import UserError
@@ -15,11 +18,16 @@ from p2pdiloco.export import ollama_rules
 from p2pdiloco.export.ollama_fit import OllamaNeeds, best_fit, needs_of
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
+from p2pdiloco_daemon.system.processes.call import (
+    ChildFailed,
+    ChildFunction,
+    Timeouts,
+    call_in_child,
+    serve,
+)
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.terminal import say, warn
 from p2pdiloco_daemon.workflows.export import ollama
-from p2pdiloco_daemon.workflows.export.ollama_card import FIND_CARD
 
 CARD_S = 300.0
 """The time limit for finding the card, which includes importing torch from a cold disk."""
@@ -97,6 +105,16 @@ async def require_architecture(spec: RunSpec) -> None:
         )
 
 
+class Card(BaseModel, frozen=True):
+    total_bytes: int | None
+    """The memory of the largest card, or None if torch sees none."""
+
+
+FIND_CARD = ChildFunction(
+    "p2pdiloco_daemon.workflows.export.ollama_delivery", NoneType, NoneType, Card
+)
+
+
 async def _card_bytes(forkserver: Forkserver | None) -> int | None:
     """Returns the memory of the card, or None if there is none or it does not answer."""
     finding = call_in_child(FIND_CARD, None, Timeouts(total_s=CARD_S), forkserver=forkserver)
@@ -105,3 +123,22 @@ async def _card_bytes(forkserver: Forkserver | None) -> int | None:
     except ChildFailed as error:
         warn(f"the graphics card could not be asked for its size: {error}")
         return None
+
+
+def _largest_card() -> Card:
+    """Looks at the GPUs of NVIDIA, AMD and Apple, which Ollama uses whatever `--device` says.
+
+    All of a card's memory counts, since the training will have left it by then.
+    """
+    import torch  # imported late: torch takes seconds
+
+    from p2pdiloco_daemon.training.learner.device import count_gpus
+
+    sizes = [torch.cuda.get_device_properties(index).total_memory for index in range(count_gpus())]
+    if torch.mps.is_available():
+        sizes.append(torch.mps.recommended_max_memory())
+    return Card(total_bytes=max(sizes, default=None))
+
+
+if __name__ == "__main__":
+    serve(FIND_CARD, lambda *_: _largest_card())

@@ -1,5 +1,10 @@
-"""Uploads an export to the Hugging Face hub. All calls block."""
+"""Uploads an export to the Hugging Face hub. All calls block.
 
+Only the files that the export has written are uploaded, since its folder may hold others by then.
+"""
+
+import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from http import HTTPStatus
@@ -7,17 +12,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from huggingface_hub import HfApi, get_token
-from huggingface_hub.errors import (  # type: ignore[attr-defined]
-    HfHubHTTPError,
-    HFValidationError,
-    HTTPError,
-)
+from huggingface_hub.errors import HfHubHTTPError, HFValidationError, HTTPError  # type: ignore[attr-defined]
 from huggingface_hub.utils import validate_repo_id  # type: ignore[attr-defined]
 
 from p2pdiloco.errors import UserError, advice_to_log_in, one_line
+from p2pdiloco.export.expected_prompts import PROMPTS_FILE
+from p2pdiloco.files.model_files import model_files, without_local_paths
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.workflows.export.launch import PUSH, Repository
-from p2pdiloco_daemon.workflows.export.upload_files import upload_files
 
 _LOG_IN = f"{advice_to_log_in()}, with a token that may write"
 _ADVICE = {
@@ -38,6 +40,18 @@ _SUPERSEDED = (
 )
 """The files of an earlier export that an upload deletes from the repository. A loader would mistake
 them for parts of the new export."""
+
+_BESIDE_THE_MODEL = (
+    "model.safetensors",
+    "adapter_model.safetensors",
+    "adapter_config.json",
+    "system_message.txt",
+    PROMPTS_FILE,
+)
+"""The files that an export writes, besides the model's own, its shards and the GGUF file with
+its Modelfiles."""
+_INDEX = "model.safetensors.index.json"
+_GGUF_FILE = re.compile(r"\AFROM \./(?P<stem>[^/\n]+)(?P<ending>-\w+\.gguf)$", re.MULTILINE)
 
 
 def require_account(repository: Repository) -> None:
@@ -86,7 +100,7 @@ def push(
         files = {
             str(Path(subfolder, name)): file
             for subfolder in ("", *subfolders)
-            for name, file in upload_files(folder / subfolder, made.repo_name).items()
+            for name, file in _upload_files(folder / subfolder, made.repo_name).items()
         }
         has_weights = any(name.endswith(".safetensors") for name in files)
         with _staged(files) as staging:
@@ -149,6 +163,42 @@ def _cause(error: Exception) -> str:
     said = " ".join(message.split())[:300]
     advice = "try again later" if status >= 500 else _ADVICE.get(status, "correct that")
     return f"the hub answers {status} ({said}); {advice}"
+
+
+def _upload_files(folder: Path, name: str) -> dict[str, Path | bytes]:
+    """Returns what to upload of an export: a file or its content, by its path in the repository.
+
+    Settings lose their local paths. A GGUF file is renamed to `name`, because it has the name of
+    its run, which is often that of the data.
+    """
+    paths = model_files(folder) | {each: folder / each for each in _weights_and_extras(folder)}
+    files: dict[str, Path | bytes] = {}
+    for each, path in paths.items():
+        is_settings = each.endswith("config.json")
+        files[each] = without_local_paths(each, path.read_bytes()) if is_settings else path
+    if not any(each.endswith(".safetensors") for each in files):
+        files |= _gguf_files(folder, name)
+    return files
+
+
+def _weights_and_extras(folder: Path) -> Iterator[str]:
+    yield from (name for name in _BESIDE_THE_MODEL if (folder / name).is_file())
+    if (folder / _INDEX).is_file():
+        yield from json.loads((folder / _INDEX).read_bytes())["weight_map"].values()
+
+
+def _gguf_files(folder: Path, name: str) -> dict[str, Path | bytes]:
+    """Returns the Modelfiles, and the GGUF file that the first of them names."""
+    files: dict[str, Path | bytes] = {}
+    for modelfile in filter(Path.is_file, (folder / "Modelfile", folder / "Modelfile.q4_k_m")):
+        text = modelfile.read_bytes().decode()
+        source = _GGUF_FILE.match(text)
+        if source:
+            renamed = name + source["ending"]
+            files[modelfile.name] = f"FROM ./{renamed}{text[source.end() :]}".encode()
+            if modelfile.name == "Modelfile":
+                files[renamed] = folder / (source["stem"] + source["ending"])
+    return files
 
 
 if __name__ == "__main__":

@@ -3,11 +3,15 @@
 A hundred runs must be listed at once. This module therefore reads the files as plain JSON, without
 the modules that define and verify them, which take a second to import. A file that is missing or
 damaged leaves a field empty.
+
+A run is shown with the settings in which it differs from the others. Its kind chooses most of its
+values, so only runs of one kind are compared key by key.
 """
 
 import json
 import os
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -21,11 +25,35 @@ from p2pdiloco_daemon.storage.exports import Export, exports_of, known_exports
 from p2pdiloco_daemon.storage.local_runs import DAMAGE, LocalPeer, LocalRun, Need, local_runs
 from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE, RESULT_FILE, is_undelivered
 from p2pdiloco_daemon.storage.ownership import files_in, own_bytes, run_paths
-from p2pdiloco_daemon.workflows.runs.settings import Values, differing_settings
 
 type State = Literal["running", "finished", "stopped", "partly removed"]
 
 _DAMAGE = (*DAMAGE, AttributeError)
+
+type Values = dict[str, Any]
+"""A run's settings by `table.key`."""
+
+SHORT_NAMES = {
+    "adapter.start": "from",
+    "task": "task",
+    "adapter": "adapter",
+    "inner.learning_rate": "lr",
+    "end.epochs": "epochs",
+    "end.tokens": "end-tokens",
+    "adapter.rank": "rank",
+    "adapter.alpha": "alpha",
+    "inner.batch_size": "batch-size",
+    "data.sequence_length": "max-length",
+    "data.max_tokens": "max-tokens",
+    "data.system": "system",
+    "seed": "seed",
+    "sync.strategy": "strategy",
+}
+"""The keys that have flags, by those flags. They are listed first, in this order."""
+
+_KIND = ("task", "adapter", "sync.strategy")
+_NO_SETTINGS = ("name", "protocol_version", "model.", "data.", "adapter.targets")
+"""The starts of the keys that have columns of their own, or follow from the model and the data."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,7 +93,7 @@ def overviews() -> list[RunOverview]:
     known = known_exports()
     specs = [_spec_of(run) for run in runs]
     found = []
-    for run, spec, (settings, unusual) in zip(runs, specs, differing_settings(specs), strict=True):
+    for run, spec, (settings, unusual) in zip(runs, specs, _differing_settings(specs), strict=True):
         paths = (path for peer in run.peers for path in run_paths(peer.directory))
         overview = RunOverview(
             run=run,
@@ -174,3 +202,37 @@ def _read(path: Path) -> dict[str, Any]:
     with suppress(*DAMAGE):
         return dict(json.loads(path.read_bytes()))
     return {}
+
+
+def _differing_settings(specs: Sequence[Values]) -> list[tuple[Values, tuple[str, ...]]]:
+    """Returns two things for each run: its values of the keys in which the runs differ, and the
+    keys among those in which it does not have the value of most runs."""
+    known = [spec for spec in specs if spec]
+    by_kind = defaultdict(list)
+    for spec in known:
+        by_kind[_kind_of(spec)].append(spec)
+    of_all = _counts(known, _KIND)
+    counts = {kind: _counts(group, _keys_in(group)) | of_all for kind, group in by_kind.items()}
+    return [_differences(spec, counts[_kind_of(spec)]) if spec else ({}, ()) for spec in specs]
+
+
+def _differences(spec: Values, counts: dict[str, Counter[str]]) -> tuple[Values, tuple[str, ...]]:
+    order = [key for key in SHORT_NAMES if key in counts] + sorted(counts.keys() - SHORT_NAMES)
+    values = {key: spec[key] for key in order if spec.get(key) is not None}
+    unusual = [key for key in values if 2 * counts[key][repr(spec[key])] <= counts[key].total()]
+    return values, tuple(unusual)
+
+
+def _counts(specs: Sequence[Values], keys: Sequence[str]) -> dict[str, Counter[str]]:
+    """Counts the values of those keys that have several. A spec may lack a key."""
+    counts = {key: Counter(repr(spec[key]) for spec in specs if key in spec) for key in keys}
+    return {key: each for key, each in counts.items() if len(each) > 1}
+
+
+def _keys_in(specs: Sequence[Values]) -> list[str]:
+    keys = set().union(*specs)
+    return [key for key in keys if key in SHORT_NAMES or not key.startswith(_NO_SETTINGS)]
+
+
+def _kind_of(spec: Values) -> str:
+    return repr([*map(spec.get, _KIND), bool(spec.get("model.checkpoint"))])

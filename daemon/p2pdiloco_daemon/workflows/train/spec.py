@@ -43,7 +43,7 @@ from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail, say
-from p2pdiloco_daemon.upgrade.input_record import record_inputs
+from p2pdiloco_daemon.upgrade.local_files import record_inputs
 from p2pdiloco_daemon.upgrade.run_file import current_keys, read_run_file
 from p2pdiloco_daemon.workflows.train.earlier_run import is_delivered, may_have_trained
 from p2pdiloco_daemon.workflows.train.options import TrainOptions

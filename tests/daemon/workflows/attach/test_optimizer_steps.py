@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pdiloco_daemon.workflows.attach.optimizer_steps import STAND_IN_STEPS, OptimizerSteps
+from p2pdiloco_daemon.workflows.attach.script_steps import STAND_IN_STEPS, OptimizerSteps
 
 PARAMETERS = {"a": [0, 1], "b": [0, 1], "d": [0], "e": [0], "g": [1], "h": [1]}
 CASES = {

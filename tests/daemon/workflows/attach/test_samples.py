@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from p2pdiloco_daemon.workflows.attach.samples import LastWeights
+from p2pdiloco_daemon.workflows.attach.weight_changes import LastWeights
 
 
 def network() -> nn.Sequential:

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pdiloco_daemon.workflows.attach.step_tokens import SAMPLED_STEPS, StepTokens, tokens_in
+from p2pdiloco_daemon.workflows.attach.script_steps import SAMPLED_STEPS, StepTokens, tokens_in
 
 IDS, IMAGES = torch.zeros(4, 16, dtype=torch.int64), torch.zeros(5, 3, 8, 8)
 

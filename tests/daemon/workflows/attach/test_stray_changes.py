@@ -6,7 +6,7 @@ import io
 import torch
 from torch import nn
 
-from p2pdiloco_daemon.workflows.attach.stray_changes import PASSES_MIN, StrayChanges
+from p2pdiloco_daemon.workflows.attach.weight_changes import PASSES_MIN, StrayChanges
 
 
 class Script:

@@ -7,7 +7,7 @@ from torch import nn
 from p2pdiloco.models.attached.module_file import describe
 from p2pdiloco.models.attached.module_match import MatchedState
 from p2pdiloco.spec import ModelSpec, RunSpec
-from p2pdiloco_daemon.workflows.attach.unmerged import REPEATS_MAX, Unmerged
+from p2pdiloco_daemon.workflows.attach.weight_changes import REPEATS_MAX, Unmerged
 
 SPEC = RunSpec(name="run", model=ModelSpec(module="run.safetensors"))
 

@@ -1,7 +1,7 @@
 """The report on the connection says how it went, and names nobody."""
 
-from p2pdiloco_daemon.workflows.doctor.connection_report import connection_report
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
+from p2pdiloco_daemon.workflows.doctor.public_reports import connection_report
 
 
 def test_the_report_keeps_public_relays_and_drops_other_names_and_addresses() -> None:

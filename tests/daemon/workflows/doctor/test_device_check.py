@@ -20,8 +20,8 @@ from p2pdiloco_daemon.cli import doctor
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.workflows.doctor import device_check
 from p2pdiloco_daemon.workflows.doctor.device_check import PARTS, TRY_DEVICE, try_device
-from p2pdiloco_daemon.workflows.doctor.device_report import TITLE, anonymous
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
+from p2pdiloco_daemon.workflows.doctor.public_reports import TITLE, anonymous
 from p2pdiloco_daemon.workflows.doctor.target import Target
 from p2pdiloco_daemon.workflows.doctor.torch_check import TorchReport
 

@@ -17,14 +17,21 @@ from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.findings import Finding as Told
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.workflows.doctor import network_check as network
-from p2pdiloco_daemon.workflows.doctor.dialing import Attempt, Stage
-from p2pdiloco_daemon.workflows.doctor.disk_check import LOCKS, MODES, SOCKETS, Disk, disk_finding
+from p2pdiloco_daemon.workflows.doctor.dialing import Attempt, Stage, Upload, VisitReport
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level, conclusion, is_fine
-from p2pdiloco_daemon.workflows.doctor.memory_check import Memory, memory_finding
-from p2pdiloco_daemon.workflows.doctor.python_check import Interpreter, python_finding
+from p2pdiloco_daemon.workflows.doctor.machine_checks import (
+    LOCKS,
+    MODES,
+    SOCKETS,
+    Disk,
+    Interpreter,
+    Memory,
+    disk_finding,
+    memory_finding,
+    python_finding,
+)
 from p2pdiloco_daemon.workflows.doctor.target import Target, run_finding
 from p2pdiloco_daemon.workflows.doctor.torch_check import TorchReport, torch_finding
-from p2pdiloco_daemon.workflows.doctor.visit_report import Upload, VisitReport
 
 OK, SKIPPED, WARNING, PROBLEM = Level
 GB = 10**9

@@ -13,8 +13,8 @@ from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.system.sensors import container_limit_bytes
 from p2pdiloco_daemon.workflows.doctor.deadline import within
 from p2pdiloco_daemon.workflows.doctor.dialing import dial_all
-from p2pdiloco_daemon.workflows.doctor.disk_check import examine_disk
 from p2pdiloco_daemon.workflows.doctor.finding import Level
+from p2pdiloco_daemon.workflows.doctor.machine_checks import examine_disk
 from p2pdiloco_daemon.workflows.doctor.target import missing_data
 from p2pdiloco_daemon.workflows.doctor.torch_check import TorchRequest, torch_finding, try_torch
 

@@ -1,4 +1,7 @@
-"""Formats the report of `doctor --device`, which is anonymous enough to post in public."""
+"""Formats the reports of `doctor --device` and `doctor --connection-report`.
+
+Both are anonymous enough to post in public.
+"""
 
 import getpass
 import ipaddress
@@ -10,8 +13,10 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from importlib.metadata import PackageNotFoundError, version
 
+from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS, server_of
 from p2pdiloco_daemon.system.sensors import total_host_bytes
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, conclusion
 
@@ -32,13 +37,28 @@ _MAYBE_ADDRESS = re.compile(
     r"(?<![\w.])\d+(\.\d+){3}(?!\w)|(?<![\w:])[0-9a-f]*:[0-9a-f]*:[0-9a-f:]*(?!\w)", re.IGNORECASE
 )
 
+CONNECTION_TITLE = "p2pdiloco doctor --connection-report"
+
+CONNECTION_QUESTIONS = (
+    "Please add, if you know it: the kind of line (cable, DSL, fibre, mobile, campus), the "
+    "country, and the router's model."
+)
+
+_CONNECTION_CHECKS = ("tunnel", "paths", "reach", "upload")
+_PEER = re.compile(r"\bpeer \w{8}\b|12D3KooW\w+")
+_RELAY = re.compile(
+    r"(?:(?<=meets others at )|(?<=relayed by ))(?!the )[^\s;]+"
+    r"|(?:(?<=answers \()|(?<=set aside \())[^)]+"
+)
+_PUBLIC_SERVERS = frozenset(map(server_of, PUBLIC_RELAYS))
+
 
 def report_text(findings: Sequence[Finding]) -> str:
     system = f"{platform.system()} {platform.mac_ver()[0]}".strip()
     machine = f"{platform.machine()}, {os.cpu_count()} cores, {total_host_bytes() / 1e9:.0f} GB"
     head = [
         TITLE,
-        ", ".join(f"{name} {installed_version(name)}" for name in _PACKAGES),
+        ", ".join(f"{name} {_installed_version(name)}" for name in _PACKAGES),
         f"Python {platform.python_version()} on {system}, {machine}",
     ]
     body = anonymous("\n".join(line for each in findings for line in each.lines()))
@@ -62,6 +82,26 @@ def anonymous(text: str) -> str:
     return text
 
 
+def connection_report(findings: Sequence[Finding]) -> str:
+    """Returns the findings on the connection, without addresses, ids or the name of the run."""
+    versions = ", ".join(f"{name} {_installed_version(name)}" for name in ("p2pdiloco", "iroh"))
+    chosen = (replace(each, advice="-") for each in findings if each.check in _CONNECTION_CHECKS)
+    lines = (line for finding in chosen for line in finding.lines()[:-1])
+    body = _PEER.sub("peer", _RELAY.sub(_public_names_only, "\n".join(lines)))
+    system = f"{platform.system()} on {platform.machine()}"
+    return "\n".join(
+        [
+            CONNECTION_TITLE,
+            f"{versions}, {system}",
+            "",
+            anonymous(body),
+            "",
+            CONNECTION_QUESTIONS,
+            "",
+        ]
+    )
+
+
 def _without_address(match: re.Match[str]) -> str:
     with suppress(ValueError):
         ipaddress.ip_address(match[0])
@@ -83,8 +123,14 @@ def _names() -> set[str]:
     return names - {""}
 
 
-def installed_version(package: str) -> str:
+def _installed_version(package: str) -> str:
     try:
         return version(package)
     except PackageNotFoundError:
         return "missing"
+
+
+def _public_names_only(relays: re.Match[str]) -> str:
+    """Keeps a matched list of relays if all are public, and otherwise hides it."""
+    is_public = set(relays[0].split(", ")) <= _PUBLIC_SERVERS
+    return relays[0] if is_public else "a private relay"
