@@ -23,7 +23,7 @@ from benchmarks.links.swarm import RECORDED, Swarm
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.workflows.export.checkpoint import current_model
+from p2pdiloco_daemon.workflows.export.saved_models import current_model
 
 OVERTIME_S = 300.0
 """Added to the longest time that a run may take, for the ends of short ones."""

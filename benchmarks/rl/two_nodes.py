@@ -19,7 +19,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.rules import rl_of
-from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
+from p2pdiloco_daemon.workflows.export.saved_models import newest_states
 
 NODES = ("node-1", "node-2")
 POLL_S = 1.0

@@ -105,7 +105,7 @@ async def settle_and_leave(swarm: ChaosSwarm, watch: Watch) -> JsonObject:
 
 def state_digests(swarm: ChaosSwarm, node: Node) -> list[str]:
     """Returns the digest of each fragment's state, from the values on the node's disk."""
-    from p2pdiloco_daemon.workflows.export.checkpoint import newest_states  # imports torch
+    from p2pdiloco_daemon.workflows.export.saved_models import newest_states
 
     spec, directory = swarm.first.spec, node.current.directory
     return [state.digest for state in newest_states(spec, fragments_of(spec), directory)]

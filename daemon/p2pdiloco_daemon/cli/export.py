@@ -75,7 +75,7 @@ from p2pdiloco_daemon.workflows.export.ollama_delivery import (
 from p2pdiloco_daemon.workflows.export.unchecked_work import solo_work_in
 
 if TYPE_CHECKING:
-    from p2pdiloco_daemon.workflows.export.checkpoint import Exported
+    from p2pdiloco_daemon.workflows.export.saved_models import Exported
 
 DTYPES = ("float32", "bf16")
 
@@ -314,7 +314,7 @@ def _require_usable_flags(arguments: argparse.Namespace, repository: Repository 
 
 def _type_for_ollama(source: LocalPeer, name: str, given: str | None) -> str:
     """Returns the GGUF type for this machine. Raises UserError if Ollama cannot run the model."""
-    from p2pdiloco_daemon.workflows.export.checkpoint import run_in
+    from p2pdiloco_daemon.workflows.export.saved_models import run_in
 
     with run_in(source.directory) as (spec, _):
         if why_not := why_no_gguf(spec):

@@ -17,6 +17,7 @@ from p2pdiloco_daemon.storage.local_runs import run_of
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.workflows.export import checkpoint
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, why_not_final
+from p2pdiloco_daemon.workflows.export.saved_models import Exported
 
 pytestmark = pytest.mark.usefixtures("data")
 
@@ -160,7 +161,7 @@ def test_export_names_its_run_and_warns(
     monday.bootstrap_peer(10, is_confirmed=True), monday.node(10, "finished")
     best_path(bootstrap_peer := tuesday.bootstrap_peer(4)).touch()
     scored = EvaluatedModel(versions=(3,), digests=(), tokens=300, loss=1.0) if best else None
-    exported = checkpoint.Exported((4,), scored, is_state_dict=True)
+    exported = Exported((4,), scored, is_state_dict=True)
     monkeypatch.setattr(checkpoint, "export_checkpoint", lambda *_, **__: exported)
     assert main(["export", str(tmp_path / "out"), *["--best"] * best]) == 0
     out, err = capsys.readouterr()
@@ -185,9 +186,9 @@ def test_export_takes_the_best_model_only_for_a_final_one_that_it_has_beaten(
     flags: list[str],
     is_best: bool,
 ) -> None:
-    def export(*_: object, best: bool, **__: object) -> checkpoint.Exported:
+    def export(*_: object, best: bool, **__: object) -> Exported:
         assert best == is_best
-        return checkpoint.Exported((4,), is_state_dict=True)
+        return Exported((4,), is_state_dict=True)
 
     best_path(bootstrap_peer := SavedRun.named("a").bootstrap_peer(merges)).touch()
     write_json(bootstrap_peer / HISTORY_FILE, EvaluationHistory(beaten=(0, beaten)))

@@ -33,7 +33,7 @@ from p2pdiloco_daemon.storage.lineage_log import snapshot_period
 from p2pdiloco_daemon.storage.node_storage import NodeStorage, Prepared
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import Rounds
-from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
+from p2pdiloco_daemon.workflows.export.saved_models import newest_states
 
 SIZE, DECAY = 9000, 0.9
 FRAGMENTS = plan_fragments({"layer": (SIZE,)}, 1, ())

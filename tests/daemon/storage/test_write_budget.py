@@ -35,7 +35,7 @@ from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY, DAY_S, LINEAGE_SHARE, TokenBucket
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
-from p2pdiloco_daemon.workflows.export.checkpoint import current_model, newest_states
+from p2pdiloco_daemon.workflows.export.saved_models import current_model, newest_states
 
 HISTORY = make_history(21)
 GOSSIP = fixed_run(strategy="gossip")

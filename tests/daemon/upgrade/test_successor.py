@@ -46,7 +46,7 @@ from p2pdiloco_daemon.storage.succession import earlier_folders
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.run_file import read_run_file
 from p2pdiloco_daemon.upgrade.successor import continue_run
-from p2pdiloco_daemon.workflows.export.checkpoint import current_model
+from p2pdiloco_daemon.workflows.export.saved_models import current_model
 
 SAMPLES = stored_samples()
 AMENDED = "0.8.0/amended"

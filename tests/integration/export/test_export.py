@@ -42,11 +42,9 @@ from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.system.processes.command import cli_command
-from p2pdiloco_daemon.workflows.export.checkpoint import (
-    export_checkpoint,
-    newest_states,
-)
+from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 from p2pdiloco_daemon.workflows.export.generate import Sampler
+from p2pdiloco_daemon.workflows.export.saved_models import newest_states
 
 PROMPT = "In the beginning; Grüße, 日本\n"
 MERGED = 2

@@ -31,6 +31,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResul
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import EvaluatedModel
 from p2pdiloco_daemon.system import progress
 from p2pdiloco_daemon.workflows.export import checkpoint
+from p2pdiloco_daemon.workflows.export.saved_models import current_model
 from p2pdiloco_daemon.workflows.train.model_folder import Writer
 
 ROWS = 2 * BLOCK_ROWS + 32
@@ -174,7 +175,7 @@ def test_the_export_is_whole_before_it_is_scored(
 def test_a_model_from_memory_equals_that_of_export_and_gets_its_scores_later(
     member: Member, tmp_path: Path
 ) -> None:
-    anchors = checkpoint.current_model(member.spec, member.directory)[1]
+    anchors = current_model(member.spec, member.directory)[1]
     result = RunResult(anchors=member.anchors, end=(0, 7), end_tokens=700)
     evaluated = EvaluatedModel(versions=(7,), digests=("0",), tokens=700, loss=1.2345)
     out = tmp_path / "out"

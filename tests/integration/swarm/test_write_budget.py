@@ -10,7 +10,7 @@ from benchmarks.harness.launchers import Executed
 from benchmarks.harness.swarm import Swarm, all_reached
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco_daemon.system.processes.command import cli_command
-from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
+from p2pdiloco_daemon.workflows.export.saved_models import newest_states
 
 pytestmark = pytest.mark.loopback
 

@@ -16,7 +16,8 @@ from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.training.learner.answers import responses_of, sample_prompts
 from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, compare, write_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
-from p2pdiloco_daemon.workflows.export.checkpoint import Exported, _general_chats
+from p2pdiloco_daemon.workflows.export.checkpoint import _general_chats
+from p2pdiloco_daemon.workflows.export.saved_models import Exported
 from tests.integration.training.test_evaluation_child import Run
 
 MIX_FILE = Path(__file__).parents[3] / "benchmarks/finetuning/forgetting_mix.jsonl"

@@ -1,4 +1,7 @@
-"""The task of `demo --task rl`: questions whose answers can only be read from the prompt."""
+"""The task of `demo --task rl`: questions whose answers can only be read from the prompt.
+
+All ten colors are equally likely, so a policy that ignores the prompt earns at most 0.1.
+"""
 
 import json
 import random
@@ -19,9 +22,6 @@ PROMPTS_FILE = "prompts.jsonl"
 SEQUENCE_LENGTH = 256
 NUM_PROMPTS = 8000
 NUM_FACTS = 4
-BLIND_REWARD = 1 / len(COLORS)
-"""The reward of the best policy that ignores the prompt, since all colors are equally likely."""
-
 INSTRUCTION = "Answer briefly."
 SAMPLE_QUESTION = "The kite is green. The sofa is red. What color is the kite?"
 

@@ -39,9 +39,10 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     place_for_evaluation,
 )
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun
-from p2pdiloco_daemon.workflows.export.checkpoint import base_model, require_model_files, result_of
+from p2pdiloco_daemon.workflows.export.checkpoint import require_model_files
 from p2pdiloco_daemon.workflows.export.generate import place_model, tokenizer_source
 from p2pdiloco_daemon.workflows.export.sample_memory import needed_bytes, run_of
+from p2pdiloco_daemon.workflows.export.saved_models import base_model, result_of
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from p2pdiloco_daemon.workflows.evaluate.report import Outcome, Report, compare,
 from p2pdiloco_daemon.workflows.evaluate.rows import Rows, read_rows, tokenized
 from p2pdiloco_daemon.workflows.evaluate.scoring import Job, score_all
 from p2pdiloco_daemon.workflows.evaluate.wrong_rows import write_wrong_rows
-from p2pdiloco_daemon.workflows.export.checkpoint import run_in
+from p2pdiloco_daemon.workflows.export.saved_models import run_in
 
 
 def evaluate(options: EvalOptions, tell: Callable[[str], None]) -> Report:

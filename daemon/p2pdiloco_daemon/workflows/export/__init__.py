@@ -1,5 +1,5 @@
 """Exports a run's model, and runs an exported model.
 
-`checkpoint.py` writes a node's model in Hugging Face's format, and `conversion.py` as GGUF.
-`generate.py` and `classify.py` run the result, and `push.py` uploads it.
+`saved_models.py` reads a node's model. `checkpoint.py` writes it in Hugging Face's format, and
+`conversion.py` as GGUF. `generate.py` and `classify.py` run the result, and `push.py` uploads it.
 """

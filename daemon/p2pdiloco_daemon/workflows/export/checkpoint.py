@@ -1,8 +1,6 @@
 """Exports the model in a node's directory as a Hugging Face checkpoint.
 
-Each fragment is stored as a snapshot and the merges since then. An export replays those merges to
-get the fragment's anchor, and checks it against the signed merge records. In this module, `anchors`
-may also hold an average of recent anchors, or the bootstrap peer's best model.
+`saved_models.py` reads the model, as the `anchors` of its fragments.
 
 The files are written to a temporary folder, which is then moved into place. The model card gets a
 held-out loss, which is either stored by the bootstrap peer or measured at the end.
@@ -14,7 +12,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
 from rich.filesize import decimal
@@ -24,7 +22,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.thinking import thinking_off
 from p2pdiloco.data.records import Progress
-from p2pdiloco.errors import P2PDilocoError, StoreError, UserError, one_line
+from p2pdiloco.errors import P2PDilocoError, UserError, one_line
 from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import CARD_FILE, GeneralChats, Outcome, write_card
 from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, SYSTEM_FILE
@@ -34,14 +32,9 @@ from p2pdiloco.export.weights import dtype_of
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.run_model import set_weights
-from p2pdiloco.optim.averaging import Average, Position
-from p2pdiloco.optim.fragment_state import FragmentState
-from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.optim.replica import Replica, replica_of
 from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
 from p2pdiloco.protocol.names import shown_name
-from p2pdiloco.protocol.signed.lineage import Record, unpack_record
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, listed, row_files, sha256_of
 from p2pdiloco.tasks import open_task
@@ -51,9 +44,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import (
     Scale,
     describe_best,
     on_sample,
-    read_best,
 )
-from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.evaluation_history import read_history
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.preflight.model_placement import (
@@ -62,71 +53,37 @@ from p2pdiloco_daemon.owner.preflight.model_placement import (
     place_for_evaluation,
     showing_load,
 )
-from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.whole_run import GeneralResult
-from p2pdiloco_daemon.storage.average_files import AverageFiles, with_newest
 from p2pdiloco_daemon.storage.exports import note_folder
 from p2pdiloco_daemon.storage.files import require_free_directory, unfinished_export, write_whole
-from p2pdiloco_daemon.storage.genesis_states import base_anchors
-from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
-from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, LocalPeer, LocalRun, run_of
-from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, open_directory
-from p2pdiloco_daemon.storage.ownership import refuse_relay
-from p2pdiloco_daemon.storage.scratch import Scratch
-from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.storage.succession import earlier_folders, run_files_of
+from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, run_of
 from p2pdiloco_daemon.system.disk import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
-from p2pdiloco_daemon.training.result.files import read_weights, saved_result
 from p2pdiloco_daemon.training.result.signed import Result
-from p2pdiloco_daemon.upgrade.old_log import OldLog
-from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
-from p2pdiloco_daemon.upgrade.run_files import in_todays_form
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
-from p2pdiloco_daemon.workflows.export.freshness import is_beaten, signed_spec_of
+from p2pdiloco_daemon.workflows.export.saved_models import (
+    NOT_EVALUATED,
+    Exported,
+    base_model,
+    best_model,
+    current_model,
+    kept_model,
+    result_model,
+    run_in,
+)
 
 EVALUATED_PARAMETERS_MAX = 500_000_000
 """The largest model that an export evaluates. A CPU takes minutes for a larger model: one thread
 needs about six for 1.7 B parameters."""
 
-NOT_EVALUATED = "not measured"
 NO_SHARED_DATA = "none, since the run has no held-out data that its members share"
 
 ShowProgress = Callable[[str], AbstractContextManager[Progress]]
 """Shows the progress of some work in bytes, as `progress_bar` does."""
 
 logger = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Exported:
-    """Describes the model that an export has written."""
-
-    versions: tuple[int, ...]
-    """The version of each fragment."""
-    evaluated: EvaluatedModel | None = None
-    """The bootstrap peer's evaluation, if its best model was exported."""
-    is_state_dict: bool = False
-    """Whether only a member's script can build the model."""
-    averages: tuple[Average, ...] = ()
-    """Each fragment's average of recent models, if that is what was written."""
-    tokens: int | None = None
-    """The tokens merged into every fragment. It is None in gossip, which has no merge records."""
-    warnings: tuple[str, ...] = ()
-    held_out: str = NOT_EVALUATED
-    """The held-out loss in words, or the reason why there is none."""
-    scale: Scale = field(default_factory=Scale)
-    """What the run is measured by, such as a loss or a reward, and how to word it."""
-    digests: tuple[str, ...] = ()
-    """Each fragment's state digest, unless an average was written."""
-    result: Result | None = None
-    """The run's result, if its weights were written."""
-
-    @property
-    def num_merges(self) -> int:
-        return self.result.num_merges if self.result else sum(self.versions)
 
 
 def export_checkpoint(
@@ -164,11 +121,11 @@ def export_checkpoint(
             )
         require_model_files(spec, files)
         if best:
-            exported, anchors = _best_model(spec, node_directory)
+            exported, anchors = best_model(spec, node_directory)
         elif kept is not None:
-            exported, anchors = _kept_model(spec, node_directory, kept)
+            exported, anchors = kept_model(spec, node_directory, kept)
         elif result:
-            exported, anchors = _result_model(spec, node_directory, result)
+            exported, anchors = result_model(spec, node_directory, result)
         else:
             exported, anchors = current_model(spec, node_directory, newest=newest)
         task = open_task(spec, files)
@@ -242,128 +199,6 @@ def _writing(task: Task, directory: Path, showing: ShowProgress) -> Iterator[Pat
         yield folder
 
 
-def result_of(spec: RunSpec, source: LocalPeer, run: LocalRun) -> list[Vector]:
-    """Returns the values that a plain `export` writes from this peer."""
-    if is_beaten(source, run):
-        return _best_model(spec, source.directory)[1]
-    signed = signed_spec_of(source) if source.is_node else None
-    result = saved_result(source.directory, signed) if signed else None
-    if result:
-        return _result_model(spec, source.directory, result)[1]
-    return current_model(spec, source.directory)[1]
-
-
-def current_model(
-    spec: RunSpec, node_directory: Path, *, newest: bool = False
-) -> tuple[Exported, list[Vector]]:
-    """Returns the description and the values of the model that a plain export writes.
-
-    That is the stored average with the newest state added. With `newest`, or if the directory has
-    no average, it is the newest anchors.
-    """
-    versions = []
-    digests = []
-    tokens = []
-    averaged = []
-    has_average = False
-    scratch = Scratch(None)
-    files = AverageFiles(node_directory, scratch)
-    with _reading_newest(spec, node_directory) as read_newest:
-        for fragment in fragments_of(spec):
-            # The average is read first, or a running node could advance it beyond the state.
-            before = None if newest else files.read(fragment.index)
-            position, anchor = read_newest(fragment)
-            has_average |= before is not None
-            versions.append(position.version)
-            digests.append(position.digest)
-            tokens.append(position.records[-1].tokens_total if position.records else 0)
-            averaged.append(with_newest(before, position, anchor, scratch))
-    averages = tuple(each.average for each in averaged) if has_average else ()
-    exported = Exported(
-        versions=tuple(versions),
-        is_state_dict=bool(spec.model.module),
-        averages=averages,
-        tokens=None if spec.sync.gossips else spec.initial_tokens + min(tokens),
-    )
-    # Without an average of several samples, the values are exactly the newest states.
-    if all(each.num_samples == 1 for each in averages):
-        exported = replace(exported, digests=tuple(digests))
-    return exported, [each.values for each in averaged]
-
-
-@contextmanager
-def _reading_newest(
-    spec: RunSpec, directory: Path
-) -> Iterator[Callable[[Fragment], tuple[Position, Vector]]]:
-    """Yields a function that returns a fragment's newest anchor, and where that stands."""
-    old = OldLog.open(directory)
-    if old:
-        yield old.newest
-        return
-    replica = replica_of(spec, fragments_of(spec))
-    with Store(directory, spec.sync.num_fragments, read_only=True) as store:
-
-        def read_newest(fragment: Fragment) -> tuple[Position, Vector]:
-            state, records = _newest_state(replica, store, fragment.index)
-            return Position(state.version, state.digest, _lineage(records)), state.anchor
-
-        yield read_newest
-
-
-def newest_states(
-    spec: RunSpec, fragments: Sequence[Fragment], node_directory: Path
-) -> list[FragmentState]:
-    """Returns each fragment's stored snapshot with the later merges applied."""
-    replica = replica_of(spec, tuple(fragments))
-    with Store(node_directory, len(fragments), read_only=True) as store:
-        return [_newest_state(replica, store, fragment.index)[0] for fragment in fragments]
-
-
-def _best_model(spec: RunSpec, node_directory: Path) -> tuple[Exported, list[Vector]]:
-    """Returns the description and the values of the bootstrap peer's best model."""
-    sizes = [fragment.size for fragment in fragments_of(spec)]
-    evaluation, anchors = read_best(node_directory, sizes)
-    evaluation = read_history(node_directory).fullest_score(evaluation)
-    return Exported(evaluation.versions, evaluation, tokens=evaluation.tokens), anchors
-
-
-def _result_model(spec: RunSpec, directory: Path, result: Result) -> tuple[Exported, list[Vector]]:
-    """Returns the description and the values of the model that the owner has chosen."""
-    if result.weights:
-        exported = Exported(versions=(), is_state_dict=bool(spec.model.module))
-        anchors = read_weights(directory, result.weights)
-    else:
-        exported, anchors = current_model(spec, directory, newest=True)
-    return replace(exported, tokens=result.tokens, result=result), anchors
-
-
-def _kept_model(spec: RunSpec, directory: Path, version: int) -> tuple[Exported, list[Vector]]:
-    """Returns the description and the values of a state that the bootstrap peer has kept."""
-    folder, kept = _find_kept(directory, version)
-    exported = Exported(
-        versions=tuple(target.version for target in kept.targets),
-        is_state_dict=bool(spec.model.module),
-        tokens=kept.tokens,
-        digests=kept.digests,
-    )
-    old = OldLog.open(folder)
-    if old:
-        return exported, [old.kept(kept, fragment) for fragment in fragments_of(spec)]
-    return exported, KeptStates(kept_folder(folder), Scratch(None)).anchors(kept)
-
-
-def _find_kept(directory: Path, version: int) -> tuple[Path, KeptState]:
-    """Returns the run's kept state of this version, or else an earlier run's, with its folder."""
-    for folder in (directory, *reversed(earlier_folders(directory))):
-        for kept in KeptStates(kept_folder(folder), Scratch(None)).listed():
-            if kept.version == version:
-                return folder, kept
-    raise UserError(
-        f"version {version} is not kept in {directory}; on the owner's machine, "
-        "`p2pdiloco rollback` lists the versions that the bootstrap peer has kept"
-    )
-
-
 def _outcome(
     node_directory: Path, exported: Exported, anchors: Sequence[Vector], held_out: str | None
 ) -> Outcome:
@@ -400,22 +235,6 @@ def general_chats_of(general: GeneralResult | None) -> GeneralChats | None:
     if general is None:
         return None
     return GeneralChats(losses=general.words, has_forgotten=general.warning is not None)
-
-
-@contextmanager
-def run_in(directory: Path) -> Iterator[tuple[RunSpec, RunFiles]]:
-    """Yields the spec and the files of the run in the directory of a node or a bootstrap peer."""
-    refuse_relay(directory)
-    old = read_old_spec(directory)
-    if old:
-        with in_todays_form(old, run_files_of(directory)) as run:
-            yield run
-        return
-    of_bootstrap_peer = None if (directory / JOIN_FILE).exists() else read_signed_spec(directory)
-    signed = of_bootstrap_peer or open_directory(directory, None).spec()
-    if signed is None:
-        raise UserError(f"{directory} has not received its run yet; let it join first")
-    yield signed.spec, run_files_of(directory)
 
 
 def _system_message(task: Task) -> tuple[str | None, list[str]]:
@@ -518,58 +337,6 @@ def _atomic_directory(directory: Path) -> Iterator[Path]:
         ) from error
 
 
-def _lineage(packed: Sequence[bytes]) -> list[Record]:
-    """Returns the chain of records that leads to the last one, oldest first.
-
-    Records before that chain may belong to an abandoned lineage.
-    """
-    records: list[Record] = []
-    for record in map(unpack_record, reversed(packed)):
-        if records and records[-1].parent != record.digest:
-            break
-        records.append(record)
-    return records[::-1]
-
-
-def _newest_state(
-    replica: Replica, store: Store, fragment: int
-) -> tuple[FragmentState, list[bytes]]:
-    """Returns a fragment's newest state, and the packed records up to it."""
-    # Try twice, because a running node may replace files while they are being read.
-    with suppress(UserError, StoreError):
-        return _replayed(replica, store, fragment)
-    return _replayed(replica, store, fragment)
-
-
-def _replayed(replica: Replica, store: Store, fragment: int) -> tuple[FragmentState, list[bytes]]:
-    """Loads a fragment's snapshot and applies the stored merges, checking each state's digest."""
-    stored = store.load(fragment)
-    if stored is None:
-        raise UserError(
-            f"the node has not received fragment {fragment} of the model yet; let it run until its "
-            "page says that it trains"
-        )
-    state = stored.state
-    replica.put(state)
-    for merge in stored.merges:
-        try:
-            record = unpack_record(merge.record)
-            state = replica.follow(record, merge.payload)
-        except P2PDilocoError as error:
-            raise StoreError(
-                f"merge {merge.version} of fragment {fragment} on disk is damaged: {error}; "
-                "start the node, which fetches it again"
-            ) from error
-        if state.digest != record.state_digest:
-            raise StoreError(
-                f"merge {merge.version} of fragment {fragment} on disk gives {state.digest[:8]}, "
-                f"expected {record.state_digest[:8]}; start the node, which fetches it again"
-            )
-        replica.put(state)
-    packed = (*stored.earlier, stored.record, *(merge.record for merge in stored.merges))
-    return state, [each for each in packed if each]
-
-
 def credited_members(directory: Path) -> tuple[str, ...] | None:
     """Returns the names of the members who joined with --credit and have merged work.
 
@@ -659,11 +426,6 @@ def compare_with_base(directory: Path, device: str) -> tuple[float, float] | Non
         logger.warning("warning: the evaluation has failed: %s", one_line(error))
         return None
     return (base.nats_per_token, current.nats_per_token) if base and current else None
-
-
-def base_model(spec: RunSpec, directory: Path) -> list[Vector]:
-    old = OldLog.open(directory)
-    return list(map(old.initial, fragments_of(spec))) if old else base_anchors(directory, spec)
 
 
 def describe_held_out(task: Task, anchors: Sequence[Vector], device: str = "auto") -> str:

@@ -27,6 +27,7 @@ from p2pdiloco_daemon.system.progress import BYTE, Count
 from p2pdiloco_daemon.workflows.export import checkpoint
 from p2pdiloco_daemon.workflows.export.hints import hints_for
 from p2pdiloco_daemon.workflows.export.launch import WRITE, WriteRequest, Written
+from p2pdiloco_daemon.workflows.export.saved_models import NOT_EVALUATED, run_in
 
 REPORT_PERIOD_S = 0.5
 
@@ -34,7 +35,7 @@ REPORT_PERIOD_S = 0.5
 def _write(request: WriteRequest, report: Callable[[Count], None]) -> Written:
     quiet_libraries()
     folder = request.folder
-    with checkpoint.run_in(request.directory) as (spec, files):
+    with run_in(request.directory) as (spec, files):
         task = open_task(spec, files)
         outcome = _outcome(task, request)
         warnings: list[str] = []
@@ -62,7 +63,7 @@ def _outcome(task: Task, request: WriteRequest) -> Outcome:
     if request.evaluated:
         held_out = Scale.of_run(task.spec).describe(request.evaluated)
     else:
-        held_out = checkpoint.NOT_EVALUATED if task.spec.shares_data else checkpoint.NO_SHARED_DATA
+        held_out = NOT_EVALUATED if task.spec.shares_data else checkpoint.NO_SHARED_DATA
     return Outcome(
         num_merges=request.num_merges,
         tokens=request.tokens,

@@ -22,7 +22,7 @@ from p2pdiloco.spec import EndSpec, InnerSpec
 from p2pdiloco_daemon.storage import scratch
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.running_average import RunningAverage
-from p2pdiloco_daemon.workflows.export.checkpoint import current_model
+from p2pdiloco_daemon.workflows.export.saved_models import current_model
 
 
 class Run:

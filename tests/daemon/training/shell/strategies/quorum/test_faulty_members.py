@@ -25,7 +25,7 @@ from p2pdiloco.protocol.suspicion import DESCRIPTIONS
 from p2pdiloco.spec import DataSpec, LimitsSpec, OuterSpec
 from p2pdiloco.strategies.quorum import auditor
 from p2pdiloco_daemon.storage.disk_queue import WRITES_WAITING_MAX
-from p2pdiloco_daemon.workflows.export.checkpoint import newest_states
+from p2pdiloco_daemon.workflows.export.saved_models import newest_states
 
 HONEST = ("anna", "bert", "cleo")
 SHORT_TERMS = {**NEW_RUN, "term_merges": 1}
