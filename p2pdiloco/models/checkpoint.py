@@ -72,6 +72,11 @@ def load_config(source: str) -> PretrainedConfig:
     return config
 
 
+def max_positions(config: PretrainedConfig) -> int | None:
+    """Returns the most tokens that the model can take, or None if it names no limit."""
+    return getattr(config.get_text_config(), "max_position_embeddings", None)
+
+
 def auto_class(config: PretrainedConfig) -> Any:
     """Returns the auto class of transformers that builds the whole model.
 

@@ -25,7 +25,7 @@ from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import recorded_system_message
-from p2pdiloco.models.checkpoint import load_config, refuse_other_formats
+from p2pdiloco.models.checkpoint import load_config, max_positions, refuse_other_formats
 from p2pdiloco.models.earlier import adapter_folder
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import listed
@@ -179,7 +179,7 @@ class Inputs:
         """Returns the checkpoint's longest input. A new model is made to suit any length."""
         if self.draft.model.checkpoint is None:
             return None
-        return getattr(config.get_text_config(), "max_position_embeddings", None)
+        return max_positions(config)
 
     def load_initial_adapter(self, model: PreTrainedModel) -> None:
         """Gives the model's adapter the weights of `adapter.start`, if the draft has that key."""

@@ -206,6 +206,11 @@ class EndFacts(BaseModel):
     own_epochs: float | None = None
     """The epochs over the members' own data. `tokens` then covers only the owner's sample."""
 
+    def epochs_words(self) -> str:
+        """Returns the run's length as in "1.5 epochs". It needs `tokens` and `epoch_tokens`."""
+        assert self.tokens is not None and self.epoch_tokens
+        return _epochs(_significant(self.tokens / self.epoch_tokens, num_digits=3))
+
 
 class GgufFacts(BaseModel):
     """What `export --gguf` will need."""
@@ -396,8 +401,7 @@ def sharing_of(spec: RunSpec) -> str:
 
 def _end_line(end: EndFacts, unit: str) -> str:
     if end.own_epochs:
-        noun = "epoch" if end.own_epochs == 1 else "epochs"
-        words = f"after {end.own_epochs:,g} {noun} of all members' data, counted as they join"
+        words = f"after {_epochs(end.own_epochs)} of all members' data, counted as they join"
         return f"{words}; the times below are for your data alone" if end.tokens else words
     if end.tokens is None:
         epoch = f"; an epoch has {end.epoch_tokens:,} {unit}" if end.epoch_tokens else ""
@@ -405,9 +409,11 @@ def _end_line(end: EndFacts, unit: str) -> str:
     words = f"after {end.tokens:,} merged {unit}"
     if end.epoch_tokens is None:
         return words
-    epochs = _significant(end.tokens / end.epoch_tokens, num_digits=3)
-    noun = "epoch" if epochs == 1 else "epochs"
-    return f"{words}: {epochs:,g} {noun} of {end.epoch_tokens:,}"
+    return f"{words}: {end.epochs_words()} of {end.epoch_tokens:,}"
+
+
+def _epochs(count: float) -> str:
+    return f"{count:,g} {'epoch' if count == 1 else 'epochs'}"
 
 
 def _significant(value: float, num_digits: int) -> float:

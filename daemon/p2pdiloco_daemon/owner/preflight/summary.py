@@ -50,9 +50,7 @@ def _amount_of_data(report: Report) -> str:
     else:
         return report.sharing
     if report.end.tokens and report.end.epoch_tokens:
-        epochs = float(f"{report.end.tokens / report.end.epoch_tokens:.3g}")
-        noun = "epoch" if epochs == 1 else "epochs"
-        amount += f", {epochs:,g} {noun}"
+        amount += f", {report.end.epochs_words()}"
     if not num_held_out:
         return f"{amount}; too few or too alike to hold any out"
     return f"{amount}; {num_held_out:,} more{held_out_chats} are held out"

@@ -21,7 +21,7 @@ from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizing.examples import choose_encoder, nonempty, num_characters
 from p2pdiloco.data.tokenizing.record_sample import sampled_records
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading
+from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading, max_positions
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.models.skeleton import meta_model
@@ -77,7 +77,7 @@ def survey(request: SurveyRequest) -> Survey:
     if draft.data.dataset:  # Drafting has looked for pictures only in files.
         require_task_for_pictures(inputs)
     config = load_config(str(inputs.model.checkpoint))
-    positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+    positions = max_positions(config)
     length = draft.data.sequence_length
     limit = min(positions or USUAL_LENGTH, USUAL_LENGTH)
     # The length is chosen for whole chats, since splitting shortens history and repeats tokens.
@@ -289,7 +289,7 @@ def _survey_rl(request: SurveyRequest) -> Survey:
     notes = []
     length = draft.data.sequence_length
     if "data.sequence_length" not in request.fixed and thinks_by_default(inputs.tokenizer):
-        positions = getattr(config.get_text_config(), "max_position_embeddings", None)
+        positions = max_positions(config)
         length = max(length, min(THINKING_LENGTH, positions or THINKING_LENGTH))
         notes.append(
             f"the model thinks before it answers, so data.sequence_length is {length:,} tokens; "

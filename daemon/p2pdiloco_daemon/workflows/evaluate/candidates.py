@@ -21,7 +21,13 @@ from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import base_on_card
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.models import earlier
-from p2pdiloco.models.checkpoint import download, load_checkpoint, load_config, loading
+from p2pdiloco.models.checkpoint import (
+    download,
+    load_checkpoint,
+    load_config,
+    loading,
+    max_positions,
+)
 from p2pdiloco.models.earlier_weights import with_adapter
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.frozen_base.frozen_experts import adapt_by_tokens
@@ -160,7 +166,7 @@ def _checkpoint_in(source: str) -> Checkpoint:
 
 
 def _num_positions(source: str) -> int | None:
-    return getattr(load_config(source).get_text_config(), "max_position_embeddings", None)
+    return max_positions(load_config(source))
 
 
 def _load(source: str, device: str, genesis: GenesisSpec | None = None) -> PreTrainedModel:

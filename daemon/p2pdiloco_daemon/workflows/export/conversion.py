@@ -27,6 +27,7 @@ from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, replace_template
 from p2pdiloco.export.streaming import trained_model
 from p2pdiloco.files.model_files import is_licence
+from p2pdiloco.models.checkpoint import max_positions
 from p2pdiloco.models.earlier import ADAPTER_CONFIG
 from p2pdiloco.models.skeleton import meta_model
 from p2pdiloco.optim.merge import Vector
@@ -197,8 +198,8 @@ def _context_of(task: Task, source: Path) -> int | None:
     """Returns the context for the Modelfile, or None for a script, whose examples are unknown."""
     if task.spec.model.module:
         return None
-    config = AutoConfig.from_pretrained(source, trust_remote_code=False).get_text_config()
-    return context_tokens(task.spec, getattr(config, "max_position_embeddings", None))
+    config = AutoConfig.from_pretrained(source, trust_remote_code=False)
+    return context_tokens(task.spec, max_positions(config))
 
 
 def _set_adds_bos(file: Path, *, adds_bos: bool) -> None:

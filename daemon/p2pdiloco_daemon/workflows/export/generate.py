@@ -34,7 +34,7 @@ from p2pdiloco.export.decoding import GREEDY, Decoding, decoding_of
 from p2pdiloco.export.modelfile import end_tokens_of
 from p2pdiloco.export.settings import CUTOFF_KEYS, PENALTY_KEYS
 from p2pdiloco.models import earlier
-from p2pdiloco.models.checkpoint import auto_class, load_checkpoint
+from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, max_positions
 from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
@@ -124,7 +124,7 @@ class Sampler:
         """The system message that the model was trained with."""
         self.cut: str | None = None
         """The limit that cut the last text short, in words, or None if the model ended it."""
-        positions = getattr(self._model.config.get_text_config(), "max_position_embeddings", None)
+        positions = max_positions(self._model.config)
         self._length: int = min(self._tokenizer.model_max_length, positions or 1 << 20)
         """The context length in tokens. 2**20 stands in for a model that names no limit."""
 
