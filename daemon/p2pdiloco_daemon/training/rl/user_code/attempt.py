@@ -171,7 +171,8 @@ def _as_in_trl(messages: list[Json]) -> list[Json]:
 
 def _numbers(rewards: Any, count: int, source: Function) -> list[float | None]:
     """Returns a reward function's result as `count` scores, or raises `Misuse`."""
-    if hasattr(rewards, "__iter__") and not isinstance(rewards, str | dict):
+    is_scalar = getattr(rewards, "ndim", None) == 0  # Such a tensor has `__iter__` too.
+    if hasattr(rewards, "__iter__") and not (is_scalar or isinstance(rewards, str | dict)):
         rewards = list(rewards)
         if len(rewards) == count:
             return [_number(reward, source) for reward in rewards]

@@ -158,6 +158,12 @@ def test_an_error_loses_its_group_and_is_told_once(opened: Opener, told: list[st
     assert "lost 3 trajectories" in text
 
 
+def test_the_mean_of_a_tensor_is_named_as_one_reward_for_a_whole_group(opened: Opener) -> None:
+    task = opened("import numpy\ndef judge(completions): return numpy.array(0.5)")
+    for outcome in play_group(task, "a", "b"):
+        assert "line 2: judge must return a list with one reward for each" in outcome.reason
+
+
 def test_a_worker_runs_no_code_that_has_only_rewards(opened: Opener, tmp_path: Path) -> None:
     task = opened(FAULTY)
     assert task.begin(0).step(says("exits")) == Ended(0)
