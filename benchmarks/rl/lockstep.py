@@ -27,8 +27,8 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.rl.episodes import Episode
-from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.loop import RlLoop, shares_of
+from p2pdiloco.tasks.rl.playing import play_step
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of, task_key
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer
 from p2pdiloco_daemon.training.rl.user_code.task import open_rl_task

@@ -14,7 +14,7 @@ from p2pdiloco.rollout.backend import Backend
 from p2pdiloco.rollout.engine import Engine, Limits
 from p2pdiloco.rollout.engines import explain_fallback, open_engine
 from p2pdiloco.rollout.model_check import plain_logprobs
-from p2pdiloco.tasks.rl.local_rollout import play_step
+from p2pdiloco.tasks.rl.playing import play_step
 
 
 def mean_error(engine: Backend, model: PreTrainedModel) -> float:

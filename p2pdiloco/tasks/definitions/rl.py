@@ -35,7 +35,7 @@ def _validate(spec: RunSpec) -> None:
 
 
 RL = TaskDefinition(
-    task_class="tasks.rl.task:RlTask",
+    task_class="tasks.rl.loop:RlTask",
     rows=None,
     traits=TaskTraits(
         is_steered=False,

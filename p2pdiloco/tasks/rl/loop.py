@@ -1,4 +1,4 @@
-"""The RL inner loop: one AdamW step of GRPO for each minibatch of a share.
+"""The task `rl` and its inner loop: one AdamW step of GRPO for each minibatch of a share.
 
 With a KL penalty, the reference policy is renewed every `reference_steps` merges, as in GRPO's
 outer iterations. It is the first version of that period that the learner receives, so a late joiner
@@ -15,23 +15,37 @@ from collections.abc import Sequence
 from statistics import fmean
 
 import torch
+from transformers import PreTrainedModel
 
 from p2pdiloco.learn.inner_loop import FittedLoop
 from p2pdiloco.learn.local_model import StepResult
 from p2pdiloco.models.memory.fit import Fit, rl_micro_batch_size, rl_pass_tokens
 from p2pdiloco.models.sharing import with_own_weights
-from p2pdiloco.optim.fragments import Fragment
+from p2pdiloco.optim.fragments import Fragment, fragments_of
+from p2pdiloco.planning.evaluation import HeldOutSize
 from p2pdiloco.spec import RunSpec
+from p2pdiloco.tasks.base import Task
+from p2pdiloco.tasks.rl.gradient import Gradient, accumulate
 from p2pdiloco.tasks.rl.packing import Weighted, batches, batches_by_prompt, totals_of
 from p2pdiloco.tasks.rl.rules import limits_of, loss_rules_of, rl_of
 from p2pdiloco.tasks.rl.shares import Part, Shares
-from p2pdiloco.tasks.rl.step import Gradient, accumulate
 
 RATE_FACTOR_MAX = 4.0
 """The cap on the learning rate's factor sqrt(M), which 16 equal shares reach.
 
 A learner's later steps start from where its first step has taken it.
 """
+
+
+class RlTask(Task):
+    """The RL task. It has no held-out loss: a rollout worker evaluates its models by reward."""
+
+    def trainer(self, model: PreTrainedModel, node_key: str, device: str, fit: Fit) -> RlLoop:
+        return RlLoop(model, shares_of(self.spec), self.spec, fragments_of(self.spec), device, fit)
+
+    def held_out_size(self) -> HeldOutSize:
+        """The held-out tasks are always played together, so they count as a single example."""
+        return HeldOutSize(num_standard=1, num_examples=1)
 
 
 def shares_of(spec: RunSpec) -> Shares:

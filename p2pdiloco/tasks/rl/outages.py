@@ -1,4 +1,6 @@
-"""Decides what happens when a reward keeps failing: when a node pauses, and when a run is given up.
+"""Decides what happens when a reward keeps failing: to its calls, to a node, and to the run.
+
+A `CircuitBreaker` limits the time that one process spends on failing calls.
 
 Each node counts its own *tries*. A try has failed once a step's worth of trajectories in a row have
 had no reward. The node then pauses, twice as long each time, and the others go on without it.
@@ -7,7 +9,7 @@ The owner's peer collects the members' outages. It gives up once all members hav
 after the run's patience was spent, so a shorter outage never ends a run.
 """
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
@@ -24,7 +26,7 @@ FAILED_DRAWS_MAX = 4
 got too few of their turns to fail a try."""
 PAUSE_S = 3.0
 PAUSE_MAX_S = 1800.0
-"""The first and the longest pause. A dead reward then costs a night about two dozen steps."""
+"""A node's first and longest pause. A dead reward then costs a night about two dozen steps."""
 TRIES_MIN = 3
 """A run is not given up before each member has failed this many tries in a row."""
 PATIENCE_MIN_S = 300.0
@@ -33,6 +35,16 @@ PATIENCE_MAX_S = 1200.0
 restart of a judge's server. A run that has never had a reward has no patience."""
 REASON_CHARS_MAX = 800
 """The longest reason. It fits a file's name, a function's name and an exception."""
+
+TIMEOUTS_MAX = 3
+"""All calls are refused once this many timeouts are lost. One task alone cannot lose as many."""
+TASK_TIMEOUTS_MAX = 2
+"""A task's calls are refused once it has lost this many timeouts. The first may be the fault of a
+single answer."""
+PAUSE_TIMEOUTS = 2
+"""The length of a breaker's pause. Code that keeps hanging then takes a third of the time."""
+TASKS_MAX = 256
+"""The most tasks whose failures are remembered. A step or an evaluation rarely has more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,3 +161,41 @@ class OutageWatch:
         if not self._tokens_merged:
             return 0.0
         return min(max(PATIENCE_MIN_S, self._worked_s), PATIENCE_MAX_S)
+
+
+class CircuitBreaker:
+    """Limits the time spent on an owner's code that fails, in calls of up to `timeout_s`.
+
+    The code takes one call at a time, so every trajectory or group would otherwise wait out a
+    timeout of its own. The breaker adds up the time of the calls that have failed since one was
+    completed, in all and for each task. Beyond a limit, calls fail at once. After a pause they are
+    let through until one fails again.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._lost = 0.0
+        """The time lost since the last reward, in timeouts."""
+        self._lost_by_task: dict[Hashable, float] = {}
+        self._pause_ends_at = float("-inf")
+        self._reason = ""
+
+    def refusal(self, task: Hashable, now: float) -> str | None:
+        """Returns the last failure's reason if this task's call is not to be made, or else None."""
+        lost_by_task = self._lost_by_task.get(task, 0.0)
+        is_open = self._lost >= TIMEOUTS_MAX or lost_by_task >= TASK_TIMEOUTS_MAX
+        return self._reason if is_open and now < self._pause_ends_at else None
+
+    def failed(self, task: Hashable, reason: str, began_at: float, now: float) -> None:
+        """Records a failed call. It counts as one timeout at most, even with a restart."""
+        lost = min(1.0, (now - began_at) / self._timeout_s)
+        self._lost += lost
+        self._lost_by_task[task] = self._lost_by_task.pop(task, 0.0) + lost
+        if len(self._lost_by_task) > TASKS_MAX:
+            del self._lost_by_task[next(iter(self._lost_by_task))]
+        self._pause_ends_at = now + PAUSE_TIMEOUTS * self._timeout_s
+        self._reason = reason
+
+    def rewarded(self, task: Hashable) -> None:
+        self._lost = 0.0
+        self._lost_by_task.pop(task, None)

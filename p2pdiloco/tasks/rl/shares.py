@@ -17,9 +17,9 @@ from statistics import fmean
 
 from p2pdiloco.tasks.rl.assignment import group_of
 from p2pdiloco.tasks.rl.episodes import Episode
+from p2pdiloco.tasks.rl.gradient import Gradient
 from p2pdiloco.tasks.rl.losses import Variant, advantages
 from p2pdiloco.tasks.rl.packing import Weighted, select
-from p2pdiloco.tasks.rl.step import Gradient
 
 SHARES_MAX = 8
 """The queue drops its oldest share beyond this length, which only repeated dispatches reach."""

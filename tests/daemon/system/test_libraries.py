@@ -27,7 +27,7 @@ import p2pdiloco_daemon.training.learner.child.process
 import p2pdiloco_daemon.owner.preflight.draft_check
 import p2pdiloco_daemon.member.provision.first_states_process
 import p2pdiloco_daemon.training.rl.worker.process
-import p2pdiloco_daemon.training.rl.worker.thread
+import p2pdiloco_daemon.training.rl.worker.assembly
 
 assert "bitsandbytes" not in sys.modules, "its import may fetch a kernel, so that must come later"
 quiet_libraries()

@@ -37,7 +37,7 @@ from p2pdiloco.rollout.sampling import Sampling
 from p2pdiloco.spec import AdapterSpec, ModelSpec, RunSpec
 from p2pdiloco.tasks.rl.dispatch.replicas import Need, Replica
 from p2pdiloco.tasks.rl.dispatch.turns import Load
-from p2pdiloco.tasks.rl.logprobs import generated_logprobs
+from p2pdiloco.tasks.rl.gradient import generated_logprobs
 
 OTHERS: dict[str, dict[str, Any]] = {
     "bloom": {},

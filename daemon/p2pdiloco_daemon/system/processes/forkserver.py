@@ -48,7 +48,7 @@ COMMANDS = (
     *PRELOADED,
     "peft",
     "p2pdiloco_daemon.member.app",
-    "p2pdiloco_daemon.training.rl.worker.thread",
+    "p2pdiloco_daemon.training.rl.worker.assembly",
     "p2pdiloco_daemon.cli.forked",
     "p2pdiloco_daemon.owner.bootstrap_peer.app",
 )

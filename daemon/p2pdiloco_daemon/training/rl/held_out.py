@@ -16,7 +16,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.environments import NO_HELD_OUT_REWARD, Task
-from p2pdiloco.tasks.rl.local_rollout import LocalRollout, PlayedTasks
+from p2pdiloco.tasks.rl.playing import LocalRollout, PlayedTasks
 from p2pdiloco.tasks.rl.rules import rl_of, rulebook_of
 from p2pdiloco.tasks.rl.scoring import Scored, score_conversations
 from p2pdiloco_daemon.system.private_text import private

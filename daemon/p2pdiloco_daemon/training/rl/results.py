@@ -1,4 +1,4 @@
-"""Shows a member's recent rewards and episodes, and serves them to the bootstrap peer.
+"""Shows a member's recent rewards and transcripts, and serves them to the bootstrap peer.
 
     GET /v1/results/{step}/{count}   JSON: the shares from `step` on, and `count` episodes
 
@@ -6,24 +6,34 @@ The results are the member's own claims. The figures are only displayed, and `Ou
 far a reported outage is believed.
 """
 
+import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace
+from itertools import pairwise
 
 from aiohttp import web
 from pydantic import BaseModel, ConfigDict, Field
 
 from p2pdiloco.errors import PeerError
+from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.environments import REWARD_MAX
+from p2pdiloco.tasks.rl.episodes import Episode, unpack
 from p2pdiloco.tasks.rl.outages import Outage
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, send_body
 from p2pdiloco_daemon.network.client import Exchange
-from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.workers import EPISODES_MAX, Episode
+from p2pdiloco_daemon.status import view, workers
 from p2pdiloco_daemon.training.learner.messages import ShareProcessed
 from p2pdiloco_daemon.training.learner.supervision.report import SHARES_KEPT, ShareReport, scores_of
 
 RESULTS_BYTES_MAX = 1 << 18
 """The largest response. It fits a page's transcripts, even with every character escaped."""
+
+PARTS_MAX = 8
+"""The most texts in a transcript: the prompt, the first answer, and the last three exchanges."""
+PART_CHARACTERS_MAX = 500
+"""The longest text in a transcript. All transcripts on the page then take at most 32,000
+characters."""
 
 
 class Results(BaseModel):
@@ -32,12 +42,12 @@ class Results(BaseModel):
     model_config = ConfigDict(ser_json_inf_nan="constants")
 
     shares: Sequence[ShareProcessed] = Field(default=(), max_length=SHARES_KEPT)
-    episodes: Sequence[Episode] = Field(default=(), max_length=EPISODES_MAX)
+    episodes: Sequence[workers.Episode] = Field(default=(), max_length=workers.EPISODES_MAX)
     outage: Outage | None = None
 
 
 def with_results(
-    status: view.Status, shares: ShareReport, episodes: Sequence[Episode]
+    status: view.Status, shares: ShareReport, episodes: Sequence[workers.Episode]
 ) -> view.Status:
     """Returns the status with the rewards and episodes of one member, or of all together."""
     return replace(
@@ -73,6 +83,29 @@ async def fetch_results(exchange: Exchange, peer: str, step: int, count: int) ->
     raise PeerError("its results are impossible")
 
 
+class RecentEpisodes:
+    """The latest transcripts. `rulebook_of` gives a step's rules, and runs in a thread."""
+
+    def __init__(self, rulebook_of: Callable[[int], RolloutConfig]) -> None:
+        self._rulebook_of = rulebook_of
+        self.newest_first: deque[workers.Episode] = deque(maxlen=workers.EPISODES_MAX)
+
+    async def take(self, step: int, share: Sequence[bytes]) -> None:
+        """Adds as many of a share's packed episodes as the page shows."""
+
+        def transcripts() -> list[workers.Episode]:
+            rules = self._rulebook_of(step)
+            decode = (rules.format or rules.tokenizer).decode
+            return [_transcript(unpack(data), decode) for data in share[: workers.EPISODES_MAX]]
+
+        self.newest_first.extendleft(await asyncio.to_thread(transcripts))
+
+    def on_version(self, version: int) -> None:
+        """Drops the episodes of the steps that a rollback to this version has undone."""
+        while self.newest_first and self.newest_first[0].step > version:
+            self.newest_first.popleft()
+
+
 def _is_possible(share: ShareProcessed) -> bool:
     num_scored = share.num_episodes - share.num_failed
     return (
@@ -81,3 +114,30 @@ def _is_possible(share: ShareProcessed) -> bool:
         and share.num_groups_alike <= share.num_groups
         and all(abs(each) <= REWARD_MAX for each in (share.reward, *scores_of(share).values()))
     )
+
+
+def _transcript(episode: Episode, decode: Callable[[Sequence[int]], str]) -> workers.Episode:
+    """Returns a shortened transcript of the episode's first turn and its last few."""
+    edges = [0, *(edge for answer in episode.answers for edge in (answer.start, answer.end))]
+    spans = list(pairwise(edges))
+    kept = spans[:2] + spans[2:][2 - PARTS_MAX :]
+    texts = [_shortened(decode(episode.tokens[start:end])) for start, end in kept]
+    num_turns = len(episode.answers)
+    numbers = [0, *range(num_turns - len(texts) // 2 + 1, num_turns)]
+    turns = zip(numbers, texts[::2], texts[1::2], strict=True)
+    return workers.Episode(
+        step=episode.step,
+        trajectory=episode.trajectory,
+        reward=None if episode.has_failed else episode.reward,
+        is_cut=episode.is_cut,
+        turns=[workers.Turn(number=n, prompt=prompt, answer=answer) for n, prompt, answer in turns],
+    )
+
+
+def _shortened(text: str) -> str:
+    """Cuts a text, keeping more of its end, where a prompt's question and an answer's result
+    are."""
+    head = PART_CHARACTERS_MAX // 3
+    if len(text) <= PART_CHARACTERS_MAX:
+        return text
+    return f"{text[:head]} […] {text[head + 5 - PART_CHARACTERS_MAX :]}"

@@ -97,7 +97,7 @@ def _imitate(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, in_bf16
     from torch.nn.utils.rnn import pad_sequence
 
     from p2pdiloco.learn.shortcuts import objection_to_trees
-    from p2pdiloco.tasks.rl.logprobs import generated_logprobs
+    from p2pdiloco.tasks.rl.gradient import generated_logprobs
 
     shop = Shop()
     chats = tokenizer.apply_chat_template(

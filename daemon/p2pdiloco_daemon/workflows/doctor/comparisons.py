@@ -36,8 +36,8 @@ from p2pdiloco.rollout.model_check import plain_logprobs
 from p2pdiloco.rollout.suffix import SuffixDrafter
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode
-from p2pdiloco.tasks.rl.local_rollout import play_step
 from p2pdiloco.tasks.rl.loop import RlLoop
+from p2pdiloco.tasks.rl.playing import play_step
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco_daemon.system.libraries import trim_heap
 from p2pdiloco_daemon.workflows.doctor.sample_runs import SampleRun

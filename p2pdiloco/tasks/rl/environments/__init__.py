@@ -5,7 +5,7 @@ An `Environment` exchanges text. A `Dialogue` also has messages and tools, and m
 An environment depends only on its seed and the answers, never on a clock or the network. So any
 node can continue a trajectory. Answers are untrusted text: they are parsed, never evaluated.
 
-`sums.py` is the plainest environment. `calculator.py` adds a tool to it, by way of `tools.py`.
+`sums.py` is the plainest environment. `calculator.py` adds a tool to it.
 """
 
 from collections.abc import Sequence

@@ -11,7 +11,7 @@ from rollout_builders import small_engine, small_model
 from benchmarks.harness.daemons import wait_until
 from p2pdiloco.errors import UserError
 from p2pdiloco.tasks.rl.environments import Completion, Ended, EnvironmentFailed, Failed, Finished
-from p2pdiloco.tasks.rl.local_rollout import LocalRollout
+from p2pdiloco.tasks.rl.playing import LocalRollout
 from p2pdiloco_daemon.training.rl.held_out import Played, result_of
 from p2pdiloco_daemon.training.rl.worker.evaluations import Evaluations
 from p2pdiloco_daemon.training.rl.worker.messages import Evaluate, Evaluated, Message

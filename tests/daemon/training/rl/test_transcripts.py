@@ -7,7 +7,7 @@ from rollout_swarm import rollout_config
 
 from p2pdiloco.tasks.rl.episodes import Answer, Episode, pack
 from p2pdiloco_daemon.status import workers as shown
-from p2pdiloco_daemon.training.rl.transcripts import PART_CHARACTERS_MAX, RecentEpisodes
+from p2pdiloco_daemon.training.rl.results import PART_CHARACTERS_MAX, RecentEpisodes
 
 
 def episode_of(*texts: str) -> Episode:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from p2pdiloco.tasks.rl.circuit_breaker import PAUSE_TIMEOUTS, CircuitBreaker
+from p2pdiloco.tasks.rl.outages import PAUSE_TIMEOUTS, CircuitBreaker
 
 TIMEOUT_S = 10.0
 

@@ -9,11 +9,10 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.tasks.rl.environments import Ended, Environment, Observed, number_in
-from p2pdiloco.tasks.rl.environments.calculator import calculator
+from p2pdiloco.tasks.rl.environments.calculator import WithTools, calculator
 from p2pdiloco.tasks.rl.environments.guess import Guess
 from p2pdiloco.tasks.rl.environments.reasoning import ReasoningGym
 from p2pdiloco.tasks.rl.environments.sums import Sums
-from p2pdiloco.tasks.rl.environments.tools import WithTools
 
 has_reasoning_gym = importlib.util.find_spec("reasoning_gym") is not None
 

@@ -4,7 +4,7 @@ from rl_builders import RULES, TASKS, generated
 from rollout_builders import small_engine, small_model
 
 from p2pdiloco.tasks.rl.checks import check_shape
-from p2pdiloco.tasks.rl.local_rollout import play_step
+from p2pdiloco.tasks.rl.playing import play_step
 
 
 def test_a_step_is_played_to_its_end() -> None:

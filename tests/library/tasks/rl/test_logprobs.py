@@ -5,8 +5,8 @@ import torch
 from tiny_checkpoint import tiny_model
 
 from p2pdiloco.learn.shortcuts import objection_to_trees
-from p2pdiloco.tasks.rl import logprobs
-from p2pdiloco.tasks.rl.logprobs import generated_logprobs
+from p2pdiloco.tasks.rl import gradient as logprobs
+from p2pdiloco.tasks.rl.gradient import generated_logprobs
 from p2pdiloco.tasks.rl.losses import token_logprobs
 
 PROMPT = list(range(10, 22))

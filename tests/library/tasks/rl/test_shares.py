@@ -6,8 +6,8 @@ import pytest
 from rl_builders import episode
 
 from p2pdiloco.tasks.rl.episodes import Episode
+from p2pdiloco.tasks.rl.gradient import Gradient
 from p2pdiloco.tasks.rl.shares import SHARES_MAX, Part, Shares
-from p2pdiloco.tasks.rl.step import Gradient
 
 H, GROUP = 2, 4
 

@@ -8,9 +8,9 @@ from rl_builders import RULES, generated
 from rollout_builders import small_model
 from transformers import PreTrainedModel
 
+from p2pdiloco.tasks.rl.gradient import Gradient, accumulate
 from p2pdiloco.tasks.rl.losses import LossRules
 from p2pdiloco.tasks.rl.packing import Selection, batches, select
-from p2pdiloco.tasks.rl.step import Gradient, accumulate
 
 TEMPERATURE = RULES.policy.temperature
 

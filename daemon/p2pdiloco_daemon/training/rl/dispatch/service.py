@@ -22,7 +22,7 @@ from p2pdiloco_daemon.training.rl.dispatch.reward_watch import RewardWatch
 from p2pdiloco_daemon.training.rl.dispatch.routes import RolloutRoutes
 from p2pdiloco_daemon.training.rl.dispatch.share_receiver import ShareReceiver
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
-from p2pdiloco_daemon.training.rl.transcripts import RecentEpisodes
+from p2pdiloco_daemon.training.rl.results import RecentEpisodes
 from p2pdiloco_daemon.training.rl.worker.interface import (
     RolloutsBusy,
     Worker,

@@ -31,7 +31,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import sender
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 from p2pdiloco_daemon.training.rl.dispatch.intake import Intake
 from p2pdiloco_daemon.training.rl.dispatch.swarm_view import SwarmView
-from p2pdiloco_daemon.training.rl.transcripts import RecentEpisodes
+from p2pdiloco_daemon.training.rl.results import RecentEpisodes
 
 SHARE_PATH = r"/v1/rollouts/share/{step:\d{1,16}}"
 SHARE_BYTES_MAX = 64 << 20

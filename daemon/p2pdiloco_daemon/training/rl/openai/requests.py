@@ -4,12 +4,14 @@ A request asks for `n` choices for each of its prompts. Each choice becomes one 
 rollout worker. Sizes are checked here, but only the worker has the tokenizer, and so only it can
 tell whether a prompt fits the model's context.
 
-Null means the default. A parameter that is not supported is dropped if its value would change
-nothing, and is refused otherwise. `neutral.py` lists those values.
+Null means the default. Clients often send parameters that this server does not implement, at their
+defaults. Such a value changes nothing, so it is dropped. Any other is refused, since the answer
+would silently differ from what was asked for.
 """
 
 import json
 from array import array
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Annotated, Literal, Self
 
@@ -25,7 +27,6 @@ from pydantic import (
 
 from p2pdiloco.export.decoding import Decoding
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
-from p2pdiloco_daemon.training.rl.openai.neutral import is_neutral, refusal_of
 from p2pdiloco_daemon.training.rl.worker.worker import QUESTIONS_BYTES_MAX, Question
 
 CHOICES_MAX = 128
@@ -52,6 +53,66 @@ TokenIds = list[Annotated[int, Field(ge=0, lt=1 << 31)]]
 StopText = Annotated[str, Field(min_length=1, max_length=256)]
 TokenCount = Annotated[int, Field(ge=1, le=TOKENS_MAX)]
 AlternativeCount = Annotated[int, Field(ge=0, le=20)]
+
+NEUTRAL_VALUES: Mapping[str, tuple[JsonValue, ...]] = {
+    # OpenAI
+    "frequency_penalty": (0,),
+    "presence_penalty": (0,),
+    "logit_bias": ({}, []),
+    "suffix": ("",),
+    "modalities": (["text"], []),
+    "functions": ([],),
+    "function_call": ("none",),
+    "verbosity": ("medium",),
+    # vLLM, SGLang and transformers
+    "repetition_penalty": (1,),
+    "length_penalty": (1,),
+    "min_p": (0,),
+    "typical_p": (1,),
+    "top_a": (0,),
+    "min_tokens": (0,),
+    "no_repeat_ngram_size": (0,),
+    "do_sample": (True,),
+    "num_beams": (1,),
+    "use_beam_search": (False,),
+    "early_stopping": (False,),
+    "ignore_eos": (False,),
+    "stop_token_ids": ([],),
+    "bad_words": ([],),
+    "include_stop_str_in_output": (False,),
+    "no_stop_trim": (False,),
+    "skip_special_tokens": (True, False),
+    "spaces_between_special_tokens": (True, False),
+    "add_generation_prompt": (True,),
+    "continue_final_message": (False,),
+    "return_tokens_as_token_ids": (False,),
+    # llama.cpp
+    "repeat_penalty": (1,),
+    "tfs_z": (1,),
+    "typ_p": (1,),
+    "top_n_sigma": (-1,),
+    "mirostat": (0,),
+    "mirostat_mode": (0,),
+    "dynatemp_range": (0,),
+    "dry_multiplier": (0,),
+    "xtc_probability": (0,),
+    "min_keep": (0,),
+    "n_probs": (0,),
+    "grammar": ("",),
+}
+"""The parameters that this server does not implement, with the values that change nothing."""
+
+WITHOUT_EFFECT = frozenset(
+    {
+        # These do not concern the answer.
+        *("user", "store", "metadata", "service_tier", "safety_identifier", "request_id"),
+        *("prompt_cache_key", "prompt_cache_retention", "cache_prompt", "cache_salt"),
+        *("keep_alive", "priority", "timings_per_token", "return_token_ids"),
+        # These only tune a method that one of the neutral values switches off.
+        *("repeat_last_n", "mirostat_tau", "mirostat_eta", "dynatemp_exponent", "xtc_threshold"),
+        *("dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers"),
+    }
+)
 
 
 class _Object(BaseModel):
@@ -400,6 +461,18 @@ class ChatRequest(GenerationRequest):
             num_alternatives=self.top_logprobs,
         )
         return [question]
+
+
+def is_neutral(name: str, value: object) -> bool:
+    """Returns whether a parameter with this value can be dropped without changing the answer."""
+    return name in WITHOUT_EFFECT or value in NEUTRAL_VALUES.get(name, ())
+
+
+def refusal_of(name: str) -> str:
+    """Returns the error message for a parameter that is unknown, or whose value is not neutral."""
+    if name not in NEUTRAL_VALUES:
+        return f"{name}: this parameter is not supported; leave it out"
+    return f"{name}: expected {json.dumps(NEUTRAL_VALUES[name][0])}, as no other value is supported"
 
 
 def _fitted(questions: list[Question]) -> list[Question]:

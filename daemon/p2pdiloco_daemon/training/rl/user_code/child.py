@@ -21,12 +21,14 @@ from itertools import zip_longest
 from pathlib import Path
 from types import ModuleType
 
-from p2pdiloco_daemon.training.rl.user_code.attempt import Attempt, Json, score
 from p2pdiloco_daemon.training.rl.user_code.conventions import (
+    Attempt,
     Function,
+    Json,
     Misuse,
     UserCode,
     name_of,
+    score_group,
     takes_completions,
 )
 from p2pdiloco_daemon.training.trl_script import Script
@@ -69,7 +71,7 @@ class Server:
             case {"do": "step", "number": number, "answer": answer}:
                 return self._attempts[number].step(**answer)
         group = [self._attempts.pop(number) for number in request["numbers"]]
-        return score(self._code, group, request["completion_ids"])
+        return score_group(self._code, group, request["completion_ids"])
 
     @cached_property
     def _code(self) -> UserCode:

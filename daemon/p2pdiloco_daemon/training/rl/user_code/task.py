@@ -3,18 +3,24 @@
 A `Task` gives for each seed a prompt, and an environment that replies to the model's answers until
 it ends. `OwnTask` takes the prompts from the rows of the owner's data, unless the code's
 environment makes them. Replies come from the owner's Python file, which runs in a `CodeProcess`
-behind a `ReplyCache`. So do the rewards, in one call for a whole group (`tasks/rl/scoring.py`).
+behind a `_ReplyCache`. So do the rewards, in one call for a whole group (`tasks/rl/scoring.py`).
 
 The caller must have the member's consent to run that code.
 """
 
+import json
 import logging
 import shutil
+import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from copy import copy
+from dataclasses import dataclass
 from functools import cached_property
+from hashlib import blake2b
+from itertools import count
 from pathlib import PurePath
 from typing import cast
 
@@ -37,11 +43,12 @@ from p2pdiloco.tasks.rl.environments import (
     Replied,
     Task,
 )
+from p2pdiloco.tasks.rl.outages import CircuitBreaker
 from p2pdiloco.tasks.rl.rules import rl_of, task_of
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.waiting import Waiting
 from p2pdiloco_daemon.training.code_facts import Contents
-from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProcess
+from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProcess, Reply
 from p2pdiloco_daemon.training.rl.user_code.contents import (
     CONTENTS_FILE,
     HELD_OUT,
@@ -50,7 +57,8 @@ from p2pdiloco_daemon.training.rl.user_code.contents import (
     model_prompt,
     read_row,
 )
-from p2pdiloco_daemon.training.rl.user_code.reply_cache import History, ReplyCache
+
+logger = logging.getLogger(__name__)
 
 NO_REWARD = Failed("every reward is None")
 
@@ -58,7 +66,12 @@ TOLD_AT_ONCE = 5
 TELL_EVERY_S = 60.0
 """The first few failures are all logged, and after them at most one per interval."""
 
-logger = logging.getLogger(__name__)
+REMEMBERED_BYTES_MAX = 32 << 20
+"""The size of the cache, which holds the replies in a thousand trajectories of 8,000 tokens."""
+_ENTRY_BYTES = 1000
+"""Python's approximate overhead for a reply, beside its text."""
+
+_NOT_DETERMINISTIC = "a tool or the environment replied differently to the same answers"
 
 
 @contextmanager
@@ -126,7 +139,7 @@ class OwnTask:
         self._part = HELD_OUT if held_out else TRAINING
         self._process = CodeProcess(code)
         # The process may keep a whole step's dialogues open, and one more for each group.
-        self._replies = ReplyCache(self._process, rl.num_groups_min * (rl.group_size + 1), waiting)
+        self._replies = _ReplyCache(self._process, rl.num_groups_min * (rl.group_size + 1), waiting)
         self._failures = _FailureLog(tell)
         self._step = 0
 
@@ -151,7 +164,7 @@ class OwnTask:
             request = {"do": "begin", "row": row, "global_step": self._step, "of": seed}
             if self.contents.has_environment and MODEL_PROMPT in stored:
                 request["model_prompt"] = stored[MODEL_PROMPT]
-            history = History.of(request)
+            history = _History.of(request)
             prompt = self._prompt(stored, history)
         except EnvironmentFailed as error:
             self._failures.add(str(error))
@@ -204,7 +217,7 @@ class OwnTask:
         shown = (each if abs(each or 0) <= REWARD_MAX else None for each in scores[:SCORES_MAX])
         return Ended(total, tuple(shown))
 
-    def _prompt(self, row: PromptRow, history: History) -> str | list[Message]:
+    def _prompt(self, row: PromptRow, history: _History) -> str | list[Message]:
         """Returns the prompt: from the code if it has an environment, and else from the row."""
         has_reset = self.contents.has_environment
         match self._replies.reply_to(history).reply if has_reset else model_prompt(row):
@@ -213,6 +226,141 @@ class OwnTask:
             case list() as messages:
                 return [message for message in messages if isinstance(message, dict)]
         raise self._process.failure("a task has no prompt")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _History:
+    """A request to the process, and those that came before it in the same attempt."""
+
+    request: Mapping[str, object]
+    before: _History | None
+    key: bytes
+    task: bytes
+    """The key of the first request, which all trajectories of a group share."""
+
+    @classmethod
+    def of(cls, request: Mapping[str, object], before: _History | None = None) -> _History:
+        text = (before.key if before else b"") + json.dumps(request).encode()
+        key = blake2b(text, digest_size=16).digest()
+        return cls(request, before, key, before.task if before else key)
+
+
+class _ReplyCache:
+    """A thread-safe cache of the process's replies. Each wait for one is within `waiting()`.
+
+    Every turn replays its history in a new dialogue, and dialogues are abandoned without notice.
+    Replies are therefore cached by the digest of their history, and the process keeps the most
+    recently used attempts. A turn then costs one call. An attempt that was dropped is played again
+    from its start. Rewards are never cached, since they may be random.
+    """
+
+    def __init__(self, process: CodeProcess, attempts_max: int, waiting: Waiting) -> None:
+        self._process = process
+        self._attempts_max = attempts_max
+        self._waiting = waiting
+        self._breaker = CircuitBreaker(process.code.timeout_s)
+        self._reward_breaker = CircuitBreaker(process.code.reward_timeout_s)
+        self._lock = threading.Lock()
+        self._numbers = count()
+        self._attempts: OrderedDict[bytes, int] = OrderedDict()
+        """The numbers of the process's attempts, by the key of the history that each has seen."""
+        self._dropped: list[int] = []
+        self._replies: OrderedDict[bytes, tuple[Reply, int]] = OrderedDict()
+        self._num_bytes = 0
+
+    def reply_to(self, history: _History) -> Reply:
+        """Returns the reply to a history, or raises `EnvironmentFailed`. A failure is not
+        remembered, since it may not recur."""
+        with self._lock:
+            if history.key in self._replies:
+                self._replies.move_to_end(history.key)
+                return self._replies[history.key][0]
+            with _guarded(self._breaker, history.task):
+                number, reply = self._play(history, self._waiting)
+            self._keep(history.key, number)
+            if reply.reply is None:
+                self._breaker.rewarded(history.task)
+            return reply
+
+    def score(self, group: Sequence[_History], completion_ids: Sequence[Sequence[int]]) -> Reply:
+        """Returns the scores of these finished histories, or raises `EnvironmentFailed`.
+
+        It does not use `waiting`, since it is called from a thread of its own.
+        """
+        task = group[0].task
+        seed = blake2b(b"".join(history.key for history in group)).hexdigest()
+        with self._lock, _guarded(self._reward_breaker, task):
+            self._start(nullcontext)
+            numbers: list[int] = []
+            try:
+                for history in group:
+                    number = self._attempts.pop(history.key, None)
+                    numbers.append(
+                        self._play(history, nullcontext)[0] if number is None else number
+                    )
+                request = {"do": "score", "numbers": numbers, "completion_ids": completion_ids}
+                timeout_s = self._process.code.reward_timeout_s
+                reply = self._process.ask(
+                    request | {"seed": seed}, timeout_s, "rl.reward_timeout_s"
+                )
+            finally:
+                self._dropped += numbers
+            self._reward_breaker.rewarded(task)
+            return reply
+
+    def _start(self, waiting: Waiting) -> None:
+        if not self._process.is_running:
+            self._attempts.clear()
+            with waiting():
+                self._process.start()
+
+    def _play(self, history: _History, waiting: Waiting) -> tuple[int, Reply]:
+        """Sends the process the requests of the history that none of its attempts has seen.
+
+        Returns the number of the attempt that has then seen them all, and its last reply.
+        """
+        self._start(waiting)
+        unseen = [history]
+        before = history.before
+        while before and before.key not in self._attempts:
+            unseen.append(before)
+            before = before.before
+        number = self._attempts.pop(before.key) if before else next(self._numbers)
+        try:
+            for each in reversed(unseen):
+                with waiting():
+                    reply = self._ask(each, number)
+                if reply.reply is None and each is not history:
+                    raise self._process.failure(_NOT_DETERMINISTIC)
+        except BaseException:
+            self._dropped.append(number)
+            raise
+        return number, reply
+
+    def _ask(self, history: _History, number: int) -> Reply:
+        dropped = self._dropped
+        self._dropped = []
+        own = {"number": number, "seed": history.key.hex(), "forget": dropped}
+        reply = self._process.ask({**history.request, **own})
+        if history.key not in self._replies:
+            self._remember(history.key, reply)
+        elif self._replies[history.key][0] != reply:
+            raise self._process.failure(_NOT_DETERMINISTIC)
+        return reply
+
+    def _keep(self, key: bytes, number: int) -> None:
+        if key in self._attempts:
+            self._dropped.append(self._attempts.pop(key))
+        self._attempts[key] = number
+        if len(self._attempts) > self._attempts_max:
+            self._dropped.append(self._attempts.popitem(last=False)[1])
+
+    def _remember(self, key: bytes, reply: Reply) -> None:
+        num_bytes = _ENTRY_BYTES + len(str(reply.reply))
+        self._replies[key] = reply, num_bytes
+        self._num_bytes += num_bytes
+        while self._num_bytes > REMEMBERED_BYTES_MAX:
+            self._num_bytes -= self._replies.popitem(last=False)[1][1]
 
 
 class _FailureLog:
@@ -241,9 +389,9 @@ class _Dialogue:
 
     def __init__(
         self,
-        replies: ReplyCache | None,
+        replies: _ReplyCache | None,
         failures: _FailureLog,
-        history: History,
+        history: _History,
         prompt: str | Sequence[Message],
         tools: Sequence[JsonValue],
     ) -> None:
@@ -255,7 +403,7 @@ class _Dialogue:
 
     def step(self, completion: Completion) -> Observed | Replied | Ended | Failed:
         answer = {"text": completion.text, "message": completion.message}
-        self.history = History.of({"do": "step", "answer": answer}, self.history)
+        self.history = _History.of({"do": "step", "answer": answer}, self.history)
         try:
             reply = self._replies.reply_to(self.history).reply if self._replies else None
         except EnvironmentFailed as error:
@@ -267,3 +415,16 @@ class _Dialogue:
 
     def truncate(self) -> Ended:
         return Ended(0.0)
+
+
+@contextmanager
+def _guarded(breaker: CircuitBreaker, task: bytes) -> Iterator[None]:
+    """Raises `EnvironmentFailed` if the breaker is open, and tells it of a failure in the block."""
+    began_at = time.monotonic()
+    if reason := breaker.refusal(task, began_at):
+        raise EnvironmentFailed(reason)
+    try:
+        yield
+    except EnvironmentFailed as error:
+        breaker.failed(task, str(error), began_at, time.monotonic())
+        raise

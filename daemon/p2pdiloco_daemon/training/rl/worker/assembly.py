@@ -1,7 +1,7 @@
 """Builds a rollout worker from its node's resources, and runs it.
 
-The worker is normally a thread of the learner's process (`thread.py`), and otherwise a process of
-its own (`process.py`). The two differ only in their `Resources`.
+The worker is normally a thread of the learner's process (`run_thread`), and otherwise a process
+of its own (`process.py`). The two differ only in their `Resources`.
 """
 
 import gc
@@ -19,7 +19,12 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.export.decoding import GREEDY, decoding_of
-from p2pdiloco.models.hardware.accelerators import float_type, free_unused_memory, is_out_of_memory
+from p2pdiloco.models.hardware.accelerators import (
+    float_type,
+    free_unused_memory,
+    is_out_of_memory,
+    select,
+)
 from p2pdiloco.models.memory.fit import Precision, Preferences, stored_precision
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.rollout.backend import Backend
@@ -37,18 +42,17 @@ from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.training.learner.child.heartbeat import beat_after_layers, heartbeats
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
-from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan
+from p2pdiloco_daemon.training.learner.child.shared_model import SharedModel
+from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan, plan_worker
 from p2pdiloco_daemon.training.rl.held_out import held_out_rules
 from p2pdiloco_daemon.training.rl.user_code.task import OwnTask, code_of
 from p2pdiloco_daemon.training.rl.worker.answers import context_length
-from p2pdiloco_daemon.training.rl.worker.control import WorkerSocket
 from p2pdiloco_daemon.training.rl.worker.detokenizer import detokenizer_of
 from p2pdiloco_daemon.training.rl.worker.evaluations import Evaluations
-from p2pdiloco_daemon.training.rl.worker.loop import NO_VERSION, RolloutLoop
+from p2pdiloco_daemon.training.rl.worker.loop import NO_VERSION, RolloutLoop, WorkerSocket
 from p2pdiloco_daemon.training.rl.worker.messages import Noted, Ready, Start
 from p2pdiloco_daemon.training.rl.worker.turns import Turns
-from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine
-from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_same_policy
+from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine, require_same_policy
 from p2pdiloco_daemon.training.rl.worker.vllm.server import VllmFailed
 from p2pdiloco_daemon.training.rollout_backends import TORCH, VLLM, vllm_program, why_not_vllm
 
@@ -93,6 +97,21 @@ def run_worker(
     finally:
         gc.collect()  # The learner, or the next worker, gets this one's memory.
     return 0, ""
+
+
+def run_thread(shared: SharedModel, control_fd: int, memory_fd: int) -> Exit:
+    """Runs one worker on the base that the learner has loaded, for `child_thread.serve_in_thread`.
+
+    The worker has trained weights of its own, since it generates with the merged model while the
+    learner moves on. `learner.child.shared_device` says how the two take turns.
+    """
+
+    def resources_of(start: Start, task: Task, _control: WorkerSocket) -> Resources:
+        select(start.device)  # Each thread has a current device of its own.
+        plan = partial(plan_worker, task.spec, shared.choice.device, shared.choice.fit)
+        return Resources(plan=plan, new_policy=lambda _precision: shared.new_policy())
+
+    return run_worker(control_fd, memory_fd, shared.device, resources_of)
 
 
 class _Assembly:

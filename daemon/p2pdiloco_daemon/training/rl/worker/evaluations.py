@@ -17,7 +17,7 @@ from p2pdiloco.errors import P2PDilocoError, one_line
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
 from p2pdiloco.rollout.backend import Backend, with_room
 from p2pdiloco.tasks.rl.checks import RolloutConfig
-from p2pdiloco.tasks.rl.local_rollout import LocalRollout, PlayedTasks
+from p2pdiloco.tasks.rl.playing import LocalRollout, PlayedTasks
 from p2pdiloco_daemon.training.rl.held_out import HELD_OUT_TASKS, Played, result_of
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Evaluate,

@@ -8,23 +8,26 @@ The loop handles commands between engine steps, and blocks on them when idle. It
 when the control socket closes.
 """
 
+import select
+import socket
+import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import assert_never
+from typing import assert_never, get_args
 
 import torch
 
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.rollout.backend import Backend, with_room
 from p2pdiloco.rollout.costs import REPORT_SMOOTHING
-from p2pdiloco_daemon.system.processes.channel import ChannelError
+from p2pdiloco_daemon.system.processes.channel import ChannelError, MessageReader, pack
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors, Vector
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan
 from p2pdiloco_daemon.training.rl.worker.answers import Answers
-from p2pdiloco_daemon.training.rl.worker.control import WorkerSocket
 from p2pdiloco_daemon.training.rl.worker.detokenizer import Detokenizer
 from p2pdiloco_daemon.training.rl.worker.evaluations import Evaluations
 from p2pdiloco_daemon.training.rl.worker.messages import (
@@ -35,6 +38,7 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
     Evaluate,
     Installed,
     InstallWeights,
+    Message,
     Noted,
     Play,
     RequestRefused,
@@ -56,6 +60,10 @@ NO_VERSION = -1
 """The policy version before the first weights."""
 
 Clock = Callable[[], float]
+
+IDLE_S = 1.0
+"""An idle worker checks this often whether it has work that no command announces: the death of its
+backend's server, or held-out tasks that have waited for the learner."""
 
 
 class WallClockRatio:
@@ -339,3 +347,53 @@ class RolloutLoop:
         )
         self._speeds_reported_at = self._clock()
         self._has_capacity_changed = False
+
+
+class WorkerSocket:
+    """The worker's end of the control socket. It raises EOFError once the daemon is gone.
+
+    Sends block, which is safe because the daemon always reads.
+    """
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
+        self._reader: MessageReader[Command] = MessageReader(get_args(Command))
+        self._sending = threading.Lock()
+        """Any thread that runs a pass may call `beat` while the worker loads."""
+
+    def receive_start(self) -> Start:
+        """Receives the first command. The daemon sends nothing more before `Ready`, unless it stops
+        the worker."""
+        while not (commands := self.commands(wait=True)):
+            pass
+        match commands:
+            case [Start() as start]:
+                return start
+            case [Start(), Stop()]:
+                raise EOFError
+        raise ChannelError(f"expected Start and nothing else, got {commands!r:.80}")
+
+    def commands(self, *, wait: bool) -> list[Command]:
+        """Returns the received commands. With `wait`, it waits up to `IDLE_S` for one.
+
+        A large command is read in one call, since the learner may take a step between two calls.
+        """
+        commands: list[Command] = []
+        while not commands and select.select([self._socket], [], [], IDLE_S if wait else 0)[0]:
+            commands = self._reader.receive(self._socket)
+        return commands
+
+    def post(self, message: Message) -> None:
+        try:
+            with self._sending:
+                self._socket.sendall(pack(message))
+        except ConnectionError as error:
+            raise EOFError from error
+
+    def beat(self) -> None:
+        """Tells the daemon's watchdog that the worker makes progress, by a note without a text."""
+        with suppress(EOFError):  # The next command or message finds that out too.
+            self.post(Noted(""))
+
+    def close(self) -> None:
+        self._socket.close()

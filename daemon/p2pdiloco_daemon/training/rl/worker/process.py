@@ -34,7 +34,7 @@ from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
 from p2pdiloco_daemon.training.learner.fitting import KERNEL_BYTES, measure_device
 from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan, plan_learner, plan_worker
 from p2pdiloco_daemon.training.rl.worker.assembly import Resources, run_worker
-from p2pdiloco_daemon.training.rl.worker.control import WorkerSocket
+from p2pdiloco_daemon.training.rl.worker.loop import WorkerSocket
 from p2pdiloco_daemon.training.rl.worker.messages import Noted, Start
 from p2pdiloco_daemon.training.rollout_backends import TORCH
 

@@ -11,16 +11,16 @@ for the same turn share one request, which is cancelled when the last of them le
 import asyncio
 from abc import abstractmethod
 from array import array
+from collections import OrderedDict
 from dataclasses import dataclass
 from itertools import count
 
-from p2pdiloco.protocol.wire import ROWS_MAX
+from p2pdiloco.protocol.wire import HELD_MAX, ROWS_MAX
 from p2pdiloco.tasks.rl.dispatch.placement import QUEUED_PER_ROW
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, Load, TurnId
 from p2pdiloco_daemon.system.processes.channel import MESSAGE_BYTES_MAX
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.training.rl.worker import messages
-from p2pdiloco_daemon.training.rl.worker.held_turns import HeldTurns
 from p2pdiloco_daemon.training.rl.worker.interface import (
     Played,
     RolloutsBusy,
@@ -48,6 +48,9 @@ UNSENT_BYTES_MAX = 8 << 20
 """The limit on commands that the worker has not read, including those of withdrawn turns."""
 
 _Reply = messages.TurnPlayed | Evaluated | RequestRefused
+
+HELD_BYTES_MAX = 64 << 20
+"""The limit on held results, about an hour of a small model's episodes. The oldest are evicted."""
 
 
 @dataclass(eq=False, slots=True)
@@ -222,6 +225,50 @@ class LocalWorker(Worker):
         """Cancels a request in the worker, unless it has been answered already."""
         if self._waiting.pop(number, None):
             self._serving_child().send(Cancel(number))
+
+
+class HeldTurns:
+    """Holds the last result of each trajectory, within `HELD_MAX` and `HELD_BYTES_MAX`."""
+
+    def __init__(self) -> None:
+        self._played: OrderedDict[int, Played] = OrderedDict()
+        """Keyed by trajectory."""
+        self._num_bytes = 0
+
+    def all(self) -> tuple[Held, ...]:
+        return tuple(played.held for played in self._played.values())
+
+    def of(self, step: int, trajectory: int) -> Played | None:
+        played = self._played.get(trajectory)
+        return played if played and played.held.turn.step == step else None
+
+    def history_of(self, turn: TurnId) -> bytes:
+        """Returns the episode that this turn continues, or empty bytes if it is not held."""
+        played = self.of(turn.step, turn.trajectory)
+        is_next = played and played.held.turn == turn and played.held.holding is Holding.READY
+        return played.episode if played and is_next else b""
+
+    def begins(self, turn: TurnId) -> None:
+        """Drops the earlier result of a turn that is requested again."""
+        played = self._played.get(turn.trajectory)
+        if played and (played.held.turn > turn or played.held.holding is Holding.ENDED):
+            self._forget(turn.trajectory)
+
+    def keep(self, played: Played) -> None:
+        trajectory = played.held.turn.trajectory
+        self._forget(trajectory)
+        self._played[trajectory] = played
+        self._num_bytes += len(played.episode)
+        while len(self._played) > HELD_MAX or self._num_bytes > HELD_BYTES_MAX:
+            self._forget(next(iter(self._played)))
+
+    def clear(self) -> None:
+        self._played.clear()
+        self._num_bytes = 0
+
+    def _forget(self, trajectory: int) -> None:
+        if played := self._played.pop(trajectory, None):
+            self._num_bytes -= len(played.episode)
 
 
 def _played(turn: TurnId, reply: messages.TurnPlayed) -> Played:

@@ -155,7 +155,7 @@ class Rollouts(Supervisor[Command, Message], LocalWorker):
 
     name = "the rollout worker"
     module = "p2pdiloco_daemon.training.rl.worker.process"
-    thread_module = "p2pdiloco_daemon.training.rl.worker.thread"
+    thread_module = "p2pdiloco_daemon.training.rl.worker.assembly"
     messages = get_args(Message)
     goodbye = Stop()
     asked_s = STOP_ASKED_S

@@ -7,8 +7,8 @@ import pytest
 from p2pdiloco.rollout.request import Token
 from p2pdiloco_daemon.system.processes.channel import is_too_large
 from p2pdiloco_daemon.training.rl.openai.requests import QUESTION_BYTES_MAX
+from p2pdiloco_daemon.training.rl.worker.answers import Echo
 from p2pdiloco_daemon.training.rl.worker.detokenizer import Detokenizer
-from p2pdiloco_daemon.training.rl.worker.echo import Echo
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,9 @@
 import pytest
 
 from p2pdiloco.tasks.rl.dispatch.turns import Held, Holding, TurnId
-from p2pdiloco_daemon.training.rl.worker import held_turns
-from p2pdiloco_daemon.training.rl.worker.held_turns import HeldTurns
+from p2pdiloco_daemon.training.rl.worker import trajectories
 from p2pdiloco_daemon.training.rl.worker.interface import Played
+from p2pdiloco_daemon.training.rl.worker.trajectories import HeldTurns
 
 
 def played(
@@ -46,8 +46,8 @@ def test_who_begins_a_turn_anew_does_not_count_on_what_came_after_it() -> None:
 
 
 def test_the_oldest_give_way_when_it_gets_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_turns, "HELD_MAX", 3)
-    monkeypatch.setattr(held_turns, "HELD_BYTES_MAX", 10)
+    monkeypatch.setattr(trajectories, "HELD_MAX", 3)
+    monkeypatch.setattr(trajectories, "HELD_BYTES_MAX", 10)
     few = holding(*(played(i, 1, episode=b"") for i in range(5)))
     assert [held.turn.trajectory for held in few.all()] == [2, 3, 4]
     large = holding(*(played(i, 1, episode=b"long") for i in range(3)))

@@ -10,7 +10,7 @@ import pytest
 from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco_daemon.system.processes.channel import pack
-from p2pdiloco_daemon.training.rl.worker import control
+from p2pdiloco_daemon.training.rl.worker import loop
 from p2pdiloco_daemon.training.rl.worker.answers import Answers
 from p2pdiloco_daemon.training.rl.worker.detokenizer import ModelDetokenizer
 from p2pdiloco_daemon.training.rl.worker.messages import Submit
@@ -63,9 +63,9 @@ def test_a_long_text_of_few_tokens_fits() -> None:
 
 def test_a_large_request_is_read_in_one_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each further wait would queue for the device behind the learner."""
-    monkeypatch.setattr(control, "IDLE_S", 300.0)
+    monkeypatch.setattr(loop, "IDLE_S", 300.0)
     question = as_chat("word " * 190_000)
     ours, theirs = socket.socketpair()
     with ThreadPoolExecutor(1) as daemon, ours, theirs:
         daemon.submit(ours.sendall, pack(question))
-        assert control.WorkerSocket(theirs).commands(wait=True) == [question]
+        assert loop.WorkerSocket(theirs).commands(wait=True) == [question]

@@ -27,9 +27,13 @@ from p2pdiloco_daemon.system.processes.shared_memory import (
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
 from p2pdiloco_daemon.training.memory.worker_needs import WorkerPlan
 from p2pdiloco_daemon.training.rl.worker.answers import Answers
-from p2pdiloco_daemon.training.rl.worker.control import WorkerSocket
 from p2pdiloco_daemon.training.rl.worker.detokenizer import Detokenizer, OpenCompletion, Prompt
-from p2pdiloco_daemon.training.rl.worker.loop import NO_VERSION, RECALIBRATION_S, RolloutLoop
+from p2pdiloco_daemon.training.rl.worker.loop import (
+    NO_VERSION,
+    RECALIBRATION_S,
+    RolloutLoop,
+    WorkerSocket,
+)
 from p2pdiloco_daemon.training.rl.worker.messages import (
     Cancel,
     Command,

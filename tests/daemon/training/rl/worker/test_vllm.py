@@ -32,8 +32,7 @@ from p2pdiloco.protocol.wire import ROWS_MAX
 from p2pdiloco.rollout.engine import Limits
 from p2pdiloco.rollout.request import Finish, QueueFull, Request, Token
 from p2pdiloco.spec import AdapterSpec
-from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine
-from p2pdiloco_daemon.training.rl.worker.vllm.probe import require_same_policy
+from p2pdiloco_daemon.training.rl.worker.vllm.engine import VllmEngine, require_same_policy
 from p2pdiloco_daemon.training.rl.worker.vllm.server import VllmFailed
 
 pytestmark = [pytest.mark.loopback, pytest.mark.timeout(1200)]

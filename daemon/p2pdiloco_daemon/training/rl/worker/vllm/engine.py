@@ -16,6 +16,7 @@ from contextlib import ExitStack, aclosing, closing, nullcontext, suppress
 from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
+from statistics import fmean
 
 import torch
 from safetensors.torch import save
@@ -23,9 +24,11 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.rollout.backend import overwrite_weights, require_answerable
+from p2pdiloco.models.adapters import without_adapter
+from p2pdiloco.rollout.backend import Backend, overwrite_weights, require_answerable
 from p2pdiloco.rollout.costs import CostTable, Pace, timed_batches
 from p2pdiloco.rollout.engine import CALIBRATION_TOKENS, Limits
+from p2pdiloco.rollout.model_check import plain_logprobs
 from p2pdiloco.rollout.packed import num_positions
 from p2pdiloco.rollout.request import Finish, Progress, Request, Running, Token
 from p2pdiloco.rollout.sampling import Sampling
@@ -56,6 +59,16 @@ _DRAFTS = {
 }
 _TIMED_TOKENS = 4
 """The tokens that each request generates when `calibrate` times a batch size."""
+
+_PROBE_SAMPLING = Sampling()
+_PROBE_TOKENS = 16
+"""The length of the probe's prompt, and of its answer."""
+_PROBE_CHANGE = 0.2
+"""The size of the probe's adapter relative to the weights that it changes."""
+_SAMPLED_ROWS = 64
+_PROBE_ERROR_MAX = 0.5
+"""The allowed mean error of a log-probability. With bf16, only one token in several thousand has a
+larger one."""
 
 
 class VllmEngine:
@@ -299,6 +312,37 @@ class VllmEngine:
         return self._clock() - started
 
 
+@torch.inference_mode()
+def require_same_policy(engine: Backend, length_max: int) -> None:
+    """Raises VllmFailed unless the server generates with the policy that it is given.
+
+    A vLLM installation may compute the model differently from transformers, skip layers of the
+    adapter, or ignore our logits processor, as its runner for CPUs without Triton does. Each of
+    these faults would spoil the node's answers without an error. The probe's random adapter stays
+    until the next `swap`.
+    """
+    engine.swap(_random_adapter(engine.model), engine.version)
+    size = min(_PROBE_TOKENS, length_max // 2)
+    vocabulary: int = engine.model.config.get_text_config().vocab_size
+    prompt = tuple(i * 7919 % vocabulary for i in range(1, size + 1))
+    engine.submit(
+        Request(id="", trajectory="", prompt=prompt, num_tokens_max=size, sampling=_PROBE_SAMPLING)
+    )
+    answer: list[Token] = []
+    while engine.has_work:
+        answer += (token for progress in engine.step() for token in progress.tokens)
+    error = _mean_error(engine.model, prompt, answer)
+    if not error <= _PROBE_ERROR_MAX:
+        raise VllmFailed(
+            f"vLLM's log-probabilities are wrong, by {error:.1f} on average: it computes this "
+            "model otherwise than transformers, or ignores logits processors"
+        )
+    with without_adapter(engine.model):
+        error_of_base = _mean_error(engine.model, prompt, answer)
+    if 2 * error > error_of_base:
+        raise VllmFailed("vLLM's log-probabilities are wrong: it does not apply the whole adapter")
+
+
 def _reserved_rank(model: PreTrainedModel) -> int:
     """Returns the rank to reserve for the model's adapter. Raises VllmFailed if vLLM cannot."""
     [config] = model.peft_config.values()
@@ -321,3 +365,24 @@ def _adapter_files(model: PreTrainedModel) -> tuple[str, bytes]:
     }
     # The config holds sets, which `sorted` turns into lists.
     return json.dumps(config.to_dict(), default=sorted), save(matrices)
+
+
+def _mean_error(model: PreTrainedModel, prompt: Sequence[int], answer: Sequence[Token]) -> float:
+    logprobs = plain_logprobs(model, [*prompt, *(token.token for token in answer)])
+    pairs = zip(answer, logprobs[-len(answer) :], strict=True)
+    return fmean(abs(token.logprob - right) for token, right in pairs)
+
+
+def _random_adapter(model: PreTrainedModel) -> dict[str, Tensor]:
+    """Returns random values for the adapter's B matrices, which are zero in a new adapter."""
+    [adapter] = model.peft_config
+    generator = torch.Generator().manual_seed(0)
+    weights = {}
+    for name, layer in model.named_modules():
+        if hasattr(layer, "base_layer"):
+            a = layer.lora_A[adapter].weight.float().cpu()
+            b = torch.randn(layer.lora_B[adapter].weight.shape, generator=generator)
+            change = layer.scaling[adapter] * (b[:_SAMPLED_ROWS] @ a).norm()
+            base = layer.base_layer.weight[:_SAMPLED_ROWS].float().norm().cpu()
+            weights[f"{name}.lora_B.{adapter}.weight"] = b * _PROBE_CHANGE * base / change
+    return weights
