@@ -91,7 +91,7 @@ def rules_of(
         tasks=StepTasks("drafts", seed, SHARED, 1, group_size),
         task=task,
         tokenizer=HubTokenizer(source),
-        policy=Policy(temperature=temperature, stop_token=min(ends), more_stop_tokens=ends),
+        policy=Policy(temperature=temperature, stop_tokens=ends),
         limits=limits,
         versions=frozenset({0}),
         format=ChatFormat(prompter),

@@ -3,7 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+import torch
 from rollout_builders import POSITIONS, small_engine
+from torch import Tensor
 from transformers import PreTrainedModel
 
 from p2pdiloco.protocol.ids import PeerId
@@ -17,7 +19,7 @@ from p2pdiloco.tasks.rl.episodes import Answer, Episode
 STOP = 0
 TASKS = StepTasks("run", 5, PeerId("node"), num_groups=2, group_size=3)
 LIMITS = Limits(turns_max=3, answer_tokens_max=6, tokens_max=POSITIONS)
-POLICY = Policy(temperature=0.9, top_p=0.95, stop_token=STOP)
+POLICY = Policy(temperature=0.9, top_p=0.95, stop_tokens=frozenset({STOP}))
 
 
 class SmallTokenizer:
@@ -113,3 +115,15 @@ def episode(
         answers=(Answer(prompt, (-0.5,) * answer, (version,) * answer),),
         reward=reward,
     )
+
+
+def token_logprobs(logits_BTV: Tensor, tokens_BT: Tensor, temperature: float) -> Tensor:
+    """Returns each token's log-probability [B, T], in the convention of rollout/sampling.py.
+
+    `logits_BTV` are the model's output for the same tokens. Nothing predicts the first token, so
+    its entry is 0.
+    """
+    scaled_BTV = logits_BTV[:, :-1].float() / (temperature or 1.0)
+    chosen_BT = scaled_BTV.gather(2, tokens_BT[:, 1:, None])[:, :, 0]
+    logprobs_BT = chosen_BT - scaled_BTV.logsumexp(dim=2)
+    return torch.nn.functional.pad(logprobs_BT, (1, 0))

@@ -61,7 +61,7 @@ def rollout_config(step: int) -> RolloutConfig:
         tasks=StepTasks("run", step, SHARED, NUM_GROUPS, GROUP_SIZE, STEP_SIZE.growth_max),
         task=Guess(),
         tokenizer=ByteTokenizer(),
-        policy=Policy(stop_token=ord("\n")),
+        policy=Policy(stop_tokens=frozenset(b"\n")),
         limits=LIMITS,
         versions=frozenset({step}),
     )

@@ -214,7 +214,7 @@ def _fallbacks(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> list
     """Returns the one or two precisions that a node tries in turn if its fastest does not fit.
 
     A language model is quantized if that frees a good part of the memory. In RL, that is for the
-    run to decide, since other members would refuse the rollouts of a node that did so alone.
+    run to decide, so that all members generate and learn with the same base.
     """
     if wanted.precision or not spec.adapter:
         return [wanted.precision or "float32"]

@@ -44,13 +44,8 @@ class Policy:
     temperature: float = 1.0
     top_k: int | None = None
     top_p: float = 1.0
-    stop_token: int
-    """The token that ends a turn. It is part of the answer."""
-    more_stop_tokens: frozenset[int] = frozenset()
-
-    @property
-    def stop_tokens(self) -> frozenset[int]:
-        return self.more_stop_tokens | {self.stop_token}
+    stop_tokens: frozenset[int]
+    """The tokens that end a turn. Such a token is part of the answer."""
 
     def sampling(self, tasks: StepTasks) -> Sampling:
         return Sampling(

@@ -23,7 +23,7 @@ and in the advantage: R - mean of the group, divided by the group's standard dev
 dr_grpo. GRPO was published with a kl_weight of 0.04, without saying the clip, for which we take
 PPO's; the other two without the second term. `loop.py` defines the reference.
 
-Shapes: B trajectories, T tokens, V vocabulary. Position t of a [B, T] tensor belongs to token t.
+Shapes: B trajectories, T tokens. Position t of a [B, T] tensor belongs to token t.
 """
 
 import math
@@ -80,18 +80,6 @@ def advantages(rewards: Sequence[float], variant: Variant) -> list[float]:
         return [0.0] * len(rewards)
     scale = 1.0 if variant == "dr_grpo" else spread
     return [(reward - mean) / scale for reward in rewards]
-
-
-def token_logprobs(logits_BTV: Tensor, tokens_BT: Tensor, temperature: float) -> Tensor:
-    """Returns each token's log-probability [B, T], in the convention of rollout/sampling.py.
-
-    `logits_BTV` are the model's output for the same tokens. Nothing predicts the first token, so
-    its entry is 0.
-    """
-    scaled_BTV = logits_BTV[:, :-1].float() / (temperature or 1.0)
-    chosen_BT = scaled_BTV.gather(2, tokens_BT[:, 1:, None])[:, :, 0]
-    logprobs_BT = chosen_BT - scaled_BTV.logsumexp(dim=2)
-    return torch.nn.functional.pad(logprobs_BT, (1, 0))
 
 
 def policy_loss(

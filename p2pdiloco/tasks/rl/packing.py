@@ -35,10 +35,6 @@ class Selection:
     alike: list[Episode] = field(default_factory=list)
     """Episodes of groups whose rewards are all equal, including groups of one, and failed ones."""
 
-    def totals(self, num_tokens_max: int) -> Totals:
-        """Returns the totals; `num_tokens_max` is the most that one trajectory may generate."""
-        return totals_of(self.chosen, num_tokens_max)
-
 
 @dataclass(frozen=True, slots=True)
 class Batch:

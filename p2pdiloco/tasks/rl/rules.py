@@ -86,7 +86,7 @@ def rulebook_of(spec: RunSpec, run_id: str, step: int, task: Task | None = None)
         tokenizer=_tokenizer(spec.data),
         format=text_format,
         num_logits=_num_logits(spec),
-        policy=Policy(temperature=rl.temperature, stop_token=min(stops), more_stop_tokens=stops),
+        policy=Policy(temperature=rl.temperature, stop_tokens=stops),
         limits=limits_of(spec),
         versions=frozenset({step}),
     )

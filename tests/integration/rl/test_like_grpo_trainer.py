@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from own_tasks import write_sources
+from rl_builders import token_logprobs
 from tiny_checkpoint import tiny_model, write_checkpoint
 
 from benchmarks.harness.rl.response_template import RESPONSE_TEMPLATE
@@ -25,7 +26,6 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks.rl.checks import RolloutConfig
 from p2pdiloco.tasks.rl.episodes import Episode
 from p2pdiloco.tasks.rl.loop import RlLoop
-from p2pdiloco.tasks.rl.losses import token_logprobs
 from p2pdiloco.tasks.rl.packing import select
 from p2pdiloco.tasks.rl.rules import rulebook_of
 from p2pdiloco.tasks.rl.scoring import score_episodes

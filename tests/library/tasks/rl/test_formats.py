@@ -62,7 +62,7 @@ def rules_of(folder: str, task: Scripted, template: str = TEMPLATE) -> RolloutCo
         tasks=TASKS,
         task=task,
         tokenizer=HubTokenizer(folder),
-        policy=Policy(stop_token=0, more_stop_tokens=frozenset({END_OF_TURN})),
+        policy=Policy(stop_tokens=frozenset({0, END_OF_TURN})),
         limits=Limits(turns_max=2, answer_tokens_max=8, tokens_max=200),
         versions=frozenset({0}),
         format=ChatFormat(Prompter(tokenizer, (0, END_OF_TURN))),

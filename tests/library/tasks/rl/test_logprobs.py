@@ -2,12 +2,12 @@
 
 import pytest
 import torch
+from rl_builders import token_logprobs
 from tiny_checkpoint import tiny_model
 
 from p2pdiloco.learn.shortcuts import objection_to_trees
 from p2pdiloco.tasks.rl import gradient as logprobs
 from p2pdiloco.tasks.rl.gradient import generated_logprobs
-from p2pdiloco.tasks.rl.losses import token_logprobs
 
 PROMPT = list(range(10, 22))
 ROWS = [[*PROMPT, 5, 6, 7, 30, 8], [*PROMPT, 5, 6, 9, 0, 0], [*PROMPT, 4, 0, 0, 0, 0]]

@@ -5,6 +5,7 @@ from typing import get_args
 
 import pytest
 import torch
+from rl_builders import token_logprobs
 from torch import Tensor
 
 from p2pdiloco.tasks.rl.losses import (
@@ -14,7 +15,6 @@ from p2pdiloco.tasks.rl.losses import (
     advantages,
     drift,
     policy_loss,
-    token_logprobs,
 )
 
 VARIANTS: tuple[Variant, ...] = get_args(Variant)

@@ -5,7 +5,7 @@ import torch
 from rl_builders import LIMITS, episode, told
 
 from p2pdiloco.tasks.rl.episodes import Answer, Episode
-from p2pdiloco.tasks.rl.packing import Weighted, batches, select
+from p2pdiloco.tasks.rl.packing import Weighted, batches, select, totals_of
 
 
 def test_only_what_the_policy_chose_is_learnt_from() -> None:
@@ -61,7 +61,7 @@ def test_a_group_without_differences_is_left_out_and_counted() -> None:
     )
     assert len(selection.alike) == 4
     assert len(selection.chosen) == 2
-    totals = selection.totals(LIMITS.answer_tokens_max)
+    totals = totals_of(selection.chosen, LIMITS.answer_tokens_max)
     assert (totals.num_trajectories, totals.num_tokens, totals.num_tokens_max) == (2, 6, 6)
 
 

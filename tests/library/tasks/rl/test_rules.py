@@ -37,7 +37,7 @@ def test_a_steps_tasks_are_everybodys_and_of_one_version() -> None:
     assert (book.tasks.run_id, book.tasks.step, book.tasks.owner) == ("run", 7, SHARED)
     assert book.tasks.num_trajectories == 6
     assert book.versions == {7}
-    assert book.policy.stop_token == ord("\n")
+    assert book.policy.stop_tokens == {ord("\n")}
 
 
 def seeds_of(seed: int) -> tuple[int, int]:

@@ -10,7 +10,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.tasks.rl.gradient import Gradient, accumulate
 from p2pdiloco.tasks.rl.losses import LossRules
-from p2pdiloco.tasks.rl.packing import Selection, batches, select
+from p2pdiloco.tasks.rl.packing import Selection, batches, select, totals_of
 
 TEMPERATURE = RULES.policy.temperature
 
@@ -25,7 +25,7 @@ def gradient(model: PreTrainedModel, selection: Selection, num_tokens_max: int) 
     model.train()
     model.requires_grad_()
     parts = batches(selection.chosen, num_tokens_max)
-    return accumulate(model, parts, selection.totals(6), LossRules(), TEMPERATURE)
+    return accumulate(model, parts, totals_of(selection.chosen, 6), LossRules(), TEMPERATURE)
 
 
 def test_what_was_just_generated_is_on_policy() -> None:
