@@ -11,7 +11,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.storage.files import locked_scratch
-from p2pdiloco_daemon.training.rl.user_code.conventions import Attempt, UserCode, score
+from p2pdiloco_daemon.training.rl.user_code.conventions import Attempt, UserCode, score_group
 from p2pdiloco_daemon.workflows.demo import orders, orders_tools
 from p2pdiloco_daemon.workflows.demo.orders_tools import FIELDS, WORDS, Shop
 from p2pdiloco_daemon.workflows.demo.warm_start import NUM_DEMONSTRATIONS
@@ -38,7 +38,7 @@ def answer(attempt: Attempt, text: str) -> float:
 
 
 def reward_of(attempt: Attempt) -> float:
-    return float(score(CODE, [attempt], [[]])["totals"][0])
+    return float(score_group(CODE, [attempt], [[]])["totals"][0])
 
 
 @pytest.mark.parametrize("field", orders.QUESTIONS)
