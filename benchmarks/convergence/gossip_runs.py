@@ -13,13 +13,13 @@ import torch
 
 from benchmarks.convergence.joint_stream import JointStream
 from benchmarks.harness.reporting import read_json, write_json
-from p2pdiloco.learn.disagreement import (
+from p2pdiloco.learn.evaluate import (
+    held_out_loss,
     output_disagreement,
     output_distributions,
     parameter_disagreement,
     probe_batch,
 )
-from p2pdiloco.learn.evaluate import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
 from p2pdiloco.learn.text import Text, TextStream, open_text
 from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes

@@ -12,8 +12,7 @@ import torch
 from benchmarks.convergence.workloads import LEARNERS
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.learn.image_loop import ImageLoop, loss_and_accuracy
-from p2pdiloco.models.images.image_processing import ImageProcessing
-from p2pdiloco.models.images.vision import new_classifier, new_config, with_classes
+from p2pdiloco.models.classifiers import ImageProcessing, new_classifier, new_config, with_classes
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import DataSpec, ModelSpec, RunSpec
 

@@ -25,7 +25,7 @@ from benchmarks.finetuning.forgetting_run import PRECISION, Arm, prepare, train
 from benchmarks.finetuning.real_clock_job import read_job
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from p2pdiloco.data.chat.general_chats import general_chats
-from p2pdiloco.learn.forgetting import FORGOTTEN_NATS, forgetting_of
+from p2pdiloco.learn.paired_losses import FORGOTTEN_NATS, forgetting_of
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.tasks.base import Prompt, Task
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors

@@ -3,7 +3,7 @@
 import statistics
 
 from benchmarks.harness.virtual_swarm import VirtualSwarm
-from p2pdiloco.learn.disagreement import parameter_disagreement
+from p2pdiloco.learn.evaluate import parameter_disagreement
 from p2pdiloco.optim.merge import Vector
 
 

@@ -32,7 +32,7 @@ from p2pdiloco.export.weights import (
     write_beside_adapter,
     write_model,
 )
-from p2pdiloco.models.attached.module_file import ModuleLayout, digest_of
+from p2pdiloco.models.attached import ModuleLayout, digest_of
 from p2pdiloco.models.checkpoint import checkpoint_folder, loading
 from p2pdiloco.models.earlier import has_tokenizer
 from p2pdiloco.models.loader import load_model

@@ -8,10 +8,8 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from p2pdiloco.learn.paired_losses import ExampleLoss, paired_difference
+from p2pdiloco.learn.paired_losses import ERROR_RATE, ExampleLoss, paired_difference
 
-ERROR_RATE = 0.05
-"""How often the luck of the sample may make a model look worse than one that is no better."""
 NEGLIGIBLE_NATS = 0.005
 """A smaller difference does not matter, however certain it is: half a percent of perplexity."""
 CLEAR_SHARE = 0.02

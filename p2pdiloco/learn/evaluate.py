@@ -1,8 +1,6 @@
-"""Computes a language model's held-out loss, and samples text from it.
+"""Evaluates a language model: its loss on examples, its predictions, and its greedy answers."""
 
-Both stay within the trained sequence length, since RoPE fails beyond it.
-"""
-
+import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,14 +13,15 @@ from transformers import MaxTimeCriteria, PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import UserError
-from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.inner_loop import next_token_loss
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.paired_losses import ExampleLoss, combined
-from p2pdiloco.learn.pass_context import as_in_training
+from p2pdiloco.learn.pass_context import as_in_training, eval_mode
+from p2pdiloco.learn.predictions import prediction_distance
 from p2pdiloco.learn.text import Text, Tokenizer
 from p2pdiloco.models.fragment_tensors import is_sharded
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
+from p2pdiloco.optim.merge import Vector, norm
 
 _BATCH_TOKENS = 8192
 """Tokens per evaluation batch, where memory allows."""
@@ -167,6 +166,36 @@ def greedy_tokens(
     return [each for piece in pieces for each in piece]
 
 
+def probe_batch(text: Text, sequence_length: int, num_sequences: int) -> torch.Tensor:
+    """Returns the starts of evenly spaced held-out blocks, as int64 [num_sequences, S].
+
+    The batch is the same on every node. S is `sequence_length`, unless a block is shorter.
+    """
+    width = min(sequence_length, *(len(part) for part in text.held_out))
+    blocks = np.linspace(0, len(text.held_out) - 1, num_sequences).astype(int)
+    starts = [text.held_out[block].start for block in blocks]
+    rows = [text.tokens[start : start + width] for start in starts]
+    return torch.from_numpy(np.stack(rows).astype(np.int64))
+
+
+def output_distributions(model: torch.nn.Module, probe: torch.Tensor) -> Vector:
+    """Returns the distribution of the next token at each position of the probe, as f32 [N, V]."""
+    with evaluating(model) as device:
+        logits_bsv = model(input_ids=probe.to(device), use_cache=False).logits
+    probabilities: Vector = torch.softmax(logits_bsv.float().flatten(0, 1), dim=-1).cpu().numpy()
+    return probabilities
+
+
+def output_disagreement(distributions: Sequence[Vector]) -> float:
+    """Returns the mean Jensen-Shannon distance over all pairs of distributions, each f32 [N, V]."""
+    return _mean_over_pairs(distributions, prediction_distance)
+
+
+def parameter_disagreement(vectors: Sequence[Vector]) -> float:
+    """Returns the mean Euclidean distance over all pairs of the workers' flat parameters."""
+    return _mean_over_pairs(vectors, lambda a, b: norm(a - b))
+
+
 def _greedy_batch(
     model: PreTrainedModel,
     prompts: Sequence[Sequence[int]],
@@ -251,3 +280,11 @@ def _held_out_windows(text: Text, sequence_length: int, windows_per_block: int) 
         for start in np.linspace(part.start, part.stop - width, windows_per_block)
     ]
     return [text.tokens[start : start + width] for start in starts]
+
+
+def _mean_over_pairs[Worker](
+    workers: Sequence[Worker], distance: Callable[[Worker, Worker], float]
+) -> float:
+    """Returns the mean distance over all pairs of workers, or 0 for a single worker."""
+    distances = [distance(a, b) for a, b in itertools.combinations(workers, 2)]
+    return sum(distances) / len(distances) if distances else 0.0

@@ -14,7 +14,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.cpu_attention import CpuAttention
-from p2pdiloco.learn.cross_entropy import Head, head_of
+from p2pdiloco.learn.cross_entropy import Head, head_of, is_streamable
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.layout import branches_of, fill
 from p2pdiloco.learn.loss import mean_losses, streamed_scores
@@ -23,7 +23,6 @@ from p2pdiloco.learn.paired_losses import ExampleLoss, combined
 from p2pdiloco.learn.pass_context import as_in_training
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
 from p2pdiloco.learn.shortcuts import objection_to_trees
-from p2pdiloco.learn.streamed_head import is_streamable
 
 TREE_TOKENS = 512
 """The most tokens by which a prefix tree may exceed the longest example. This keeps its mask small.

@@ -11,11 +11,11 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pdiloco.data.records import ImageExample
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
-from p2pdiloco.learn.eval_mode import eval_mode
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
-from p2pdiloco.models.images.image_processing import ImageProcessing
+from p2pdiloco.learn.pass_context import eval_mode
+from p2pdiloco.models.classifiers import ImageProcessing
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.spec import Augmentation, InnerSpec

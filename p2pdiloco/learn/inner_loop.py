@@ -43,7 +43,7 @@ from p2pdiloco.learn.shortcuts import (
     objection_to_branches,
     objection_to_trees,
 )
-from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
+from p2pdiloco.models.frozen_base.four_bit import kernel_warning
 from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
 from p2pdiloco.models.hardware.accelerators import forget_shapes, is_out_of_memory, traits_of
 from p2pdiloco.models.loader import repeat_grouped_heads

@@ -26,10 +26,9 @@ from safetensors.torch import load_file, save_file
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer
-from p2pdiloco.learn.local_fragments import LocalFragments
 from p2pdiloco.learn.mixed_precision import MixedPrecision
 from p2pdiloco.learn.parallel import Parallelism
-from p2pdiloco.models.fragment_tensors import FragmentTensors
+from p2pdiloco.models.fragment_tensors import FragmentTensors, LocalFragments
 from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.presets import trained_parameters
 from p2pdiloco.optim.fragments import Fragment

@@ -11,9 +11,8 @@ from torch.nn.functional import cross_entropy
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.cross_entropy import Head, head_of
+from p2pdiloco.learn.cross_entropy import Head, head_of, is_streamable, score_targets
 from p2pdiloco.learn.packing import Batch, Row, collate, forward
-from p2pdiloco.learn.streamed_head import is_streamable, score_targets
 
 
 class Objective:

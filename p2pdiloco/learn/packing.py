@@ -27,7 +27,7 @@ from transformers import PreTrainedModel
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
 from p2pdiloco.learn.branch_attention import Branches, find_branches
-from p2pdiloco.learn.eval_mode import eval_mode
+from p2pdiloco.learn.pass_context import eval_mode
 from p2pdiloco.learn.prefix_tree import Integers, Tree, attention_mask, merge
 from p2pdiloco.models.experts import balancing_coefficient, expert_modules
 from p2pdiloco.models.hardware.accelerators import traits_of

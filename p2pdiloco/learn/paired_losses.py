@@ -1,7 +1,8 @@
-"""Compares two models by their losses on the same examples.
+"""Compares two models on the same examples, with confidence intervals.
 
 Examples differ far more from each other than two models of one run do. The difference on each
-example cancels that, so a few examples can tell the models apart.
+example cancels that, so a few examples can tell the models apart. The intervals cover the luck of
+the examples, and not that of the training.
 """
 
 import math
@@ -16,6 +17,14 @@ TOKEN_DEVIATION = 2.0
 about what a token's loss rises when a right prediction turns into a wrong one."""
 EXAMPLE_DEVIATION = 0.05
 """The one that is assumed for the part that an example's tokens share, such as their topic."""
+
+ERROR_RATE = 0.05
+"""How often the luck of a sample may make two equal models look different."""
+_Z = NormalDist().inv_cdf(1 - ERROR_RATE / 2)
+
+FORGOTTEN_NATS = 2.0
+"""The least rise that counts as forgetting. An ordinary opening is then seven times less likely.
+It is a ratio of probabilities, and so does not depend on how low the base's own loss is."""
 
 
 class ExampleLoss(NamedTuple):
@@ -85,3 +94,91 @@ def t_quantile(probability: float, degrees_of_freedom: float) -> float:
         return normal
     corrected = normal * (8 * degrees_of_freedom + 3) / (8 * degrees_of_freedom + 1)
     return math.sqrt(degrees_of_freedom * math.expm1(corrected**2 / degrees_of_freedom))
+
+
+class Estimate(NamedTuple):
+    """A value with the ends of its interval."""
+
+    value: float
+    low: float
+    high: float
+
+    @property
+    def excludes_zero(self) -> bool:
+        return self.low > 0 or self.high < 0
+
+
+def accuracy_of(are_right: Sequence[bool]) -> Estimate:
+    """Returns the share of right answers with Wilson's interval, which also holds near 0 and 1."""
+    num = len(are_right)
+    share = sum(are_right) / num
+    centre = (num * share + _Z**2 / 2) / (num + _Z**2)
+    margin = _Z * math.sqrt(num * share * (1 - share) + _Z**2 / 4) / (num + _Z**2)
+    return Estimate(share, max(0.0, centre - margin), min(1.0, centre + margin))
+
+
+def accuracy_gain(num_gained: int, num_lost: int, num_rows: int) -> Estimate:
+    """Returns how much higher one model's accuracy is than another's on the same rows.
+
+    Only the rows that just one of them gets right tell them apart. This is Bonett and Price's
+    adjusted Wald interval, which adds one row of either kind.
+    """
+    num = num_rows + 2
+    gained = (num_gained + 1) / num
+    lost = (num_lost + 1) / num
+    centre = gained - lost
+    margin = _Z * math.sqrt((gained + lost - centre**2) / num)
+    value = (num_gained - num_lost) / num_rows
+    return Estimate(value, max(-1.0, centre - margin), min(1.0, centre + margin))
+
+
+def is_clear_gain(num_gained: int, num_lost: int) -> bool:
+    """Returns whether two accuracies differ, by McNemar's exact test."""
+    num = num_gained + num_lost
+    as_uneven = sum(math.comb(num, count) for count in range(min(num_gained, num_lost) + 1))
+    return 2 * as_uneven / (1 << num) < ERROR_RATE
+
+
+def loss_of(examples: Sequence[ExampleLoss]) -> Estimate:
+    """Returns the loss per token. Examples count as independent, and their tokens do not."""
+    loss = loss_rise(examples, [ExampleLoss(0.0, each.weight) for each in examples])
+    assert loss
+    return loss._replace(low=max(0.0, loss.low))
+
+
+def loss_rise(later: Sequence[ExampleLoss], earlier: Sequence[ExampleLoss]) -> Estimate | None:
+    """Returns `later` minus `earlier`, or None unless both are of the same examples."""
+    difference = paired_difference(later, earlier)
+    if difference is None:
+        return None
+    low = difference.lower_bound(ERROR_RATE / 2)
+    return Estimate(difference.mean, low, 2 * difference.mean - low)
+
+
+class Forgetting(NamedTuple):
+    """The loss on the general chats before and after training, in nats."""
+
+    before: float
+    after: float
+    num_chats: int
+    is_clear: bool
+    """Whether the loss has risen by `FORGOTTEN_NATS`, and by more than luck explains."""
+
+
+def forgetting_of(before: Sequence[ExampleLoss], after: Sequence[ExampleLoss]) -> Forgetting | None:
+    """Decides from the general chats whether training has cost a model its usual way of answering.
+
+    Returns None unless both models have finite losses for the same chats.
+
+    The loss is that of each answer's first token, where a model chooses what kind of answer to
+    give. A model that answers everything with a label still continues a given sentence well, so the
+    loss of a whole answer moves far less. That loss also falls with almost any fine-tuning, which
+    could hide the rise.
+    """
+    if not all(math.isfinite(each.loss) for each in (*before, *after)):
+        return None
+    rise = paired_difference(after, before)
+    if rise is None:
+        return None
+    is_clear = rise.mean > FORGOTTEN_NATS and rise.lower_bound(ERROR_RATE) > 0
+    return Forgetting(mean_loss(before), mean_loss(after), len(after), is_clear)

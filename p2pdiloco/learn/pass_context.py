@@ -1,11 +1,11 @@
-"""Lets the evaluation of a model in training compute as its steps do.
+"""The contexts in which a model in training is evaluated.
 
 A task evaluates a bare model, and knows nothing of the loop that trains it. The loop therefore
 registers the context of its passes here: its autocast, its fused layers and its attention.
 """
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
@@ -28,3 +28,16 @@ def as_in_training(model: torch.nn.Module) -> AbstractContextManager[object]:
     """
     method = _CONTEXTS[model]() if model in _CONTEXTS else None
     return method() if method else nullcontext()
+
+
+@contextmanager
+def eval_mode(*modules: torch.nn.Module) -> Iterator[None]:
+    """Turns off dropout and the updates of running statistics, but not gradients."""
+    modes = [module.training for module in modules]
+    for module in modules:
+        module.eval()
+    try:
+        yield
+    finally:
+        for module, mode in zip(modules, modes, strict=True):
+            module.train(mode)

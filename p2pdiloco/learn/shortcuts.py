@@ -27,11 +27,17 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 from p2pdiloco.data.records import Example
 from p2pdiloco.errors import one_line
 from p2pdiloco.learn import branch_attention, cpu_attention
-from p2pdiloco.learn.eval_mode import eval_mode
-from p2pdiloco.learn.fused_lora import Forward, Group, find_groups
-from p2pdiloco.learn.fused_norm import norm_forwards
-from p2pdiloco.learn.fused_rotation import FUNCTION_NAME, Rotation, rotations
+from p2pdiloco.learn.fused_layers import (
+    ROTATION_FUNCTION,
+    Forward,
+    LoraGroup,
+    Rotation,
+    find_groups,
+    norm_forwards,
+    rotations,
+)
 from p2pdiloco.learn.packing import SEES_OTHERS, Row, collate, forward
+from p2pdiloco.learn.pass_context import eval_mode
 from p2pdiloco.learn.prefix_tree import Tree
 from p2pdiloco.models.fragment_tensors import is_sharded
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory, traits_of
@@ -99,7 +105,7 @@ class Kernels:
         """Probes the model. The caller must use the same autocast as in the model's passes."""
         self._model = model
         self._attention = cpu_attention.CpuAttention()
-        self._groups: list[Group] = []
+        self._groups: list[LoraGroup] = []
         self._forwards: dict[torch.nn.Module, Forward] = {}
         self._rotations: dict[ModuleType, Rotation] = {}
         self.objection: str | None = None
@@ -135,7 +141,7 @@ class Kernels:
             if self._are_used:
                 undo.enter_context(self._attention.applied())
                 for source, rotation in self._rotations.items():
-                    undo.enter_context(patched(source, FUNCTION_NAME, rotation))
+                    undo.enter_context(patched(source, ROTATION_FUNCTION, rotation))
                 undo.enter_context(_with_forwards(self._forwards))
                 for group in self._groups:
                     undo.callback(group.forget)
@@ -170,7 +176,7 @@ class Kernels:
         return None if is_exact else _GRADIENTS_DIFFER
 
 
-def _one_of_each_shape(groups: Sequence[Group]) -> list[Group]:
+def _one_of_each_shape(groups: Sequence[LoraGroup]) -> list[LoraGroup]:
     by_shapes = {}
     for group in groups:
         shapes = tuple(each.weight.shape for each in chain(*group.factors()))
@@ -179,7 +185,7 @@ def _one_of_each_shape(groups: Sequence[Group]) -> list[Group]:
 
 
 @torch.enable_grad()
-def _is_exact_with_random_b(group: Group, model: PreTrainedModel) -> bool:
+def _is_exact_with_random_b(group: LoraGroup, model: PreTrainedModel) -> bool:
     """Returns whether a group of fused layers gives peft's outputs, and each of its gradients.
 
     A pass of the model cannot show that: a new adapter's B is zero, and so is the gradient of A.

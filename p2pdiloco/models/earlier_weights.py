@@ -32,7 +32,7 @@ def start_from(model: PreTrainedModel, folder: Path, base: str) -> None:
     """
     if as_lora(folder) is None:
         raise UserError(f"adapter.start: {folder} is more than plain LoRA; {_MERGE}")
-    require_same_base(folder, base)
+    _require_same_base(folder, base)
     earlier = with_adapter(load_skeleton(base, lambda _: None), folder).get_base_model()
     ours = dict(model.named_parameters())
     for name, value in earlier.named_parameters():
@@ -57,7 +57,7 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
     vocabulary = load_tokenizer(tokenizer)
     kind = checkpoint.auto_class(config)
     model = checkpoint.load_weights(kind, base, config, precision, "cpu", lambda _: None)
-    require_same_base(folder, base)
+    _require_same_base(folder, base)
     if len(vocabulary) > num_embeddings(model):  # the adapter brings the rows of its added tokens
         model.resize_token_embeddings(len(vocabulary), mean_resizing=False)
     has_an_end = any(f".{end}." in name for end in ends_of(model) for name in tensor_names(folder))
@@ -77,7 +77,7 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
             shutil.copyfile(path, to / name)
 
 
-def require_same_base(folder: Path, base: str) -> None:
+def _require_same_base(folder: Path, base: str) -> None:
     """Raises UserError unless a loaded base from the hub has the weights that the adapter names.
 
     The hub's cache stores equal files once, so a revision that changes no weights passes.

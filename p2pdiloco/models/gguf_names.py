@@ -1,6 +1,6 @@
 """Recognizes Ollama's names and GGUF repositories, which hold models that cannot be trained.
 
-It imports no torch, so that a command can object at once. As in `refusals.py`, each objection is
+It imports no torch, so that a command can object at once. As in `checkpoint.py`, each objection is
 the rest of a sentence that begins with the model's name.
 """
 

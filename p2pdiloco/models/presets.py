@@ -13,9 +13,13 @@ from pydantic import JsonValue
 from transformers import AutoConfig, AutoModelForCausalLM, PretrainedConfig
 
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
+from p2pdiloco.models.checkpoint import (
+    auto_class,
+    load_checkpoint,
+    load_config,
+    objection_to_family,
+)
 from p2pdiloco.models.loader import load_model
-from p2pdiloco.models.refusals import objection_to_family
 from p2pdiloco.models.towers import drop_towers
 from p2pdiloco.spec import ModelSpec
 

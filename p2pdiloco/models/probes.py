@@ -109,7 +109,6 @@ def require_known_keys(model: PreTrainedModel, keys: Collection[str]) -> None:
             )
 
 
-@torch.no_grad()
 def num_embeddings(model: PreTrainedModel) -> int:
     """Returns the number of rows in the model's embedding, even if an adapter wraps it."""
     return len(model.get_input_embeddings().weight)

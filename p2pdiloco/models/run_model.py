@@ -22,7 +22,7 @@ from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.experts import balance_on_request
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.models.presets import build_as_checkpoint, build_model, parameter_shapes
-from p2pdiloco.models.reference import save_reference
+from p2pdiloco.models.sharing import save_reference
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec

@@ -26,7 +26,7 @@ from p2pdiloco.learn.packing import Row
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
 from p2pdiloco.learn.prefix_tree import Tree, nodes_max
 from p2pdiloco.learn.shortcuts import objection_to_trees
-from p2pdiloco.models.reference import Reference
+from p2pdiloco.models.sharing import Reference
 from p2pdiloco.planning.evaluation import HeldOutSize
 from p2pdiloco.tasks.base import Score
 from p2pdiloco.tasks.chat import ChatTask

@@ -21,8 +21,8 @@ from p2pdiloco.learn.exact_match import Graded, padded_loss_and_matches
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.packing import Batch, Row
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.images.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.memory.fit import Precision
+from p2pdiloco.models.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.run_model import rebuild_model
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.chat import QUESTION_MARKER, ChatTask

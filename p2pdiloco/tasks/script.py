@@ -11,7 +11,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.export.attached import write_adapter, write_module
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import dtype_of
-from p2pdiloco.models.attached.module_file import FIXED_FILE, read_layout
+from p2pdiloco.models.attached import FIXED_FILE, read_layout
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector

@@ -17,8 +17,7 @@ from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.export.conventions import examples_in
-from p2pdiloco.learn.disagreement import output_distributions
-from p2pdiloco.learn.evaluate import example_losses
+from p2pdiloco.learn.evaluate import example_losses, output_distributions
 from p2pdiloco.learn.exact_match import Graded, loss_and_matches
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
 from p2pdiloco.learn.loss import Objective

@@ -17,8 +17,7 @@ from p2pdiloco.export.settings import editing, set_classes
 from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model, write_run_adapter
 from p2pdiloco.learn.image_loop import ImageBatches, ImageLoop, graded_images
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
-from p2pdiloco.models.images.image_processing import ImageProcessing
-from p2pdiloco.models.images.vision import rebuild_classifier
+from p2pdiloco.models.classifiers import ImageProcessing, rebuild_classifier
 from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.probes import probe_image_logits
 from p2pdiloco.models.run_model import set_weights

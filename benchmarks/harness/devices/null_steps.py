@@ -26,7 +26,7 @@ from benchmarks.harness.null_gpu.cards import Card, environment
 from benchmarks.harness.null_gpu.counters import counting
 from benchmarks.harness.planned_step import Chats, loop_of, run_of
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn import cross_entropy, fused_norm, loss, shortcuts
+from p2pdiloco.learn import cross_entropy, fused_layers, loss, shortcuts
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.packing import Batch, collate
 from p2pdiloco.models import checkpoint
@@ -197,7 +197,7 @@ def without_values(packs: bool = True) -> Iterator[None]:
         patch.object(loss, "collate", collate_and_note),
         patch.object(masking_utils, "find_packed_sequence_indices", find_packed_rows),
         patch.object(cross_entropy, "_probe", plain_head),
-        patch.object(fused_norm, "_offset_of", lambda *_: 0),
+        patch.object(fused_layers, "_offset_of", lambda *_: 0),
         patch.object(shortcuts._ProbePass, "equals", lambda *_: True),
         patch.object(shortcuts, "_ignores_positions", lambda *_: False),
         patch.object(InnerLoop, "_packs", packs),

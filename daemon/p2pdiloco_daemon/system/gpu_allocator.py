@@ -9,7 +9,7 @@ import os
 import torch
 
 from p2pdiloco.errors import one_line
-from p2pdiloco.models.hardware.unified_memory import has_unified_memory
+from p2pdiloco.models.hardware.accelerators import has_unified_memory
 from p2pdiloco_daemon.system.wsl import is_wsl
 
 _USER_VARIABLES = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF")

@@ -89,7 +89,7 @@ def free_memory_bytes(device: str) -> int:
         return free_host_bytes()
     import torch
 
-    from p2pdiloco.models.hardware.unified_memory import has_unified_memory
+    from p2pdiloco.models.hardware.accelerators import has_unified_memory
 
     if device.startswith("mps") and torch.mps.is_available():
         return min(free_host_bytes(), torch.mps.recommended_max_memory())

@@ -1,6 +1,6 @@
 """A few everyday chats in several languages, which show what a model has forgotten in training.
 
-They were written for this project, and no run trains on them. `learn/forgetting.py` judges a
+They were written for this project, and no run trains on them. `forgetting_of` judges a
 model's loss on them.
 """
 

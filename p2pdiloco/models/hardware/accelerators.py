@@ -9,7 +9,6 @@ import torch
 
 from p2pdiloco.models.hardware import devices
 from p2pdiloco.models.hardware.devices import DeviceTraits, FloatType
-from p2pdiloco.models.hardware.unified_memory import has_unified_memory
 
 _HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _MPS_FRACTION_MAX = 2.0
@@ -168,3 +167,15 @@ def is_out_of_memory(error: Exception) -> bool:
     words = ("can't allocate memory", "out of memory", "std::bad_alloc")
     is_typed = isinstance(error, MemoryError | torch.OutOfMemoryError)
     return is_typed or any(word in str(error) for word in words)
+
+
+def has_unified_memory(device: str) -> bool:
+    """Returns whether this is an integrated GPU of NVIDIA. It creates no context.
+
+    Its driver counts cached files as used, such as a model that was just downloaded, so the host's
+    free memory applies instead. AMD's integrated GPUs are left out, because their firmware may set
+    aside RAM that the host does not count.
+    """
+    if not device.startswith("cuda") or torch.version.hip or not torch.version.cuda:
+        return False
+    return bool(getattr(torch.cuda.get_device_properties(device), "is_integrated", False))

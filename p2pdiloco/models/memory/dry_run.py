@@ -57,14 +57,14 @@ class DryRun(TorchDispatchMode):
         layouts = mapped(_layout_of, [args, *kwargs.items()])
         key = repr((id(func), layouts))
         if key not in self._shapes:
-            self._shapes[key] = shapes_of(func, args, kwargs)
+            self._shapes[key] = _shapes_of(func, args, kwargs)
         shapes = self._shapes[key]
         if shapes is None or (is_small and _are_small(tensors_in(shapes))):
             return func(*args, **kwargs)
         return mapped(untouched_like, shapes)
 
 
-def shapes_of(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+def _shapes_of(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Returns an operation's results on the meta device, or None if they depend on values."""
     meta_args, meta_items = mapped(_on_meta, [args, [*kwargs.items()]])
     if func._opname == "_grouped_mm":  # its meta kernel takes only bf16

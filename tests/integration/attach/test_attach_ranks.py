@@ -20,7 +20,7 @@ from two_ranks import on_two_ranks
 
 import p2pdiloco
 from benchmarks.harness.daemons import PATIENCE_S, wait_until
-from p2pdiloco.models.attached.module_state import ModuleState
+from p2pdiloco.models.attached import ModuleState
 from p2pdiloco.models.fragment_tensors import whole
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 

@@ -23,7 +23,6 @@ import p2pdiloco
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.files.model_files import is_model_file
-from p2pdiloco.models.attached import module_file
 from p2pdiloco.models.probes import probe_logits
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults
@@ -303,7 +302,7 @@ def test_an_attached_model_gets_the_files_of_its_checkpoint_and_the_changes_of_i
 def test_frozen_tensors_come_from_the_checkpoint_or_are_said_to_be_missing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module_file, "CARRIED_BYTES_MAX", 0)
+    monkeypatch.setattr("p2pdiloco.models.attached.CARRIED_BYTES_MAX", 0)
     model = AutoModelForCausalLM.from_pretrained(write_checkpoint(BASE))
     model.model.embed_tokens.requires_grad_(False)
     member = attached(model)

@@ -17,13 +17,12 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedMod
 from p2pdiloco.errors import UserError
 from p2pdiloco.models import probes
 from p2pdiloco.models.adapters import add_adapter
-from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config
+from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, load_config, objection_to_files
 from p2pdiloco.models.hardware.accelerators import float_type
 from p2pdiloco.models.memory.fit import Fit, Precision, Preferences, stored_precision
 from p2pdiloco.models.memory.ladder import smallest_fit
 from p2pdiloco.models.presets import config_table, parameter_shapes, trained_parameters
 from p2pdiloco.models.probes import measure_footprint, probe_logits
-from p2pdiloco.models.refusals import objection_to_files
 from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.models.skeleton import load_skeleton
 from p2pdiloco.optim.fragment_state import genesis

@@ -27,8 +27,8 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.hardware.devices import CPU
-from p2pdiloco.models.images.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.memory.fit import TOWER_CACHE_BYTES, Fit, learner_bytes
+from p2pdiloco.models.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.recipes import fine_tuning, with_defaults

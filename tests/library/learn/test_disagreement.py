@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pdiloco.learn.disagreement import (
+from p2pdiloco.learn.evaluate import (
     output_disagreement,
     output_distributions,
     parameter_disagreement,

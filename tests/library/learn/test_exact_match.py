@@ -6,7 +6,7 @@ import torch
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn import cross_entropy, streamed_head
+from p2pdiloco.learn import cross_entropy
 from p2pdiloco.learn.evaluate import example_losses, greedy_tokens
 from p2pdiloco.learn.exact_match import loss_and_matches
 
@@ -22,7 +22,7 @@ def test_only_what_greedy_decoding_writes_is_a_match(
     if head == "chunked":
         monkeypatch.setattr(cross_entropy, "LOGIT_CHUNK_VALUES", 2 * VOCABULARY)
     if head == "streamed":
-        monkeypatch.setattr(streamed_head, "BLOCK_TOKENS", 16)
+        monkeypatch.setattr(cross_entropy, "BLOCK_TOKENS", 16)
     if head == "unknown":
         monkeypatch.setattr(cross_entropy, "_probe", lambda *_: None)
     torch.manual_seed(0)

@@ -11,10 +11,10 @@ from torch.nn.utils.rnn import pad_sequence
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import muon
 from p2pdiloco.learn.evaluate import total_loss
-from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer, hidden_matrix_names
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.experts import ExpertCounter
 from p2pdiloco.models.presets import build_model, num_parameters, trained_parameters
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec
 

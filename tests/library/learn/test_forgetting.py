@@ -4,8 +4,7 @@ import math
 
 import pytest
 
-from p2pdiloco.learn.forgetting import forgetting_of
-from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.learn.paired_losses import ExampleLoss, forgetting_of
 
 BEFORE = [ExampleLoss(0.3 * n) for n in range(20)]
 

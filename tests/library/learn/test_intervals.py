@@ -4,8 +4,13 @@ import random
 
 import pytest
 
-from p2pdiloco.learn.intervals import accuracy_gain, accuracy_of, is_clear_gain, loss_of
-from p2pdiloco.learn.paired_losses import ExampleLoss
+from p2pdiloco.learn.paired_losses import (
+    ExampleLoss,
+    accuracy_gain,
+    accuracy_of,
+    is_clear_gain,
+    loss_of,
+)
 
 TRIALS = 2000
 

@@ -9,11 +9,11 @@ import torch
 from tiny_checkpoint import tiny_model
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.loss import Objective, target_loss
 from p2pdiloco.learn.packing import objection_to_packing, pack
 from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.experts import ExpertCounter
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import parameter_shapes, trained_parameters
 from p2pdiloco.optim.fragments import plan_fragments

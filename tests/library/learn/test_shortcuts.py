@@ -24,18 +24,18 @@ from transformers.models.llama import modeling_llama
 
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.data.records import Example
-from p2pdiloco.learn import fused_lora, fused_rotation
+from p2pdiloco.learn import fused_layers
 from p2pdiloco.learn.compiled import CompiledLayers
 from p2pdiloco.learn.evaluate import example_losses
 from p2pdiloco.learn.exact_match import loss_and_matches, padded_loss_and_matches
-from p2pdiloco.learn.expert_load import ExpertCounter
-from p2pdiloco.learn.fused_lora import find_groups
+from p2pdiloco.learn.fused_layers import find_groups
 from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.packing import collate
 from p2pdiloco.learn.paired_losses import mean_loss
 from p2pdiloco.learn.shortcuts import Kernels, objection_to_trees
 from p2pdiloco.models.adapters import add_adapter, without_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint
+from p2pdiloco.models.experts import ExpertCounter
 from p2pdiloco.models.memory.fit import Fit, TokenBudget
 from p2pdiloco.spec import AdapterSpec
 
@@ -222,7 +222,7 @@ def test_layers_with_dropout_are_left_to_peft() -> None:
 
 def test_a_wrong_kernel_is_noticed_and_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     wrong = staticmethod(lambda _context, gradient: (gradient, None, None))
-    monkeypatch.setattr(fused_rotation._Rotation, "backward", wrong)
+    monkeypatch.setattr(fused_layers._Rotation, "backward", wrong)
     _, remarks = step(adapted(tiny_model()), Fit("float32", 4), SHORT)
     assert remarks == {
         "layers are not fused, so steps are slower: a test pass gave different gradients"
@@ -235,7 +235,7 @@ def test_a_wrong_gradient_of_any_matrix_is_noticed_in_a_new_adapter(
     wrong: int | None, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last six gradients of attention's group are those of its three A and three B."""
-    right = fused_lora._Products.backward
+    right = fused_layers._Products.backward
 
     def backward(context: Any, *grad_outputs: torch.Tensor) -> tuple[Any, ...]:
         gradients = right(context, *grad_outputs)
@@ -243,7 +243,7 @@ def test_a_wrong_gradient_of_any_matrix_is_noticed_in_a_new_adapter(
             gradients[wrong].mul_(0.9)
         return gradients
 
-    monkeypatch.setattr(fused_lora._Products, "backward", staticmethod(backward))
+    monkeypatch.setattr(fused_layers._Products, "backward", staticmethod(backward))
     model = tiny_model().to(dtype)
     add_adapter(model, AdapterSpec(), 0)
     before = set(model.parameters())

@@ -9,10 +9,8 @@ from tiny_checkpoint import tiny_model
 from torch.nn.functional import cross_entropy
 
 from benchmarks.harness.families import FAMILIES
-from p2pdiloco.learn import streamed_head
-from p2pdiloco.learn.cross_entropy import Head, head_of
+from p2pdiloco.learn.cross_entropy import BLOCK_TOKENS, Head, head_of, score_targets
 from p2pdiloco.learn.loss import target_loss
-from p2pdiloco.learn.streamed_head import BLOCK_TOKENS, score_targets
 from p2pdiloco.models.memory.fit import Fit
 
 EXAMPLES = chats(20, [12, 30, 5, 20])
@@ -81,7 +79,7 @@ def test_only_a_frozen_product_is_streamed(
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_each_family_is_exact(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streamed_head, "BLOCK_TOKENS", 100)
+    monkeypatch.setattr("p2pdiloco.learn.cross_entropy.BLOCK_TOKENS", 100)
     model = adapted(FAMILIES[kind].model())
     loop = loop_of(model, EXAMPLES, Fit("float32", 4))
     require_exact_step(loop, transformers_loss(model, EXAMPLES))

@@ -3,9 +3,9 @@
 import numpy as np
 from torch import Tensor
 
+from p2pdiloco.models import classifiers
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.fragment_tensors import FragmentTensors
-from p2pdiloco.models.images import vision
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
@@ -39,8 +39,8 @@ def write_first_states(request: FirstStatesRequest) -> list[int]:
 def _tensors(spec: RunSpec, files: RunFiles) -> dict[str, Tensor]:
     """Loads the checkpoint as the owner did."""
     if spec.traits.classifies_images:
-        config = vision.checkpoint_config(str(files.model))
-        model = vision.pretrained_classifier(str(files.base), config, spec.seed)
+        config = classifiers.checkpoint_config(str(files.model))
+        model = classifiers.pretrained_classifier(str(files.base), config, spec.seed)
     else:
         model = load_checkpoint(str(files.base), genesis=spec.genesis)
     return dict(model.named_buffers()) | dict(model.named_parameters())

@@ -145,8 +145,7 @@ def _write_images(data: DataSpec, files: RunFiles, report: DataReport, progress:
     # imported late: a run of text needs neither torch nor Pillow here
     from p2pdiloco.data.classification.reader import open_images, prepare_images
     from p2pdiloco.data.classification.shards import Classes, write_image_shards
-    from p2pdiloco.models.images.image_processing import ImageProcessing
-    from p2pdiloco.models.images.vision import checkpoint_config, classes_of
+    from p2pdiloco.models.classifiers import ImageProcessing, checkpoint_config, classes_of
 
     processing = ImageProcessing.load(str(files.model))
     config = checkpoint_config(str(files.model))

@@ -14,10 +14,10 @@ from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import load_checkpoint, load_config
 from p2pdiloco.models.frozen_base.four_bit import is_4bit
 from p2pdiloco.models.frozen_base.frozen_experts import num_packable_values
-from p2pdiloco.models.images.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.models.memory.fit import BF16_MIN_PARAMETERS
 from p2pdiloco.models.pass_memory import bytes_per_token, measure_passes
+from p2pdiloco.models.picture_tower import split_off_tower, tower_of
 from p2pdiloco.models.skeleton import config_skeleton, load_skeleton
 from p2pdiloco.models.towers import drop_towers, dropped_towers
 from p2pdiloco.registry import TaskName

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from p2pdiloco.data.paths import locate
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.models.attached.module_file import (
+from p2pdiloco.models.attached import (
     FIXED_FILE,
     LAYOUT_FILE,
     ModuleLayout,

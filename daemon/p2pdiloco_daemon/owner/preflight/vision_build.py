@@ -9,9 +9,8 @@ from p2pdiloco.data.checks.refusals import require_few_bad_rows
 from p2pdiloco.data.classification.reader import open_images, prepare_images, usual_side
 from p2pdiloco.data.classification.shards import Classes, ImageSummary, write_image_shards
 from p2pdiloco.errors import UserError
-from p2pdiloco.models import probes
-from p2pdiloco.models.images import vision
-from p2pdiloco.models.images.image_processing import ImageProcessing
+from p2pdiloco.models import classifiers, probes
+from p2pdiloco.models.classifiers import ImageProcessing
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -33,17 +32,17 @@ def build_vision_run(inputs: Inputs, directory: Path, is_kept: bool) -> Built:
     files = RunFiles.in_directory(directory)
     config, processing = architecture_of(inputs)
     _check_architecture(inputs, config)
-    own_classes = vision.classes_of(config) if inputs.model.checkpoint else []
+    own_classes = classifiers.classes_of(config) if inputs.model.checkpoint else []
     written = _write_images(inputs, processing, own_classes, files)
     classes = list(written.counts)
-    model = _original_model(inputs, vision.with_classes(config, classes))
+    model = _original_model(inputs, classifiers.with_classes(config, classes))
     logits = probes.probe_image_logits(model, processing.size)
     if draft.adapter:
         if draft.adapter.start:
             raise UserError("adapter.start is for language models; name the merged classifier")
-        vision.adapt(model, draft.adapter, draft.seed)
-    genesis = write_states(draft, model, vision.merged_buffers(model), directory)
-    vision.save_untrained_classifier(model, draft, files)
+        classifiers.adapt(model, draft.adapter, draft.seed)
+    genesis = write_states(draft, model, classifiers.merged_buffers(model), directory)
+    classifiers.save_untrained_classifier(model, draft, files)
     processing.save(files.model)
     footprint = probes.measure_image_footprint(model, processing.size)
     base = write_base(inputs, files, is_kept)
@@ -65,23 +64,29 @@ def architecture_of(inputs: Inputs) -> tuple[PretrainedConfig, ImageProcessing]:
     model = inputs.model
     data = inputs.draft.data
     if model.checkpoint:
-        return vision.checkpoint_config(model.checkpoint), ImageProcessing.load(model.checkpoint)
-    stated = vision.stated_image_size(model)
+        return classifiers.checkpoint_config(model.checkpoint), ImageProcessing.load(
+            model.checkpoint
+        )
+    stated = classifiers.stated_image_size(model)
     if stated and data.image_size not in (None, stated):
         raise UserError(
             f"data.image_size is {data.image_size} and model.config.image_size {stated}; remove one"
         )
-    side = data.image_size or stated or vision.image_size_for(model, usual_side(data, inputs.base))
-    return vision.new_config(model, side), ImageProcessing.square(side)
+    side = (
+        data.image_size
+        or stated
+        or classifiers.image_size_for(model, usual_side(data, inputs.base))
+    )
+    return classifiers.new_config(model, side), ImageProcessing.square(side)
 
 
 def _check_architecture(inputs: Inputs, config: PretrainedConfig) -> None:
     """Checks the model's configuration without any weights, and that there is room to try it."""
     draft = inputs.draft
     with torch.device("meta"):
-        model = vision.new_classifier(config, draft.seed)
+        model = classifiers.new_classifier(config, draft.seed)
     probes.require_known_keys(model, inputs.model.config or ())
-    if vision.merged_buffers(model):
+    if classifiers.merged_buffers(model):
         _require_merged_buffers(draft, config.model_type)
     require_room(model.num_parameters(), draft, inputs.machine.options.device)
 
@@ -135,8 +140,10 @@ def _original_model(inputs: Inputs, config: PretrainedConfig) -> PreTrainedModel
     seed = inputs.draft.seed
     checkpoint = inputs.model.checkpoint
     if checkpoint:
-        return vision.pretrained_classifier(checkpoint, config, seed, warn=inputs.warnings.append)
-    return vision.new_classifier(config, seed)
+        return classifiers.pretrained_classifier(
+            checkpoint, config, seed, warn=inputs.warnings.append
+        )
+    return classifiers.new_classifier(config, seed)
 
 
 def _data_facts(inputs: Inputs, written: ImageSummary) -> DataFacts:

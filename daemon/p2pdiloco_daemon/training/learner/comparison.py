@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from p2pdiloco.learn.forgetting import FORGOTTEN_NATS, Forgetting, forgetting_of
+from p2pdiloco.learn.paired_losses import FORGOTTEN_NATS, Forgetting, forgetting_of
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.status.whole_run import Answer, GeneralResult, Sample

@@ -19,9 +19,14 @@ from torch import distributed as dist
 from torch import nn
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.models.attached.module_file import FIXED_FILE, ModuleLayout, describe
-from p2pdiloco.models.attached.module_match import MatchedState, layout_of
-from p2pdiloco.models.attached.module_state import ModuleState
+from p2pdiloco.models.attached import (
+    FIXED_FILE,
+    MatchedState,
+    ModuleLayout,
+    ModuleState,
+    describe,
+    layout_of,
+)
 from p2pdiloco.models.fragment_tensors import FragmentAccess, FragmentTensors, is_sharded
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.spec import RunSpec

@@ -15,8 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from p2pdiloco.errors import P2PDilocoError
-from p2pdiloco.learn.local_fragments import LocalFragments
-from p2pdiloco.models.fragment_tensors import FragmentAccess
+from p2pdiloco.models.fragment_tensors import FragmentAccess, LocalFragments
 from p2pdiloco.protocol.learning.learner import STILL_MIN_S, STILL_STEPS
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.training.learner import messages

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch import distributed as dist
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.attached.module_file import ModuleLayout, describe, write_module_file
+from p2pdiloco.models.attached import ModuleLayout, describe, write_module_file
 from p2pdiloco.recipes.draft_text import draft_text
 from p2pdiloco.recipes.drafts import is_sent_whole, script_draft
 from p2pdiloco_bootstrap.membership.identity import Identity

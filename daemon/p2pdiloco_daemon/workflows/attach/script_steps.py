@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.attached.module_file import digest_of
+from p2pdiloco.models.attached import digest_of
 
 STAND_IN_STEPS = 16
 """If the last optimizer has not stepped for this many steps of an optimizer of other parameters,

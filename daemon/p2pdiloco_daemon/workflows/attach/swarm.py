@@ -27,8 +27,7 @@ from torch.optim import LBFGS, Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.attached.module_match import require_own_parameters
-from p2pdiloco.models.attached.module_state import unwrapped
+from p2pdiloco.models.attached import require_own_parameters, unwrapped
 from p2pdiloco.models.hardware.sharding import reshard
 from p2pdiloco.spec import WAIT_FOR_MAX
 from p2pdiloco_bootstrap.membership.invite import find_invite

@@ -21,9 +21,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.attached.module_file import digest_of
-from p2pdiloco.models.attached.module_match import MatchedState
-from p2pdiloco.models.attached.module_state import ModuleState
+from p2pdiloco.models.attached import MatchedState, ModuleState, digest_of
 from p2pdiloco.models.fragment_tensors import is_sharded, local_shard
 from p2pdiloco_daemon.workflows.attach.script_steps import num_parameters, parameters_of
 

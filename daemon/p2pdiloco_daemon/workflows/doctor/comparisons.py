@@ -23,7 +23,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.learn.shortcuts import Shortcuts
-from p2pdiloco.models.frozen_base.four_bit_kernel import dequantized_products
+from p2pdiloco.models.frozen_base.four_bit import dequantized_products
 from p2pdiloco.models.hardware.accelerators import activate, free_unused_memory, traits_of
 from p2pdiloco.models.hardware.fused_attention import prepare_attention
 from p2pdiloco.models.memory.config_sizes import config_sizes

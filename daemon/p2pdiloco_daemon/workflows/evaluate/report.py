@@ -15,7 +15,7 @@ from p2pdiloco.data.cells import abridged
 from p2pdiloco.data.records import Conversation
 from p2pdiloco.display import escaped
 from p2pdiloco.learn.early_stopping import NEGLIGIBLE_NATS
-from p2pdiloco.learn.intervals import (
+from p2pdiloco.learn.paired_losses import (
     Estimate,
     accuracy_gain,
     accuracy_of,

@@ -11,8 +11,7 @@ from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.checkpoint import load_weights
-from p2pdiloco.models.images.image_processing import ImageProcessing
-from p2pdiloco.models.images.vision import checkpoint_config, classes_of
+from p2pdiloco.models.classifiers import ImageProcessing, checkpoint_config, classes_of
 
 CLASSES_SHOWN = 3
 

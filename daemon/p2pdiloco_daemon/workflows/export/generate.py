@@ -36,8 +36,7 @@ from p2pdiloco.export.settings import CUTOFF_KEYS, PENALTY_KEYS
 from p2pdiloco.models import earlier
 from p2pdiloco.models.checkpoint import auto_class, load_checkpoint, max_positions
 from p2pdiloco.models.earlier import has_tokenizer
-from p2pdiloco.models.frozen_base.four_bit import is_4bit
-from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
+from p2pdiloco.models.frozen_base.four_bit import is_4bit, kernel_warning
 from p2pdiloco.models.frozen_base.frozen_ends import keep_embedding_on_host
 from p2pdiloco.models.frozen_base.frozen_experts import adapt_by_tokens
 from p2pdiloco.models.hardware.accelerators import activate, avoiding_fp16, traits_of

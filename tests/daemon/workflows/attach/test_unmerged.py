@@ -4,8 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pdiloco.models.attached.module_file import describe
-from p2pdiloco.models.attached.module_match import MatchedState
+from p2pdiloco.models.attached import MatchedState, describe
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco_daemon.workflows.attach.weight_changes import REPEATS_MAX, Unmerged
 

@@ -9,10 +9,15 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.models.attached import module_file
-from p2pdiloco.models.attached.module_file import describe, read_module_file, write_module_file
-from p2pdiloco.models.attached.module_match import MatchedState, require_own_parameters
-from p2pdiloco.models.attached.module_state import ModuleState
+from p2pdiloco.models import attached
+from p2pdiloco.models.attached import (
+    MatchedState,
+    ModuleState,
+    describe,
+    read_module_file,
+    require_own_parameters,
+    write_module_file,
+)
 from p2pdiloco.spec import ModelSpec, RunSpec
 
 SPEC = RunSpec(name="run", model=ModelSpec(module="run.safetensors"))
@@ -103,7 +108,7 @@ def test_small_fixed_tensors_come_from_the_owners_file(tmp_path: Path) -> None:
 
 
 def test_a_large_frozen_tensor_must_be_the_same_up_to_bf16(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module_file, "CARRIED_BYTES_MAX", 40)
+    monkeypatch.setattr(attached, "CARRIED_BYTES_MAX", 40)
     layout, values = describe(Model(seed=1))
     assert "base.weight" not in values and "base.bias" in values
     MatchedState(Model(seed=1).bfloat16(), SPEC, layout)

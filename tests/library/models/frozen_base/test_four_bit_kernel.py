@@ -10,7 +10,7 @@ from exact_steps import adapted, chats, loop_of, transformers_loss
 from tiny_checkpoint import tiny_model
 
 from p2pdiloco.models.checkpoint import load_checkpoint
-from p2pdiloco.models.frozen_base.four_bit_kernel import kernel_warning
+from p2pdiloco.models.frozen_base.four_bit import kernel_warning
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import trained_parameters
 

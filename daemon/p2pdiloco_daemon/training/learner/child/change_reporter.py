@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 
 from p2pdiloco.learn.compiled import CompiledLayers
-from p2pdiloco.learn.expert_load import ExpertCounter
 from p2pdiloco.learn.inner_loop import FittedLoop
 from p2pdiloco.learn.local_model import LocalModel
+from p2pdiloco.models.experts import ExpertCounter
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.training.learner import messages

@@ -18,10 +18,9 @@ import torch.distributed as dist
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
-from p2pdiloco.learn.local_fragments import LocalFragments
 from p2pdiloco.learn.local_model import LocalModel, StepResult
 from p2pdiloco.learn.parallel import Replicas, Shards
-from p2pdiloco.models.fragment_tensors import FragmentTensors
+from p2pdiloco.models.fragment_tensors import FragmentTensors, LocalFragments
 from p2pdiloco.models.hardware.sharding import reshard, shard_model
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.tasks.base import Score, Task

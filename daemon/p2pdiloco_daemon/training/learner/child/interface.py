@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # these import transformers, which an attached script may not
 
 
 class Fragments(Protocol):
-    """The part of `p2pdiloco.learn.local_fragments.LocalFragments` that `FragmentServer` uses."""
+    """The part of `p2pdiloco.models.fragment_tensors.LocalFragments` that `FragmentServer` uses."""
 
     @property
     def steps(self) -> Sequence[int]: ...

@@ -1,28 +1,44 @@
-"""Computes peft's LoRA layers in half as many operations, and leaves their tensors as they are.
+"""Computes the layers of a model with an adapter in fewer operations, for training.
 
-Projections that share an input, such as those of queries, keys and values, are computed as a group.
-Its A matrices make one product, all its matrices are cast at once, and every sum is part of a
-product.
+LoRA layers take half as many operations as peft's, and their tensors stay as they are. Frozen RMS
+norms keep only their input. Rotary embeddings take three operations each way, where transformers
+takes 13. Each architecture has its own code for norms and rotations, so those are recognized by
+what they compute. `shortcuts.py` tests the replacements, and applies them.
 
-Shapes: N tokens, I inputs, O outputs of one projection, R the ranks of a group together.
+Shapes: N tokens, I inputs, O outputs of one projection, R the ranks of a group together. In a norm,
+H values are normalized together. In a rotation, there are B rows, H heads, S tokens, and D values
+in a head.
 """
 
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor
 from transformers import PreTrainedModel
 
+from p2pdiloco.models.hardware.accelerators import traits_of
+
 Forward = Callable[..., Tensor]
 
-_LAYER_TYPES = ("peft.tuners.lora.layer.Linear", "peft.tuners.lora.bnb.Linear4bit")
+_LORA_TYPES = ("peft.tuners.lora.layer.Linear", "peft.tuners.lora.bnb.Linear4bit")
+
+_NORM_OFFSETS = (0, 1)
+"""The numbers that an architecture may add to a norm's weight: Llama adds 0, and Gemma adds 1."""
+_NORM_EPSILONS = 8
+"""The tolerance between our norm and the layer's own, in epsilons of their type."""
+
+ROTATION_FUNCTION = "apply_rotary_pos_emb"
+
+Rotation = Callable[..., tuple[Tensor, Tensor]]
 
 
-def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[Group]:
+def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[LoraGroup]:
     """Groups the sibling layers that get the same input tensor while `run_pass` runs the model.
 
     The layers' names would not show that, because some architectures scale one projection's input.
@@ -46,22 +62,15 @@ def find_groups(model: PreTrainedModel, run_pass: Callable[[], object]) -> list[
             parent = name.rpartition(".")[0]
             siblings = sharing.setdefault((parent, first_input), [])
             siblings.append(model.get_submodule(name))
-    return [Group(layers, shared.dtype) for (_, shared), layers in sharing.items()]
+    return [LoraGroup(layers, shared.dtype) for (_, shared), layers in sharing.items()]
 
 
-def _is_fusable(layer: Any) -> bool:
-    """Returns whether a layer is plain LoRA without dropout.
+class LoraGroup:
+    """LoRA layers that share an input, such as the projections of queries, keys and values.
 
-    Dropout would give each layer of a group a different input.
+    The first one that is called computes the outputs of all. Their A matrices make one product, all
+    their matrices are cast at once, and every sum is part of a product.
     """
-    if f"{type(layer).__module__}.{type(layer).__name__}" not in _LAYER_TYPES:
-        return False
-    (adapter,) = layer.active_adapters
-    return isinstance(layer.lora_dropout[adapter], torch.nn.Identity) and not layer.lora_variant
-
-
-class Group:
-    """LoRA layers that share an input. The first one that is called computes the outputs of all."""
 
     def __init__(self, layers: Sequence[Any], input_type: torch.dtype) -> None:
         self.input_type = input_type
@@ -125,6 +134,44 @@ class Group:
                 base_output = self._layers[n].base_layer(layer_input)
                 outputs[n] = (base_output + outputs[n]).to(base_output.dtype)
         return outputs
+
+
+def norm_forwards(model: torch.nn.Module) -> dict[torch.nn.Module, Forward]:
+    """Returns a replacement for `forward` of each frozen RMS norm that it can reproduce.
+
+    torch's `rms_norm` takes over on the devices where it is fused.
+    """
+    offsets: dict[type, int | None] = {}
+    forwards: dict[torch.nn.Module, Forward] = {}
+    for layer in filter(_is_frozen_norm, model.modules()):
+        if type(layer) not in offsets:
+            offsets[type(layer)] = _offset_of(layer)
+        offset = offsets[type(layer)]
+        if offset is not None:
+            forwards[layer] = partial(_norm_forward, layer, offset)
+    return forwards
+
+
+def rotations(model: torch.nn.Module) -> dict[ModuleType, Rotation]:
+    """Returns the replacement for `ROTATION_FUNCTION` in each of the model's Python modules."""
+    sources = {sys.modules[type(layer).__module__] for layer in model.modules()}
+    originals = {source: getattr(source, ROTATION_FUNCTION, None) for source in sources}
+    return {
+        source: partial(_rotate, function)
+        for source, function in originals.items()
+        if function and _rotates_halves(function)
+    }
+
+
+def _is_fusable(layer: Any) -> bool:
+    """Returns whether a layer is plain LoRA without dropout.
+
+    Dropout would give each layer of a group a different input.
+    """
+    if f"{type(layer).__module__}.{type(layer).__name__}" not in _LORA_TYPES:
+        return False
+    (adapter,) = layer.active_adapters
+    return isinstance(layer.lora_dropout[adapter], torch.nn.Identity) and not layer.lora_variant
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,3 +295,137 @@ def _join(parts: Sequence[Tensor], dim: int) -> Tensor:
 def _split(joined: Tensor, sizes: Sequence[int], dim: int) -> Sequence[Tensor]:
     """Undoes `_join`."""
     return joined.split_with_sizes(sizes, dim) if len(sizes) > 1 else [joined]
+
+
+def _is_frozen_norm(layer: torch.nn.Module) -> bool:
+    weight = getattr(layer, "weight", None)
+    is_frozen = isinstance(weight, Tensor) and weight.ndim == 1 and not weight.requires_grad
+    return is_frozen and type(layer).__name__.endswith("RMSNorm") and bool(_epsilon(layer))
+
+
+def _epsilon(layer: torch.nn.Module) -> float | None:
+    return getattr(layer, "variance_epsilon", None) or getattr(layer, "eps", None)
+
+
+@torch.no_grad()
+def _offset_of(layer: Any) -> int | None:
+    """Returns the offset with which our function reproduces the layer, or None if there is none."""
+    values_h = torch.linspace(-1, 3, len(layer.weight)).to(layer.weight)[None, None]
+    try:
+        expected = layer(values_h)
+    except TypeError, RuntimeError:  # The layer takes a gate, or values in another shape.
+        return None
+    tolerance = _NORM_EPSILONS * torch.finfo(values_h.dtype).eps
+    if not isinstance(expected, Tensor):
+        return None
+    for offset in _NORM_OFFSETS:
+        found = _norm_forward(layer, offset, values_h)
+        if found.dtype == expected.dtype and found.allclose(expected, tolerance):
+            return offset
+    return None
+
+
+def _norm_forward(
+    layer: Any, offset: int, values_h: Tensor, *others: Any, **options: Any
+) -> Tensor:
+    output_h: Tensor
+    if others or options or values_h.dtype != layer.weight.dtype:
+        output_h = type(layer).forward(layer, values_h, *others, **options)
+    elif not offset and _has_kernel(values_h):
+        # The kernel takes the gain in the values' type, which would round an offset. It computes
+        # in float32 by itself, so autocast's copy is needless.
+        with torch.autocast(values_h.device.type, enabled=False):
+            output_h = torch.rms_norm(values_h, layer.weight.shape, layer.weight, _epsilon(layer))
+    else:
+        gain_h = layer.weight.float() + offset if offset else layer.weight
+        output_h = _Norm.apply(values_h, gain_h, _epsilon(layer))
+    return output_h
+
+
+def _has_kernel(values_h: Tensor) -> bool:
+    return not values_h.is_cpu and traits_of(values_h.device).fuses_norm
+
+
+class _Norm(torch.autograd.Function):
+    """Computes gain x / sqrt(mean(x^2) + epsilon) in float32, and returns it in the type of x."""
+
+    @staticmethod
+    def forward(context: Any, values_h: Tensor, gain_h: Tensor, epsilon: float) -> Tensor:
+        length = torch.linalg.vector_norm(values_h, dim=-1, keepdim=True, dtype=torch.float32)
+        mean_square = torch.full_like(length, epsilon)
+        factor = mean_square.addcmul_(length, length, value=1 / len(gain_h)).rsqrt_()
+        context.save_for_backward(values_h, gain_h, factor)
+        return _product_like(values_h, values_h * factor, gain_h)
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        values_h, gain_h, factor = context.saved_tensors
+        unit_h = values_h * factor
+        grad_unit_h = gradients[0] * gain_h
+        along = (grad_unit_h * unit_h).mean(-1, keepdim=True)
+        across_h = torch.addcmul(grad_unit_h, unit_h, along, value=-1, out=unit_h)
+        return _product_like(values_h, across_h, factor), None, None
+
+
+def _product_like(values_h: Tensor, scratch_h: Tensor, factor: Tensor) -> Tensor:
+    """Returns `scratch_h` times `factor` in the type of `values_h`, in place if the types agree."""
+    output_h = scratch_h if scratch_h.dtype == values_h.dtype else torch.empty_like(values_h)
+    return torch.mul(scratch_h, factor, out=output_h)
+
+
+def _rotates_halves(function: Rotation) -> bool:
+    """Returns whether the function pairs each value with the one that is half a head away.
+
+    Some architectures pair neighbouring values instead.
+    """
+    generator = torch.Generator().manual_seed(0)
+    query, key = torch.randn(2, 2, 3, 5, 8, generator=generator)
+    cos, sin = torch.randn(2, 2, 5, 8, generator=generator)
+    try:
+        expected = torch.stack(function(query, key, cos, sin))
+    except TypeError, RuntimeError, ValueError:
+        return False
+    found = torch.stack(_rotate(function, query, key, cos, sin))
+    return found.shape == expected.shape and found.allclose(expected, atol=1e-5)
+
+
+def _rotate(original: Rotation, *inputs: Tensor, **options: object) -> tuple[Tensor, Tensor]:
+    """Rotates queries and keys in the fused form, or by `original` for unsupported inputs."""
+    is_plain = len(inputs) == 4 and not options
+    # Some models rotate only a part of each head, and some types are rounded in their own way.
+    if not is_plain or len({(each.shape[-1], each.dtype) for each in inputs}) > 1:
+        return original(*inputs, **options)
+    query_bhsd, key_bhsd, cos_bsd, sin_bsd = inputs
+    cos_b1sd = cos_bsd.unsqueeze(1)
+    sin_b1sd = sin_bsd.unsqueeze(1)
+    rotated_query = _Rotation.apply(query_bhsd, cos_b1sd, sin_b1sd)
+    rotated_key = _Rotation.apply(key_bhsd, cos_b1sd, sin_b1sd)
+    return rotated_query, rotated_key
+
+
+class _Rotation(torch.autograd.Function):
+    """Turns (x1, x2) into (x1 cos1 - x2 sin1, x2 cos2 + x1 sin2), for the two halves of a head."""
+
+    @staticmethod
+    def forward(context: Any, values: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+        context.save_for_backward(cos, sin)
+        first_sin, second_sin = sin.chunk(2, -1)
+        return _mix_halves(values, cos, first_sin, second_sin, sign=1)
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        cos, sin = context.saved_tensors
+        first_sin, second_sin = sin.chunk(2, -1)
+        return _mix_halves(gradients[0], cos, second_sin, first_sin, sign=-1), None, None
+
+
+def _mix_halves(
+    values: Tensor, cos: Tensor, to_first: Tensor, to_second: Tensor, sign: int
+) -> Tensor:
+    """Scales the values by `cos`, and adds a signed multiple of each half to the other half."""
+    first, second = values.chunk(2, -1)
+    result = values * cos
+    new_first, new_second = result.chunk(2, -1)
+    new_first.addcmul_(second, to_first, value=-sign)
+    new_second.addcmul_(first, to_second, value=sign)
+    return result
