@@ -29,7 +29,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.http.peer_api import Contribution, MixVector
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
+from p2pdiloco_bootstrap.libp2p.transport.serving import GrowingBody
 from p2pdiloco_daemon.network.client import STREAM_IDLE_TIMEOUT_S, Chunk, Unreachable
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 

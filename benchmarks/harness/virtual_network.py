@@ -18,8 +18,7 @@ from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
 from p2pdiloco_bootstrap.http.peer_api import Contribution, GossipSource, MixVector, RecordsPage
 from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
-from p2pdiloco_bootstrap.libp2p.transport.serving import Body, FilePart
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body, FilePart, GrowingBody
 from p2pdiloco_daemon.network.client import (
     CHUNKS_IN_FLIGHT_MAX,
     MESSAGE_TIMEOUT_S,

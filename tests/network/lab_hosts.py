@@ -22,9 +22,9 @@ from p2pdiloco_bootstrap.libp2p import interfaces
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
+from p2pdiloco_bootstrap.libp2p.interfaces import LocalNetworks
 from p2pdiloco_bootstrap.libp2p.nat import meeting_points
 from p2pdiloco_bootstrap.libp2p.p2pd import p2pd as p2pd_module
-from p2pdiloco_bootstrap.libp2p.peer_distances import LocalNetworks
 from p2pdiloco_bootstrap.libp2p.traffic import tcp_meter
 from p2pdiloco_bootstrap.libp2p.transport.serving import new_application
 from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url

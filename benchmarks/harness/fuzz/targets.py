@@ -33,7 +33,7 @@ from p2pdiloco.spec.toml import parse_spec
 from p2pdiloco.tasks.rl import episodes
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage
 from p2pdiloco_bootstrap.libp2p import discovery
-from p2pdiloco_bootstrap.libp2p.member_records import DHTRecord, MemberRecords  # type: ignore[attr-defined]
+from p2pdiloco_bootstrap.libp2p.dht import DHTRecord, MemberRecords  # type: ignore[attr-defined]
 from p2pdiloco_bootstrap.membership import addresses, certificate, gate, invite, protobuf, tokens
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
 from p2pdiloco_daemon.storage import order_file

@@ -1,7 +1,7 @@
 """The HTTP API that a peer serves to other peers.
 
     POST /v1/message                                  204, or 400 what is wrong, 413, 503 inbox full
-    POST /v1/probe                                    a timed upload; see `probe_route.py`
+    POST /v1/probe                                    a timed upload, which is discarded
     GET  /v1/spec                                     the signed run spec
     GET  /v1/file/{sha256}                            a file that the run's manifest lists
     GET  /v1/records/{p}?since=V                      merge records after V, and snapshots on offer
@@ -28,24 +28,26 @@ import asyncio
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol, cast
 
 import msgpack
 from aiohttp import web
 
+from p2pdiloco.bandwidth.capacity import PROBES_MAX, UPLOAD_BYTES_MAX
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
 from p2pdiloco.protocol.signed.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.transport.serving import (
     Body,
+    GrowingBody,
     Traffic,
     new_application,
     send_body,
     sender,
 )
+from p2pdiloco_bootstrap.membership.gate import is_visit
 
 MESSAGE_BYTES_MAX = 64 * 1024
 """The largest control message, as in `p2pdiloco.protocol.wire`."""
@@ -74,6 +76,24 @@ OnMessage = Callable[[str, bytes], bool]
 
 It raises PeerError if the message is invalid.
 """
+
+PROBE_PATH = "/v1/probe"
+
+RECEIPT_HEADER = "X-Receipt"
+"""The response repeats a probe's random last bytes in this header, so it cannot be sent
+early."""
+RECEIPT_BYTES = 16
+"""The number of bytes that the receipt repeats, in hex."""
+
+UPLOAD_TIMEOUT_S = 2.5
+"""The time limit of a probe. It is below the 3 s after which a silent member is suspected."""
+
+PROBE_WINDOW_S = 15.0
+"""The length of the windows in which probes are rationed."""
+PROBE_BYTES_PER_PEER = PROBES_MAX * 2 * UPLOAD_BYTES_MAX
+"""The most bytes that one member may send in a window: a whole measurement of a fast link."""
+PROBING_PEERS_MAX = 8
+"""The most members that are served in one window. The others must ask another peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +232,14 @@ def contribution_path(fragment: int, version: int, term: int, attempt: int) -> s
     return f"/v1/contribution/{fragment}/{version}/{term}/{attempt}"
 
 
+def add_probe(app: web.Application, is_member: Callable[[str], bool], traffic: Traffic) -> None:
+    """Adds the route for probes, which are uploads that let a member measure its uplink.
+
+    It discards them, and answers 204, or 403, 408, 411, 413 or 429.
+    """
+    app.router.add_post(PROBE_PATH, _ProbeReceiver(is_member, traffic).handle)
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class _Server:
     """The request handlers, each named after its route."""
@@ -311,3 +339,45 @@ def _checked_snapshot(snapshot: object) -> tuple[int, str]:
             if 0 <= version <= VERSION_MAX and re.fullmatch(_HEX_DIGEST, digest):
                 return version, digest
     raise ValueError("a snapshot is a version and a digest")
+
+
+@dataclass(slots=True, eq=False)
+class _ProbeReceiver:
+    """Receives probes, and counts each peer's bytes in the current window."""
+
+    is_member: Callable[[str], bool]
+    traffic: Traffic
+    window_ends_at: float = 0.0
+    bytes_by_peer: dict[str, int] = field(default_factory=dict)
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        size = request.content_length
+        if not (self.is_member(sender()) or is_visit(request)):
+            raise web.HTTPForbidden(text="only members of the run may probe")
+        if size is None or "Content-Encoding" in request.headers:
+            raise web.HTTPLengthRequired(text="expected an uncompressed body of a known length")
+        if size > UPLOAD_BYTES_MAX:
+            raise web.HTTPRequestEntityTooLarge(UPLOAD_BYTES_MAX, size)
+        self._admit(sender(), size, asyncio.get_running_loop().time())
+        tail = b""
+        try:
+            async with asyncio.timeout(UPLOAD_TIMEOUT_S):
+                async for piece in request.content.iter_any():
+                    self.traffic.down["probe"] += len(piece)
+                    tail = (tail + piece[-RECEIPT_BYTES:])[-RECEIPT_BYTES:]
+        except TimeoutError, ConnectionError:
+            raise web.HTTPRequestTimeout from None
+        return web.Response(status=204, headers={RECEIPT_HEADER: tail.hex()})
+
+    def _admit(self, peer: str, size: int, now: float) -> None:
+        """Charges a probe to the peer's allowance, or raises HTTP 429 if it does not fit."""
+        if now >= self.window_ends_at:
+            self.window_ends_at = now + PROBE_WINDOW_S
+            self.bytes_by_peer = {}
+        total = self.bytes_by_peer.get(peer, 0) + size
+        if (
+            total > PROBE_BYTES_PER_PEER
+            or len(self.bytes_by_peer.keys() | {peer}) > PROBING_PEERS_MAX
+        ):
+            raise web.HTTPTooManyRequests(text="too many probes; ask another member")
+        self.bytes_by_peer[peer] = total

@@ -1,10 +1,13 @@
 """Runs hivemind's DHT node and client on our own p2pd, and translates their errors.
 
-It also patches the places where hivemind would log tracebacks or lose the DHT.
+Every record is signed by its member. This module also patches the places where hivemind would log
+tracebacks or lose the DHT.
 """
 
 import asyncio
 import logging
+import struct
+import time
 import warnings
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -13,15 +16,19 @@ from typing import Any, cast
 from uuid import UUID
 
 from p2pdiloco.patching import original, patch
-from p2pdiloco_bootstrap.libp2p.member_records import MemberRecords
 from p2pdiloco_bootstrap.libp2p.p2pd.control import CONTROL_TIMEOUT_S
 from p2pdiloco_bootstrap.libp2p.round_trips import TRIPS
 from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
 from p2pdiloco_bootstrap.libp2p.transport.handshake import Handshakes
-from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_bootstrap.membership.identity import Identity, verify
+from p2pdiloco_bootstrap.membership.invite import unpack_or_none
+
+logger = logging.getLogger(__name__)
+
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
+    from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
     from hivemind.dht.node import DHTNode
     from hivemind.dht.protocol import DHTProtocol
     from hivemind.dht.routing import DHTID
@@ -31,7 +38,6 @@ with warnings.catch_warnings():
     from hivemind.utils.logging import use_hivemind_log_handler
     from hivemind.utils.multiaddr import Multiaddr
 
-log = logging.getLogger(__name__)
 
 DHT_WAIT_S = 0.5
 """The timeout of a DHT call on fast links. A hung peer delays a store by twice this."""
@@ -41,6 +47,18 @@ CALLS_IN_A_ROW = 4
 
 CALL_BYTES = 400
 """The overhead of a DHT call, which opens a stream, names its protocol and closes it again."""
+
+RECORD_LIFETIME_S_MAX = 7200.0
+"""Records that expire later are refused, so that strangers cannot hold memory for ever."""
+
+RECORD_BYTES_MAX = 4096
+"""The largest record, with its signature. Sixteen addresses and some roles take 1,500 bytes."""
+
+SUBKEY_BYTES_MAX = 64
+"""The largest subkey. A subkey is a peer id in msgpack, which takes 54 bytes."""
+
+_RECORD_DOMAIN = b"p2pdiloco member\0"
+_SIGNATURE_BYTES = 64
 
 _take_stream = original(ControlClient, "_handler")
 _answer_ping = original(DHTProtocol, "rpc_ping")
@@ -56,7 +74,7 @@ async def take_stream(self: Any, reader: asyncio.StreamReader, writer: Any) -> N
     try:
         await _take_stream(self, reader, writer)
     except (DispatchFailure, EOFError, OSError) as error:
-        log.debug("a stream came to nothing: %r", error)
+        logger.debug("a stream came to nothing: %r", error)
         writer.close()
 
 
@@ -80,6 +98,38 @@ DHTProtocol.node_info = dht_pb2.NodeInfo()
 and peers that knew the node before its restart ask at once."""
 
 use_hivemind_log_handler("nowhere")
+
+
+class MemberRecords(RecordValidatorBase):  # type: ignore[misc]  # hivemind has no types
+    """Signs our records, and rejects malformed or forged ones before a node stores or uses them.
+
+    A record is msgpack, followed by the member's signature. The signature covers a domain prefix,
+    the DHT key, the peer id, the expiry and the content.
+    """
+
+    def __init__(self, identity: Identity) -> None:
+        self._identity = identity
+
+    def sign_value(self, record: DHTRecord) -> bytes:
+        content = bytes(record.value)
+        return content + self._identity.sign(_signed_bytes(record, content))
+
+    def strip_value(self, record: DHTRecord) -> bytes:
+        return bytes(record.value[:-_SIGNATURE_BYTES])
+
+    def validate(self, record: DHTRecord) -> bool:
+        peer = unpack_or_none(record.subkey)
+        content = record.value[:-_SIGNATURE_BYTES]
+        signature = record.value[-_SIGNATURE_BYTES:]
+        return (
+            isinstance(peer, str)
+            and len(record.subkey) <= SUBKEY_BYTES_MAX
+            and len(record.value) <= RECORD_BYTES_MAX
+            and record.expiration_time <= time.time() + RECORD_LIFETIME_S_MAX
+            and len(signature) == _SIGNATURE_BYTES
+            and isinstance(unpack_or_none(content), bytes)  # garbage would break every look-up
+            and verify(peer, _signed_bytes(record, content), signature)
+        )
 
 
 class PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
@@ -144,25 +194,6 @@ async def p2p_client(
             await p2p.shutdown()
 
 
-@contextmanager
-def _closing_connections(connector: Any) -> Iterator[None]:
-    """Closes the connections that hivemind leaves open if p2pd dies before it has answered."""
-    connect = connector.open_connection
-    writers = list[asyncio.StreamWriter]()
-
-    async def open_connection() -> Any:
-        reader, writer = await connect()
-        writers[:] = [*(each for each in writers if not each.is_closing()), writer]
-        return reader, writer
-
-    patch(connector, "open_connection", open_connection)
-    try:
-        yield
-    finally:
-        for writer in writers:
-            writer.transport.abort()
-
-
 @asynccontextmanager
 async def dht_node(p2p: Any, identity: Identity) -> AsyncIterator[Any]:
     """Yields a DHT node without neighbours. A `call_ping` to a peer introduces the two."""
@@ -201,7 +232,7 @@ def note_lost_connection(task: asyncio.Task[None]) -> None:
     """
     error = None if task.cancelled() else task.exception()
     if isinstance(error, OSError):
-        log.debug("the connection to p2pd broke: %s", error)
+        logger.debug("the connection to p2pd broke: %s", error)
 
 
 async def translated(call: Any) -> Any:
@@ -210,3 +241,28 @@ async def translated(call: Any) -> Any:
         return await call
     except (P2PDaemonError, P2PHandlerError, EOFError) as error:
         raise ConnectionError(str(error) or "the network process p2pd is gone") from error
+
+
+def _signed_bytes(record: DHTRecord, content: bytes) -> bytes:
+    expiry = struct.pack(">d", record.expiration_time)
+    key: bytes = record.key + bytes((len(record.subkey) % 256,)) + record.subkey
+    return _RECORD_DOMAIN + key + expiry + content
+
+
+@contextmanager
+def _closing_connections(connector: Any) -> Iterator[None]:
+    """Closes the connections that hivemind leaves open if p2pd dies before it has answered."""
+    connect = connector.open_connection
+    writers = list[asyncio.StreamWriter]()
+
+    async def open_connection() -> Any:
+        reader, writer = await connect()
+        writers[:] = [*(each for each in writers if not each.is_closing()), writer]
+        return reader, writer
+
+    patch(connector, "open_connection", open_connection)
+    try:
+        yield
+    finally:
+        for writer in writers:
+            writer.transport.abort()

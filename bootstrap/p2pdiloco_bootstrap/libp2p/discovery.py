@@ -1,7 +1,7 @@
 """Finds a run's members through signed, expiring DHT records.
 
 Each member keeps one record under one of the run's `NUM_SHARDS` keys, which its peer id selects,
-and renews it at half its lifetime. A record (see `member_records`) says how to reach a peer;
+and renews it at half its lifetime. A record (see `MemberRecords`) says how to reach a peer;
 liveness comes from heartbeats.
 
 A record also names the member's relays and uplink, from which readers learn each relay's load, and
@@ -40,7 +40,7 @@ with warnings.catch_warnings():
     from hivemind.p2p import P2PDaemonError, P2PHandlerError
     from hivemind.proto import dht_pb2
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 NUM_SHARDS = 16
 """The DHT keys of a run. A thousand members make 62 records or 25 KB per key, a small answer."""
@@ -138,7 +138,7 @@ class DiscoveryWarnings:
         """Notes a failed DHT operation. A silent p2pd is reported elsewhere, so it gives no
         warning."""
         if not (self._is_failing or host.is_silent):
-            log.warning("discovery: %s", str(error) or "no answer from the DHT in time")
+            logger.warning("discovery: %s", str(error) or "no answer from the DHT in time")
             self._is_failing = True
 
     def succeeded(self, offset: ClockOffset | None) -> None:
@@ -148,7 +148,7 @@ class DiscoveryWarnings:
             return
         problem = offset.problem()
         if problem and not self._is_clock_wrong:
-            log.warning("%s", problem)
+            logger.warning("%s", problem)
         self._is_clock_wrong = problem is not None
 
 

@@ -11,7 +11,7 @@ that a third party runs.
 
 A host opens even if no bootstrap peer answers: it keeps trying, and `host.bootstraps()` gives the
 reason for each address. It calls and serves only those whom its `Gate` admits. The exception is a
-peer that holds an invite and only tests the connection; see `visits`.
+peer that holds an invite and only tests the connection; see `Visits`.
 """
 
 import asyncio
@@ -33,9 +33,8 @@ from p2pdiloco_bootstrap.libp2p.connections.connection_pruning import (
     close_if_dead,
     replace_relayed_links,
 )
-from p2pdiloco_bootstrap.libp2p.connections.dialer import Dialer
+from p2pdiloco_bootstrap.libp2p.connections.dialer import Dialer, Redialer
 from p2pdiloco_bootstrap.libp2p.connections.neighbours import BootstrapStatus, Neighbours
-from p2pdiloco_bootstrap.libp2p.connections.redial import Redialer
 from p2pdiloco_bootstrap.libp2p.dht import allow_for, dht_node, p2p_client, translated
 from p2pdiloco_bootstrap.libp2p.host_options import (
     HostOptions,
@@ -44,31 +43,29 @@ from p2pdiloco_bootstrap.libp2p.host_options import (
     local_host,
     may_need_relays,
     p2pd_arguments,
+    raise_descriptor_limit,
     relay_addresses,
     why_tunnel_is_off,
 )
-from p2pdiloco_bootstrap.libp2p.limits import raise_descriptor_limit
 from p2pdiloco_bootstrap.libp2p.nat import paths
+from p2pdiloco_bootstrap.libp2p.nat.host_tunnel import TunnelledControl, TunnelUpkeep, tunnel_for
 from p2pdiloco_bootstrap.libp2p.nat.meeting_points import MEETING_PROTOCOL, meeting_point
 from p2pdiloco_bootstrap.libp2p.nat.reach import PeerPath
 from p2pdiloco_bootstrap.libp2p.nat.reachability import Reachability, one_per_family
 from p2pdiloco_bootstrap.libp2p.nat.relay import running_relay, stop_relaying
-from p2pdiloco_bootstrap.libp2p.nat.tunnel_upkeep import TunnelUpkeep
-from p2pdiloco_bootstrap.libp2p.nat.tunnelled_control import TunnelledControl, tunnel_for
 from p2pdiloco_bootstrap.libp2p.p2pd.control import CONTROL_TIMEOUT_S, Stream
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import NetworkDaemon, running_p2pd
-from p2pdiloco_bootstrap.libp2p.peer_distances import PeerDistances
 from p2pdiloco_bootstrap.libp2p.traffic.tcp_meter import TcpMeter
 from p2pdiloco_bootstrap.libp2p.transport.handshake import (
     ADMISSION_PROTOCOL,
     Handshakes,
     NotAdmitted,
 )
-from p2pdiloco_bootstrap.libp2p.transport.http_server import http_server
 from p2pdiloco_bootstrap.libp2p.transport.streams import (
     HTTP_PROTOCOL,
     StreamHandler,
+    http_server,
     new_session,
     open_http,
 )
@@ -77,7 +74,7 @@ from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import OWN_RELAYS, is_free_relay, is_url
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 RELAYS_MAX = 4
 """The most dedicated relays that a host uses, since its record has no room for more addresses."""
@@ -89,6 +86,9 @@ ANNOUNCE_POLL_S = 2.0
 """How often the host checks whether its DHT record is out of date."""
 ANNOUNCE_RETRY_S = 5.0
 """The wait after a record could not be stored."""
+
+INTERFACES_POLL_S = 5.0
+"""A change of this machine's networks is noticed within this time."""
 
 
 class Directory(Protocol):
@@ -132,7 +132,7 @@ class Host:
         self._options = options
         self._daemon = daemon
         self._control = control
-        self._distances = PeerDistances(control, options.round_trips)
+        self._local_networks = interfaces.LocalNetworks()
         self._p2p = p2p
         self._handshakes = handshakes
         self._session = new_session(self.open_stream, self.seek, options.throttle, self.require_run)
@@ -248,7 +248,13 @@ class Host:
 
     def distance_to(self, peer: str) -> Distance | None:
         """Returns the distance of a peer's shortest connection, or None if none is known yet."""
-        return self._distances.to(peer)
+        round_trip_s = self.round_trips.least(peer)
+        outer_ips = self._control.outer_ips()
+        distances = (
+            self._local_networks.distance_to(ip, round_trip_s, outer_ips)
+            for ip in self._control.remote_ips.get(peer, ())
+        )
+        return min(filter(None, distances), default=None)
 
     def distances(self) -> dict[str, Distance]:
         """Returns the distances of the connected peers, as far as they are known."""
@@ -416,6 +422,14 @@ class Host:
             if self._reachability or self._options.announced:
                 tasks.create_task(self._announce_changes(), name="new addresses")
 
+    async def _follow_interfaces(self) -> None:
+        while True:
+            try:
+                self._local_networks = interfaces.LocalNetworks.read()
+            except OSError as error:
+                logger.debug("cannot list the network interfaces: %s", error)
+            await asyncio.sleep(INTERFACES_POLL_S)
+
     async def _reach(self, peer: str) -> None:
         """Dials a bootstrap peer or a relay, or raises ConnectionError.
 
@@ -447,7 +461,7 @@ class Host:
                     await self._directory.announce_again()
                     announced = present
             except OSError as error:
-                log.debug("cannot renew our record in the DHT: %s", error)
+                logger.debug("cannot renew our record in the DHT: %s", error)
                 await asyncio.sleep(ANNOUNCE_RETRY_S)
 
     async def _close(self) -> None:
@@ -494,7 +508,7 @@ async def open_host(options: HostOptions) -> AsyncIterator[Host]:
             stack.push_async_callback(_cancelled, host._maintenance[-1])
 
         maintain(daemon.kill_when_hung(control.connections), "p2pd watchdog")
-        maintain(host._distances.follow_interfaces(), "interfaces")
+        maintain(host._follow_interfaces(), "interfaces")
         if options.throttle:
             meter = TcpMeter(daemon.pid)
             metering = options.throttle.follow(meter, host.tunnel)

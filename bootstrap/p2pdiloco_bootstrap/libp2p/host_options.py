@@ -1,28 +1,78 @@
-"""The options of a host, their checks, and p2pd's flags for them."""
+"""The options and limits of a host, their checks, and p2pd's flags for them."""
 
 import errno
 import ipaddress
+import resource
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.libp2p.limits import BOOTSTRAP_PEER, MEMBER
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
-from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.invite import Contact
 from p2pdiloco_bootstrap.membership.key_use import KeyUse
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse, why_no_tunnel
+
+DESCRIPTORS = 8192
+"""The open files that a host asks for, since each connection and each stream takes one.
+
+Shells start with a limit of 1,024, and on macOS of 256.
+"""
 
 RELAY_BUFFER_BYTES = 16 * 1024
 """The size of a relay's buffers, in place of p2pd's default of 16 MiB.
 
 Each relayed connection has two, and a relay may carry thousands of connections.
 """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostLimits:
+    """The limits that p2pd is started with."""
+
+    reservations: int
+    """The most new relay reservations in 30 minutes. A peer that leaves does not give its
+    reservation back."""
+    circuits_per_peer: int
+    """The most relayed connections from and to one peer, counted together."""
+    connections: int
+    """Above this number, p2pd closes the least used connections until half are left."""
+
+    def flags(self) -> dict[str, int]:
+        return {
+            "relayMaxReservations": self.reservations,
+            "relayMaxCircuits": self.circuits_per_peer,
+            "connLo": self.connections // 2,
+            "connHi": self.connections,
+        }
+
+
+PUBLIC_LIMITS = HostLimits(reservations=4096, circuits_per_peer=1024, connections=4096)
+"""The limits of a bootstrap peer or a dedicated relay.
+
+All of 1,000 members can stay connected, reach one another, and restart a few times.
+"""
+
+MEMBER_LIMITS = HostLimits(reservations=128, circuits_per_peer=128, connections=512)
+"""The limits of a member.
+
+A synchronizer behind this member's relay can reach 64 contributors, with room for heartbeats.
+"""
+
+
+def raise_descriptor_limit() -> None:
+    """Lets this process and its children open `DESCRIPTORS` files, if the system allows it."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +144,7 @@ def p2pd_arguments(options: HostOptions, listen: str, control: str) -> list[str]
     offers_relay = options.reachability == "public" or (
         options.reachability == "auto" and not is_local
     )
-    limits = BOOTSTRAP_PEER if options.reachability == "public" else MEMBER
+    limits = PUBLIC_LIMITS if options.reachability == "public" else MEMBER_LIMITS
     flags: dict[str, object] = {
         "listen": control,
         "id": options.identity_path,

@@ -1,16 +1,20 @@
-"""Lists this machine's network interfaces, and the addresses at which peers may reach it.
+"""Reads this machine's network interfaces: where peers may reach it, and how far away they are.
 
 For a wildcard address, p2pd reports only loopback and the interface of the default route. That
 leaves out a VPN, on which the members could all dial each other.
+
+A connection's address tells whether a peer is on this machine, in this home, or outside.
 """
 
 import ipaddress
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Self
 
 import psutil
 
+from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 
 ADDRESSES_MAX = 6
@@ -27,6 +31,12 @@ _LOOPBACKS = ("lo", "lo0")
 
 _SHARED_SPACE = ipaddress.ip_network("100.64.0.0/10")
 """The range from which Tailscale and NetBird give each machine one address, without a netmask."""
+
+HOME_ROUND_TRIP_S = 0.008
+"""A ping within a home takes less, even over Wi-Fi. Two lines to the internet rarely do."""
+
+_ETHERNET_VPNS = ("zt", "feth", "ham", "tap")
+"""The prefixes of VPN interfaces that emulate Ethernet. All other VPNs are point-to-point."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +102,60 @@ def shares_private_network(
     direct = (address for address in addresses if not multiaddrs.is_relayed(address))
     theirs = list(filter(None, map(multiaddrs.ip_of, direct)))
     return any(interface.is_neighbour(ip) for interface in ours for ip in theirs)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalNetworks:
+    """This machine's addresses, and the networks to which it is attached without a VPN."""
+
+    own_ips: Collection[multiaddrs.IpAddress] = ()
+    networks: Collection[ipaddress.IPv4Network | ipaddress.IPv6Network] = ()
+
+    @classmethod
+    def read(cls) -> Self:
+        """Reads the machine's interfaces, or raises OSError."""
+        physical = {
+            name
+            for name, stats in psutil.net_if_stats().items()
+            if "pointopoint" not in stats.flags and not name.startswith(_ETHERNET_VPNS)
+        }
+        own_ips = set()
+        networks = set()
+        for name, addresses in psutil.net_if_addrs().items():
+            for address in addresses:
+                if address.family not in (socket.AF_INET, socket.AF_INET6):
+                    continue
+                ip = ipaddress.ip_address(address.address.partition("%")[0])
+                own_ips.add(ip)
+                # A public IPv4 network also has the provider's other customers.
+                if name in physical and (ip.version == 6 or ip.is_private):
+                    mask = 64 if ip.version == 6 else address.netmask or 32
+                    networks.add(ipaddress.ip_network(f"{ip}/{mask}", strict=False))
+        return cls(own_ips, networks)
+
+    def distance_to(
+        self,
+        ip: multiaddrs.IpAddress | None,
+        round_trip_s: float,
+        outer_ips: Collection[multiaddrs.IpAddress] = (),
+    ) -> Distance | None:
+        """Returns the distance of a connection to `ip`, which is None for a relayed one.
+
+        Some addresses may be in the next room or in another town: those of a VPN, those beyond an
+        inner NAT such as WSL's, and our router's own `outer_ips`, which a provider may share among
+        homes. For these the shortest round trip decides, and the result is None while that is 0.
+        """
+        if ip is None:
+            return Distance.INTERNET
+        if ip.is_loopback or ip in self.own_ips:
+            return Distance.MACHINE
+        if any(ip in network for network in self.networks):
+            return Distance.HOME
+        if ip.is_global and ip not in outer_ips:
+            return Distance.INTERNET
+        if not round_trip_s:
+            return None
+        return Distance.HOME if round_trip_s < HOME_ROUND_TRIP_S else Distance.INTERNET
 
 
 def _leads_out(interface: Interface) -> bool:

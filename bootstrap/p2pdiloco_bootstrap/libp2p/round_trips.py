@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:  # a paused node has round trips in its traffic, and must not load hivemind
     from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 PING_PROTOCOL = "/ipfs/ping/1.0.0"
 PING = bytes(32)
@@ -96,7 +96,7 @@ class RoundTrips:
                 try:
                     due_at = {peer: due_at.get(peer, 0.0) for peer in await control.connections()}
                 except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
-                    log.debug("cannot measure round trips: %s", error)
+                    logger.debug("cannot measure round trips: %s", error)
                     continue
                 then(due_at)
                 pinging = {task for task in pinging if not task.done()}

@@ -30,6 +30,8 @@ from itertools import accumulate
 from typing import Annotated, NamedTuple
 
 import msgpack
+from aiohttp import web
+from aiohttp.typedefs import Handler
 from pydantic import Field, TypeAdapter
 
 from p2pdiloco.display import short_id
@@ -52,7 +54,6 @@ from p2pdiloco_bootstrap.membership.certificate import (
     unpack_certificate,
 )
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.visits import Visits
 
 HELLO_BYTES_MAX = CERTIFICATE_BYTES_MAX + 1024
 ORDERS_BYTES_MAX = 128 * 1024
@@ -80,6 +81,22 @@ TOO_OLD = (
 )
 """The verdict on a peer of an older protocol. It names no source, since a user must not install
 what a peer suggests."""
+
+VISIT_HEADER = "X-Visitor"
+"""The header with the packed certificate in hex.
+
+An empty one is refused, but the refusal still shows the visitor this peer's time.
+"""
+PATHS_WITHOUT_RUN = frozenset({"/v1/spec", "/v1/probe"})
+"""The only paths for a visitor, and for a member that does not hold the run's spec."""
+REFUSED = "members only; refused: "
+
+VISIT_S = 45.0
+"""A visitor may stay connected for this long after a request, which outlasts a failed dial-back."""
+VISITORS_MAX = 32
+"""The most visitors at once. Another ends the oldest visit, so one invite cannot hold many."""
+
+_IS_VISIT = web.RequestKey("is_visit", bool)
 
 
 class HeldRun(NamedTuple):
@@ -373,6 +390,59 @@ class Gate:
         for order in orders:
             with suppress(PeerError):  # An order that is not signed for us is ignored.
                 self._orders.add(order)
+
+
+def forbidden(reason: str) -> web.Response:
+    """Returns the response that refuses a request, and closes its connection."""
+    response = web.Response(status=403, text=reason)
+    response.force_close()
+    return response
+
+
+def is_visit(request: web.Request) -> bool:
+    """Whether a gate has accepted the request's visitor. The header alone proves nothing."""
+    return _IS_VISIT in request
+
+
+class Visits:
+    """Lets the holder of an invite test a connection without joining, as the doctor does.
+
+    A visitor sends its certificate in a header of each request, in place of the handshake. It is
+    neither countersigned nor listed as a member, and may only fetch the spec and send probes.
+    `judge` takes the peer and its packed certificate, and returns any reason to refuse it.
+    `peer in visits` says whether a visit is still going on.
+    """
+
+    def __init__(
+        self, judge: Callable[[str, bytes], Refusal | None], clock: Callable[[], float]
+    ) -> None:
+        self._judge = judge
+        self._clock = clock
+        self._ends_at: OrderedDict[str, float] = OrderedDict()
+
+    def __contains__(self, peer: str) -> bool:
+        return self._clock() < self._ends_at.get(peer, float("-inf"))
+
+    async def serve(self, peer: str, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Answers a request that has the `VISIT_HEADER`."""
+        refusal = self._refusal(peer, request.headers[VISIT_HEADER])
+        if refusal:
+            return forbidden(f"{REFUSED}{refusal.value}")
+        if request.path not in PATHS_WITHOUT_RUN:
+            return forbidden("a visitor gets the spec and the probe only")
+        self._ends_at[peer] = self._clock() + VISIT_S
+        self._ends_at.move_to_end(peer)
+        if len(self._ends_at) > VISITORS_MAX:
+            self._ends_at.popitem(last=False)
+        request[_IS_VISIT] = True
+        return await handler(request)
+
+    def _refusal(self, peer: str, header: str) -> Refusal | None:
+        try:
+            packed = bytes.fromhex(header)
+        except ValueError:
+            return Refusal.MALFORMED
+        return self._judge(peer, packed) if packed else Refusal.MISSING
 
 
 def _fitting(orders: Sequence[Order]) -> tuple[Order, ...]:

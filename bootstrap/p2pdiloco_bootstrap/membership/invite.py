@@ -15,7 +15,7 @@ few members as `contacts`, and the owner's `rendezvous`. Unknown keys are ignore
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -29,10 +29,17 @@ from p2pdiloco_bootstrap.membership.certificate import (
     make_certificate,
     make_grant,
 )
-from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
-from p2pdiloco_bootstrap.membership.identity import Identity, verify_with_key
+from p2pdiloco_bootstrap.membership.identity import Identity, public_key_of, verify_with_key
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
 from p2pdiloco_bootstrap.membership.rendezvous import Rendezvous, valid_rendezvous
+
+CONTACTS_MAX = 3
+"""The most contacts in an invite. Each makes it 75 characters longer, or more with addresses."""
+
+ADDRESSES_PER_CONTACT = 2
+
+CONTACT_ADDRESS_BYTES_MAX = 100
+"""Longer addresses are left out, so that a member cannot make invites too long to paste."""
 
 PREFIX = "p2pdiloco:"
 
@@ -49,6 +56,25 @@ _VERSION = 2
 _OTHER_VERSION = "this invite was made by another version of p2pdiloco"
 _SIGNED_PREFIX = b"p2pdiloco invite\0"
 """The prefix of the signed bytes, so that the signature is valid for nothing but an invite."""
+
+
+class Contact(NamedTuple):
+    """A member through which a newcomer can find the others, if it cannot reach the owner."""
+
+    peer: str
+    addresses: tuple[str, ...] = ()
+    """Its multiaddrs without `/p2p/PEER`. A tunnel needs none, since it is dialed by peer id."""
+
+
+def valid_contacts(listed: object) -> tuple[Contact, ...]:
+    """Returns the well-formed contacts in a list, cut to the limits of an invite."""
+    contacts = []
+    for each in listed if isinstance(listed, list) else ():
+        match each:
+            case [str(peer), [*addresses]] if public_key_of(peer):
+                usable = tuple(filter(_is_usable_address, addresses))
+                contacts.append(Contact(peer, usable[:ADDRESSES_PER_CONTACT]))
+    return tuple(contacts[:CONTACTS_MAX])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,6 +216,20 @@ def find_invite(text: str) -> str:
     return PREFIX + found.pop()
 
 
+def unpack_or_none(buffer: object) -> Any:
+    """Decodes untrusted msgpack bytes. Returns None for anything else."""
+    try:
+        return msgpack.unpackb(buffer) if isinstance(buffer, bytes) else None
+    except ValueError, msgpack.UnpackException:
+        return None
+
+
+def _is_usable_address(address: object) -> bool:
+    if not (isinstance(address, str) and address.isascii() and address.isprintable()):
+        return False
+    return len(address) <= CONTACT_ADDRESS_BYTES_MAX
+
+
 def _invite_of(body: bytes) -> Invite:
     match unpack_or_none(body):
         case {"version": int(version)} if version < _VERSION:
@@ -226,14 +266,6 @@ def _invite_of(body: bytes) -> Invite:
                 rendezvous=valid_rendezvous(rest.get("rendezvous")),
             )
     raise _from_another_version("lacks fields that this program needs")
-
-
-def unpack_or_none(buffer: object) -> Any:
-    """Decodes untrusted msgpack bytes. Returns None for anything else."""
-    try:
-        return msgpack.unpackb(buffer) if isinstance(buffer, bytes) else None
-    except ValueError, msgpack.UnpackException:
-        return None
 
 
 def _damaged() -> UserError:

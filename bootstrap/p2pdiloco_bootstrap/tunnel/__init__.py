@@ -2,6 +2,6 @@
 
 Two iroh endpoints meet at a relay, and then punch a direct path if their routers allow it. Start
 with `supervisor.py`, the host's side. It runs `process.py` as a child, which carries p2pd's TCP
-connections over the QUIC connections of `link.py`. `relays.py` keeps it at relays that work, and
+connections over the QUIC connections of `links.py`. `relays.py` keeps it at relays that work, and
 `relay_server.py` is our own iroh relay.
 """

@@ -1,12 +1,15 @@
-"""A connection of our own to a relay, beside those of iroh's endpoint.
+"""Finds out whether a relay works, and whether a peer is there.
 
-iroh tells neither why a relay fails nor whether a peer is there, so we ask. A datagram to ourselves
-shows that the relay works. To probe for a peer, we send a QUIC packet of a reserved version, which
-any endpoint answers with the versions that it speaks (RFC 9000, section 6).
+iroh tells neither, so we ask over a connection of our own. A datagram to ourselves shows that the
+relay works. To probe for a peer, we send a QUIC packet of a reserved version, which any endpoint
+answers with the versions that it speaks (RFC 9000, section 6).
+
+If such a *check* fails, the fault may be our client's. A *trial* by iroh itself then decides.
 """
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import asyncio
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 
@@ -14,11 +17,14 @@ import aiohttp
 import iroh
 
 from p2pdiloco_bootstrap.tunnel import relay_protocol as protocol
+from p2pdiloco_bootstrap.tunnel.binding import FAILURES, TUNNEL_PROTOCOL, bind_endpoint
+from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S
 from p2pdiloco_bootstrap.tunnel.overhead import (
     ATTEMPT_BYTES,
     FRAME_BYTES,
     LOGIN_BYTES,
     TLS_BYTES,
+    TRIAL_ENDPOINT_BYTES,
     Overhead,
 )
 
@@ -30,6 +36,12 @@ _CONNECTION_ID = b"\x08" + bytes(8)
 _PROBE = (_LONG_HEADER + _RESERVED_VERSION + 2 * _CONNECTION_ID).ljust(1200, b"\0")
 """An endpoint need not answer a shorter packet."""
 _NO_CONGESTION_MARK = b"\0"
+
+SEARCH_IDLE_S = 55.0
+"""A search disconnects after this long without a probe. It outlasts the pause between dials."""
+
+CHECK_TIMEOUT_S = 7.0
+"""The time limit of a check, and of each half of a trial. These take up to ten round trips."""
 
 
 class RelayError(Exception):
@@ -123,6 +135,135 @@ async def relay_client(
         raise RelayError("connections fail") from error
 
 
+class PeerSearch:
+    """Asks one relay whether peers are there, before iroh dials them, while `run` is running.
+
+    iroh sends each packet of a handshake to every relay at which it has dialed that peer. A dial of
+    an absent peer at four relays thus costs 160 kB, where four probes cost 6. And the packets for a
+    dead relay fill a queue that stops the traffic to all others.
+
+    The probes of all dials share one connection.
+    """
+
+    def __init__(self, url: str, overhead: Overhead, on_failure: Callable[[str], None]) -> None:
+        """Takes `on_failure`, which is called with the `url` whenever a connection fails."""
+        self._url = url
+        self._overhead = overhead
+        self._on_failure = on_failure
+        self._secret = iroh.SecretKey.generate()
+        self._answers: dict[str, asyncio.Event] = {}
+        self._unsent: set[str] = set()
+        self._has_unsent = asyncio.Event()
+        self._has_echo = asyncio.Event()
+
+    @contextmanager
+    def listening_for(self, key: str) -> Iterator[asyncio.Event]:
+        """Yields an event that an answer from `key` sets. A key has one listener at a time."""
+        self._answers[key] = asyncio.Event()
+        try:
+            yield self._answers[key]
+        finally:
+            del self._answers[key]
+            self._unsent.discard(key)
+
+    def probe(self, key: str) -> None:
+        self._unsent.add(key)
+        self._has_unsent.set()
+
+    async def run(self) -> None:
+        """Connects whenever there is a new probe and no connection."""
+        while await self._has_unsent.wait():
+            self._has_unsent.clear()
+            try:
+                await self._use_connection()
+            except* RelayError, OSError:
+                self._on_failure(self._url)
+
+    async def _use_connection(self) -> None:
+        async with (
+            asyncio.timeout(DIAL_TIMEOUT_S) as login_timeout,
+            relay_client(self._url, self._secret, self._overhead) as client,
+            asyncio.TaskGroup() as tasks,
+        ):
+            login_timeout.reschedule(None)
+            reading = tasks.create_task(self._read_answers(client), name="answers")
+            await self._send_probes(client)
+            while await self._wait_for_probes():
+                await self._send_probes(client)
+            reading.cancel()
+
+    async def _send_probes(self, client: RelayClient) -> None:
+        """Raises TimeoutError if a lost echo shows that the connection is dead."""
+        self._has_unsent.clear()
+        self._has_echo.clear()
+        async with asyncio.timeout(DIAL_TIMEOUT_S):
+            while self._unsent:
+                await client.send_probe(self._unsent.pop())
+            await client.send_echo()
+            await self._has_echo.wait()
+
+    async def _wait_for_probes(self) -> bool:
+        """Returns whether there is a new probe within `SEARCH_IDLE_S`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SEARCH_IDLE_S):
+                await self._has_unsent.wait()
+        return self._has_unsent.is_set()
+
+    async def _read_answers(self, client: RelayClient) -> None:
+        while True:
+            sender = await client.next_sender()
+            if sender == client.key:
+                self._has_echo.set()
+            elif sender in self._answers:
+                self._answers[sender].set()
+
+
+async def check_relay(
+    url: str, keys: Collection[str], secret: iroh.SecretKey, overhead: Overhead
+) -> set[str]:
+    """Raises RelayError unless the relay takes a new connection, and returns a probe of ours to us.
+
+    Returns those of `keys` that do not answer there.
+    """
+    client_key = secret.public().to_bytes().hex()
+    silent = {client_key, *keys}
+    fault = f"no answer within {CHECK_TIMEOUT_S:.0f} s"
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CHECK_TIMEOUT_S), relay_client(url, secret, overhead) as client:
+            fault = "nothing is passed on"
+            for key in (client_key, *keys):
+                await client.send_probe(key)
+            while silent:
+                silent.discard(await client.next_sender())
+    if client_key in silent:
+        raise RelayError(fault)
+    return silent
+
+
+async def works_for_iroh(url: str, overhead: Overhead) -> bool:
+    """Returns whether two new endpoints can connect to each other through a relay.
+
+    The tunnel's endpoint takes no part, since packets for a dead relay would block its links.
+    """
+    with suppress(*FAILURES):
+        async with AsyncExitStack() as stack:
+            listener = await stack.enter_async_context(_temporary_endpoint(overhead))
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                await listener.insert_relay(iroh.RelayConfig(url=url, quic_port=None))
+                await listener.online()
+            caller = await stack.enter_async_context(_temporary_endpoint(overhead))
+            address = iroh.EndpointAddr(listener.id(), url, [])
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                connecting = await caller.connect_pending(address, TUNNEL_PROTOCOL)
+                incoming = await listener.accept_next()
+                assert incoming, "the endpoint is still open"
+                accepting = await incoming.accept()
+                await accepting.connect()
+                del connecting  # Dropping it sooner would have ended the handshake.
+            return True
+    return False
+
+
 async def _count_login(
     overhead: Overhead, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
@@ -145,3 +286,15 @@ async def _require_upgrade(
     if response.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.UPGRADE_REQUIRED):
         reason += ", so this p2pdiloco may be too old"
     raise RelayError(reason)
+
+
+@asynccontextmanager
+async def _temporary_endpoint(overhead: Overhead) -> AsyncIterator[iroh.Endpoint]:
+    endpoint = await bind_endpoint(iroh.SecretKey.generate().to_bytes(), "127.0.0.1", 0)
+    overhead.add(TRIAL_ENDPOINT_BYTES)
+    try:
+        yield endpoint
+    finally:
+        with suppress(*FAILURES):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await endpoint.close()

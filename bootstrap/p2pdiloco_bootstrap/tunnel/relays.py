@@ -14,9 +14,13 @@ import iroh
 from p2pdiloco_bootstrap.tunnel.binding import relay_config
 from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S
 from p2pdiloco_bootstrap.tunnel.overhead import UPKEEP_BYTES_PER_S, Overhead
-from p2pdiloco_bootstrap.tunnel.peer_search import PeerSearch
-from p2pdiloco_bootstrap.tunnel.relay_checks import check_relay, works_for_iroh
-from p2pdiloco_bootstrap.tunnel.relay_client import KeyDeniedError, RelayError
+from p2pdiloco_bootstrap.tunnel.relay_client import (
+    KeyDeniedError,
+    PeerSearch,
+    RelayError,
+    check_relay,
+    works_for_iroh,
+)
 from p2pdiloco_bootstrap.tunnel.relay_health import RelayHealth
 
 POLL_S = 0.5

@@ -30,11 +30,10 @@ from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, public
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
 from p2pdiloco_bootstrap.silence import Silence
 from p2pdiloco_bootstrap.tunnel import messages
-from p2pdiloco_bootstrap.tunnel.absent_peers import AbsentPeers
 from p2pdiloco_bootstrap.tunnel.messages import NO_ANSWER, Message, Report
-from p2pdiloco_bootstrap.tunnel.renewal import Renewal
+from p2pdiloco_bootstrap.tunnel.retries import AbsentPeers, Renewal
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 POLL_S = 1.0
 """The interval between reports, each of which takes the child a millisecond."""
@@ -263,7 +262,7 @@ class Tunnel:
             failure = await self._run_child()
             if failure:
                 return failure
-            log.info("the tunnel reaches nobody, so its process is renewed")
+            logger.info("the tunnel reaches nobody, so its process is renewed")
             self._forget_child()
 
     async def _run_child(self) -> str | None:
@@ -316,7 +315,7 @@ class Tunnel:
     async def _read_errors(self, errors: asyncio.StreamReader) -> None:
         """Logs the child's stderr, and keeps the last line to explain its exit."""
         while text := (await errors.read(1 << 16)).decode(errors="replace"):
-            log.debug("tunnel: %s", text)
+            logger.debug("tunnel: %s", text)
             # Python frames the traceback of an exception group with these characters.
             lines = [line.strip(" |+-") for line in text.splitlines()]
             self._last_words = next(filter(None, reversed(lines)), self._last_words)[:200]
@@ -326,7 +325,7 @@ class Tunnel:
         try:
             message = messages.decode(line)
         except ValueError:  # A library has printed it.
-            log.debug("tunnel: %r", line)
+            logger.debug("tunnel: %r", line)
             return
         match message:
             case Report():
@@ -347,7 +346,7 @@ class Tunnel:
         self._new_received_bytes += report.received_bytes - self.report.received_bytes
         is_first_report = not self.report.port  # The empty report has port 0.
         if is_first_report and self._start.listen_port not in (0, report.port):
-            log.warning(
+            logger.warning(
                 "UDP port %d is in use, so the tunnel listens on %d",
                 self._start.listen_port,
                 report.port,
@@ -386,11 +385,11 @@ class Tunnel:
         before = self.report.relay_faults
         faults = report.relay_faults
         for url in sorted(faults.keys() - before.keys()):
-            log.info("the relay %s is set aside: %s", server_of(url), faults[url])
+            logger.info("the relay %s is set aside: %s", server_of(url), faults[url])
         for url in sorted(before.keys() - faults.keys()):
-            log.info("the relay %s is no longer set aside", server_of(url))
+            logger.info("the relay %s is no longer set aside", server_of(url))
         for url in sorted(report.client_faults.keys() - self.report.client_faults.keys()):
-            log.info(
+            logger.info(
                 "the relay %s works, but cannot be asked for peers (%s), so dials send more",
                 server_of(url),
                 report.client_faults[url],
@@ -401,12 +400,12 @@ class Tunnel:
         problem = self.problem
         if problem and problem != self._told_problem:
             causes = "".join(f"; {fault}" for fault in sorted(set(self.relay_faults.values())))
-            log.warning(
+            logger.warning(
                 "%s%s; meanwhile this node makes new connections without a tunnel", problem, causes
             )
             self._told_problem = problem
         elif self._told_problem and self.home_relay:
-            log.warning("the tunnel works again")  # Whoever was shown the problem sees its end.
+            logger.warning("the tunnel works again")  # Whoever was shown the problem sees its end.
             self._told_problem = None
 
     def _configure(self) -> None:

@@ -31,30 +31,33 @@ from yarl import URL
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.learn.predictions import PREDICTIONS_BYTES
-from p2pdiloco_bootstrap.http.download import Download, gather_chunks
+from p2pdiloco_bootstrap.http.download import (
+    Check,
+    CheckedFetch,
+    Download,
+    Fetched,
+    check_payload,
+    gather_chunks,
+)
 from p2pdiloco_bootstrap.http.peer_api import (
     HELD_HEADER,
     MESSAGE_BYTES_MAX,
+    PROBE_PATH,
+    RECEIPT_BYTES,
+    RECEIPT_HEADER,
     RECORDS_BYTES_MAX,
     STEPS_HEADER,
     TOKENS_HEADER,
+    UPLOAD_TIMEOUT_S,
     Contribution,
     MixVector,
     RecordsPage,
     contribution_path,
     mix_path,
 )
-from p2pdiloco_bootstrap.http.probe_route import (
-    PROBE_PATH,
-    RECEIPT_BYTES,
-    RECEIPT_HEADER,
-    UPLOAD_TIMEOUT_S,
-)
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import is_failed_dial
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
-from p2pdiloco_bootstrap.libp2p.transport.serving import CHUNK_BYTES, Traffic
+from p2pdiloco_bootstrap.libp2p.p2pd.control import is_failed_dial
+from p2pdiloco_bootstrap.libp2p.transport.serving import CHUNK_BYTES, GrowingBody, Traffic
 from p2pdiloco_bootstrap.libp2p.transport.streams import peer_url
-from p2pdiloco_daemon.network.checked_fetch import Check, CheckedFetch, Fetched, check_payload
 
 CONNECT_TIMEOUT_S = 8.0
 """The time limit for connecting, which catches a hung peer. Like the timeouts below, it grows with

@@ -21,9 +21,8 @@ from pathlib import Path
 from p2pdiloco.errors import OutdatedError, PeerError, StoreError, UnsupportedRunError, UserError
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
-from p2pdiloco_bootstrap.membership.invite import read_invite
+from p2pdiloco_bootstrap.membership.invite import Contact, read_invite, valid_contacts
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
 from p2pdiloco_bootstrap.membership.rendezvous import Rendezvous, valid_rendezvous
 from p2pdiloco_daemon.storage.directories import keep_private

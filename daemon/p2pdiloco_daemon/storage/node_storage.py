@@ -44,8 +44,7 @@ from p2pdiloco.optim.replica import Replica, StaleBaseError
 from p2pdiloco.protocol.events import SnapshotInfo
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Chain, Record, Signer, Weight, unpack_record
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
-from p2pdiloco_bootstrap.libp2p.transport.serving import Body
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body, GrowingBody
 from p2pdiloco_daemon.storage.audit_files import AuditFiles
 from p2pdiloco_daemon.storage.disk_queue import DiskQueue
 from p2pdiloco_daemon.storage.error_buffers import ErrorBuffer, Lookahead

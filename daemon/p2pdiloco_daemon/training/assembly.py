@@ -22,8 +22,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE
-from p2pdiloco_bootstrap.http.peer_api import exchange_application
-from p2pdiloco_bootstrap.http.probe_route import add_probe
+from p2pdiloco_bootstrap.http.peer_api import add_probe, exchange_application
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.addresses import relays_in

@@ -11,12 +11,12 @@ import msgpack
 import pytest
 
 from p2pdiloco.bandwidth.relay_share import RelayLoad
-from p2pdiloco_bootstrap.libp2p.discovery import ClockOffset, Discovery, _members_in, _relay_loads
-from p2pdiloco_bootstrap.libp2p.host import Host
-from p2pdiloco_bootstrap.libp2p.member_records import (
+from p2pdiloco_bootstrap.libp2p.dht import (
     RECORD_LIFETIME_S_MAX,
     MemberRecords,
 )
+from p2pdiloco_bootstrap.libp2p.discovery import ClockOffset, Discovery, _members_in, _relay_loads
+from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.membership.identity import Identity
 
 with warnings.catch_warnings():

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.harness.network.gates import member_gate
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
-from p2pdiloco_bootstrap.libp2p.nat.tunnelled_control import TunnelledControl
+from p2pdiloco_bootstrap.libp2p.nat.host_tunnel import TunnelledControl
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import DaemonEnded, NetworkDaemon
 from p2pdiloco_bootstrap.membership.identity import Identity
 

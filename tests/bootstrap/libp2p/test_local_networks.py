@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from p2pdiloco.bandwidth.distance import Distance
-from p2pdiloco_bootstrap.libp2p.peer_distances import LocalNetworks
+from p2pdiloco_bootstrap.libp2p.interfaces import LocalNetworks
 
 INTERFACES = {
     "wlan0": ("192.168.1.2", "up,broadcast"),

@@ -4,9 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import make_invite
+from p2pdiloco_bootstrap.membership.invite import Contact, make_invite, valid_contacts
 from p2pdiloco_daemon.storage.node_directory import open_directory
 
 OWNER = Identity.generate()

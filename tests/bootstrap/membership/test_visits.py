@@ -7,9 +7,8 @@ from admission_builders import Owner
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
-from p2pdiloco_bootstrap.membership.gate import Gate
+from p2pdiloco_bootstrap.membership.gate import VISIT_HEADER, VISIT_S, VISITORS_MAX, Gate, is_visit
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.visits import VISIT_HEADER, VISIT_S, VISITORS_MAX, is_visit
 
 GUEST, OTHER = (Identity.from_secret(bytes([n]) * 32).peer_id for n in (1, 2))
 

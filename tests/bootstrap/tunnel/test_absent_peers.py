@@ -4,8 +4,8 @@ from itertools import pairwise
 
 import pytest
 
-from p2pdiloco_bootstrap.tunnel.absent_peers import AbsentPeers
 from p2pdiloco_bootstrap.tunnel.messages import DIAL_TIMEOUT_S
+from p2pdiloco_bootstrap.tunnel.retries import AbsentPeers
 
 
 def intervals_between_dials(asking_every_s: float) -> list[float]:

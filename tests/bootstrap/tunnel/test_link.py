@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("iroh")
 
-from p2pdiloco_bootstrap.tunnel.link import path_in_use
+from p2pdiloco_bootstrap.tunnel.links import path_in_use
 
 
 def path(sent_bytes: int, *, is_selected: bool = False) -> Any:

@@ -20,9 +20,7 @@ from p2pdiloco_bootstrap.tunnel.overhead import ATTEMPT_BYTES, Overhead
 from p2pdiloco_bootstrap.tunnel.relay_server import RelayServer
 
 iroh: Any = pytest.importorskip("iroh")
-checks: Any = pytest.importorskip("p2pdiloco_bootstrap.tunnel.relay_checks")
 client: Any = pytest.importorskip("p2pdiloco_bootstrap.tunnel.relay_client")
-searches: Any = pytest.importorskip("p2pdiloco_bootstrap.tunnel.peer_search")
 
 
 def check(app: web.Application, tls: ssl.SSLContext | None = None) -> None:
@@ -31,7 +29,7 @@ def check(app: web.Application, tls: ssl.SSLContext | None = None) -> None:
         await server.start_server(ssl=tls)
         try:
             url = str(server.make_url("/"))
-            await checks.check_relay(url, (), iroh.SecretKey.generate(), Overhead())
+            await client.check_relay(url, (), iroh.SecretKey.generate(), Overhead())
         finally:
             await server.close()
 
@@ -93,7 +91,7 @@ def test_a_search_that_cannot_connect_says_so_and_counts_no_login() -> None:
 
     async def main(url: str) -> None:
         failures = asyncio.Queue[str]()
-        search = searches.PeerSearch(url, overhead, failures.put_nowait)
+        search = client.PeerSearch(url, overhead, failures.put_nowait)
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(search.run())
             search.probe(bytes(32).hex())

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from p2pdiloco_bootstrap.tunnel.messages import LinkReport, Report
-from p2pdiloco_bootstrap.tunnel.renewal import Renewal
+from p2pdiloco_bootstrap.tunnel.retries import Renewal
 
 LINK = LinkReport(
     key="ann", relay=None, remote_address=None, relayed_s=0, round_trip_ms=1, local_addresses=()

@@ -19,9 +19,8 @@ from p2pdiloco.spec import (
     TensorLayout,
 )
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
-from p2pdiloco_bootstrap.membership.contacts import Contact
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import find_invite, parse_invite, read_invite
+from p2pdiloco_bootstrap.membership.invite import Contact, find_invite, parse_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
 from p2pdiloco_daemon.cli.invite import expiry
 from p2pdiloco_daemon.cli.main import main

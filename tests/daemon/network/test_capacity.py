@@ -13,7 +13,7 @@ from p2pdiloco.bandwidth.capacity import UPLOAD_BYTES_MAX
 from p2pdiloco.bandwidth.distance import Distance
 from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.errors import PeerError
-from p2pdiloco_bootstrap.http import probe_route
+from p2pdiloco_bootstrap.http import peer_api
 from p2pdiloco_bootstrap.http.peer_api import STEPS_HEADER, TOKENS_HEADER, contribution_path
 from p2pdiloco_bootstrap.libp2p.transport.serving import (
     PLAIN_TCP,
@@ -34,7 +34,7 @@ async def client_of(app: web.Application) -> AsyncIterator[Exchange]:
 
 def receiver(is_member: bool = True) -> web.Application:
     app = new_application(1000)
-    probe_route.add_probe(app, lambda peer: is_member, Traffic())
+    peer_api.add_probe(app, lambda peer: is_member, Traffic())
     return app
 
 
@@ -91,7 +91,7 @@ def test_a_cap_is_announced_at_once_and_the_link_is_measured_anew_when_it_is_lif
 def test_probes_are_bounded(
     is_member: bool, sizes: list[int], status: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probe_route, "PEER_BYTES_MAX", 1000)
+    monkeypatch.setattr(peer_api, "PROBE_BYTES_PER_PEER", 1000)
     with pytest.raises(Refused, match=status):
         asyncio.run(upload(receiver(is_member), *sizes))
 
@@ -101,7 +101,7 @@ def test_a_peer_cannot_confirm_what_it_has_not_read() -> None:
         return web.Response(status=204)
 
     app = new_application(1000)
-    app.router.add_post(probe_route.PROBE_PATH, at_once)
+    app.router.add_post(peer_api.PROBE_PATH, at_once)
     with pytest.raises(PeerError, match="has not read"):
         asyncio.run(upload(app, 100))
 

@@ -17,8 +17,8 @@ from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import running_p2pd
 from p2pdiloco_bootstrap.libp2p.transport.streams import new_session, open_http, peer_url
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
+from p2pdiloco_bootstrap.membership.gate import VISIT_HEADER
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_bootstrap.membership.visits import VISIT_HEADER
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 

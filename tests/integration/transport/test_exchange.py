@@ -40,14 +40,14 @@ from p2pdiloco_bootstrap.libp2p import discovery as discovery_module
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
+from p2pdiloco_bootstrap.libp2p.p2pd.control import error_of
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import DaemonEnded
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import error_of
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
 from p2pdiloco_bootstrap.libp2p.transport.serving import (
     MAX_REQUESTS_PER_PEER,
     Body,
     FilePart,
+    GrowingBody,
     Traffic,
     serving_on_tcp,
 )

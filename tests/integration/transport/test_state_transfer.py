@@ -18,10 +18,9 @@ import pytest
 from yarl import URL
 
 from p2pdiloco_bootstrap.http import download
-from p2pdiloco_bootstrap.http.download import CHUNK_BYTES, WORKERS_PER_DONOR, Download
+from p2pdiloco_bootstrap.http.download import CHUNK_BYTES, WORKERS_PER_DONOR, Download, Fetched
 from p2pdiloco_bootstrap.http.peer_api import state_path
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
-from p2pdiloco_daemon.network.checked_fetch import Fetched
 from p2pdiloco_daemon.network.client import Chunk, Exchange, FetchFailed
 
 pytestmark = pytest.mark.loopback

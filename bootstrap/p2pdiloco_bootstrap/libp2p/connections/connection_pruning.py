@@ -17,7 +17,7 @@ from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 POLL_S = 2.0
 """The interval between polls of interfaces and connections, which take a millisecond."""
@@ -43,12 +43,12 @@ async def close_dead_links(
             lost = before - now
             before = now
             if lost:
-                log.info("this machine lost its address %s", ", ".join(sorted(lost)))
+                logger.info("this machine lost its address %s", ", ".join(sorted(lost)))
                 async with asyncio.TaskGroup() as tasks:
                     for peer in await control.connections():
                         tasks.create_task(test(peer), name="is it dead")
         except* OSError as errors:  # No file can be opened, or p2pd is gone; see `Host.watch`.
-            log.debug("cannot look after connections: %s", errors.exceptions[0])
+            logger.debug("cannot look after connections: %s", errors.exceptions[0])
         await asyncio.sleep(POLL_S)
 
 
@@ -86,11 +86,11 @@ async def replace_relayed_links(
                 is_near = interfaces.shares_private_network(theirs, our_addresses, our_interfaces)
                 if tries.over(PeerId(peer), now) and (is_near or _is_dialable(theirs)):
                     tries.begin(PeerId(peer), now)
-                    log.info("dialing %s, instead of its relay", short_id(peer))
+                    logger.info("dialing %s, instead of its relay", short_id(peer))
                     await control.disconnect(peer)
                     await connect(peer)
         except OSError as error:
-            log.debug("no direct connection: %s", error)
+            logger.debug("no direct connection: %s", error)
 
 
 def _is_dialable(addresses: Sequence[str]) -> bool:

@@ -1,4 +1,4 @@
-"""Remembers the addresses of peers, and dials each by the best path.
+"""Remembers the addresses of peers, dials each by the best path, and redials lost ones.
 
 In order of preference, the paths are direct TCP, a direct tunnel, a circuit through one of the
 run's own relays, and a tunnel that stays relayed. That comes last because it may burden a free
@@ -6,13 +6,16 @@ relay.
 """
 
 import asyncio
+import logging
 from collections import OrderedDict
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import DialError, combined, reasons_of
+from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco_bootstrap.libp2p.p2pd.control import DialError, P2pdClient, combined, reasons_of
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel
@@ -30,7 +33,7 @@ and keeps the winner.
 TUNNEL_HEAD_START_S = 1.0
 """Circuits are dialed this much later than the tunnel.
 
-If a circuit still wins, `path_upgrades` replaces it later.
+If a circuit still wins, `upgrade_paths` replaces it later.
 """
 
 ADDRESS_BOOK_PEERS = 4096
@@ -38,6 +41,24 @@ ADDRESS_BOOK_PEERS = 4096
 
 TUNNEL = "tunnel"
 """The key for the tunnel among the addresses that a failed dial lists."""
+
+REDIAL_PAUSE_S = (2.0, 60.0)
+"""The first and the longest pause between two redials of one peer. The pause doubles."""
+
+REDIAL_FORGET_S = 300.0
+"""A peer's backoff is reset after this long without a failed request."""
+
+REDIAL_HEALTHY_S = 10.0
+"""The backoff of a peer that was reached again is reset after this long without a failure."""
+
+REDIALED_PEERS_MAX = 256
+"""The most peers tracked; further ones are not redialed."""
+
+REDIALS_AT_ONCE = 8
+"""The most redials at once; each is a look-up of one key and a dial of some addresses."""
+
+
+logger = logging.getLogger(__name__)
 
 
 class Dialer:
@@ -182,6 +203,61 @@ def has_open_circuit(addresses: Sequence[str], connected: Mapping[str, Sequence[
     return any(multiaddrs.is_plain_tcp(a) for relay in relays for a in connected.get(relay, ()))
 
 
+@dataclass(slots=True)
+class Redialer:
+    """Redials peers that a request could not reach, with exponential backoff.
+
+    This runs apart from the requests, which may end before a dial has failed. `find` looks a peer
+    up in the DHT, since it may have a new address or relay, and dials it or raises OSError.
+    """
+
+    find: Callable[[str], Awaitable[None]]
+    _retries: dict[str, _Retry] = field(default_factory=dict)
+    _sought: set[str] = field(default_factory=set)
+    """The peers whose redial is queued or under way. On a slow link that outlasts the next
+    pause."""
+    _due: asyncio.Queue[str] = field(default_factory=lambda: asyncio.Queue(REDIALED_PEERS_MAX))
+
+    def schedule(self, peer: str) -> None:
+        """Queues a redial if one is due. A peer that connects but stays silent backs off too."""
+        now = asyncio.get_running_loop().time()
+        self._retries = {
+            p: s for p, s in self._retries.items() if now < s.asked_at + REDIAL_FORGET_S
+        }
+        if peer not in self._retries and len(self._retries) >= REDIALED_PEERS_MAX:
+            return
+        known = self._retries.get(peer)
+        if known and known.found and now > known.asked_at + REDIAL_HEALTHY_S:
+            del self._retries[peer]
+        retry = self._retries.setdefault(peer, _Retry(now, now))
+        retry.asked_at = now
+        if now >= retry.next_at and peer not in self._sought and not self._due.full():
+            self._sought.add(peer)
+            retry.num_tries += 1
+            retry.next_at = now + backoff_s(REDIAL_PAUSE_S[0], retry.num_tries, REDIAL_PAUSE_S[1])
+            self._due.put_nowait(peer)
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(REDIALS_AT_ONCE):
+                tasks.create_task(self._work(), name=f"redial {number}")
+
+    async def _work(self) -> None:
+        while True:
+            peer = await self._due.get()
+            try:
+                await self.find(peer)
+            except OSError as error:
+                logger.debug("%s is not found: %s", peer, error)
+            else:
+                logger.info("%s is found", short_id(peer))
+                retry = self._retries.get(peer)
+                if retry:
+                    retry.found = True
+            finally:
+                self._sought.discard(peer)
+
+
 async def _first_success(*dials: Awaitable[None]) -> None:
     """Returns once any dial succeeds. Otherwise raises ConnectionError with all their reasons."""
     errors: dict[int, ConnectionError] = {}
@@ -199,3 +275,13 @@ async def _first_success(*dials: Awaitable[None]) -> None:
         attempts = [tasks.create_task(attempt(*each), name="dial") for each in enumerate(dials)]
     if len(errors) == len(dials):
         raise combined(*(errors[number] for number in sorted(errors)))
+
+
+@dataclass(slots=True)
+class _Retry:
+    """The backoff of one peer. `found` says whether a redial has reached it."""
+
+    next_at: float
+    asked_at: float
+    num_tries: int = 0
+    found: bool = False

@@ -20,10 +20,9 @@ with warnings.catch_warnings():
 from p2pdiloco.display import short_id
 from p2pdiloco_bootstrap.libp2p.connections.dialer import TUNNEL
 from p2pdiloco_bootstrap.libp2p.dht import search_timeout_s
-from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import reasons_of
+from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient, reasons_of
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 RETRY_S = (2.0, 10.0)
 """The first and the longest pause after a failed refresh.
@@ -155,7 +154,7 @@ class Neighbours:
             self._alone = not connected
             await self._ping_unknown(connected)
         except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
-            log.debug("cannot look after neighbours: %s", error)
+            logger.debug("cannot look after neighbours: %s", error)
             return False
         reached = [status for status in self._statuses.values() if status.connected]
         return len(reached) == len(self._statuses) and all(self._knows(s.peer) for s in reached)
@@ -174,9 +173,9 @@ class Neighbours:
             try:
                 await self._connect(peer)
             except ConnectionError as error:
-                log.debug("cannot reach member %s, whom the invite names: %s", peer, error)
+                logger.debug("cannot reach member %s, whom the invite names: %s", peer, error)
             else:
-                log.info("connected to member %s, whom the invite names", short_id(peer))
+                logger.info("connected to member %s, whom the invite names", short_id(peer))
 
         async with asyncio.TaskGroup() as group:
             for peer in self.contacts:
@@ -194,7 +193,7 @@ class Neighbours:
         self._statuses[peer] = status
         if connected != before.connected or before.is_untried:
             has_failed = before.is_untried and not connected
-            log.log(logging.WARNING if has_failed else logging.INFO, status.sentence())
+            logger.log(logging.WARNING if has_failed else logging.INFO, status.sentence())
 
     async def _ping_unknown(self, connected: Iterable[str]) -> None:
         """Pings the connected peers that are missing from the DHT's routing table."""
@@ -215,7 +214,7 @@ class Neighbours:
         try:
             await self._require_member(peer)
         except ConnectionError as error:
-            log.debug("%s is not pinged: %s", peer, error)
+            logger.debug("%s is not pinged: %s", peer, error)
         else:
             await self._dht.protocol.call_ping(PeerID.from_base58(peer))
 

@@ -23,7 +23,7 @@ from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.tunnel.relay_server import CLIENTS_MAX, RelayServer
 from p2pdiloco_bootstrap.tunnel.supervisor import Mirror, OwnRelays, Tunnel
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 MEETING_PROTOCOL = "/p2pdiloco/meeting-point/1"
 
@@ -91,7 +91,7 @@ class MeetingPoints:
                     try:
                         await self._update(tasks)
                     except OSError as error:
-                        log.warning("cannot open a local port for a meeting point: %s", error)
+                        logger.warning("cannot open a local port for a meeting point: %s", error)
                     await asyncio.sleep(POLL_S)
         finally:
             for server in self._servers.values():

@@ -37,7 +37,7 @@ from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 from p2pdiloco_bootstrap.membership.identity import base58_decode
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 RELAYS = 2
 """The fewest relays that a host seeks. If one dies, everybody already knows the other."""
@@ -184,7 +184,7 @@ class Reachability:
         if self._own_addresses != own_before or is_first_contact:
             self._recheck.set()
         for relay in [relay for relay in self._reservations if relay not in direct]:
-            log.info("the relay %s is gone", short_id(relay))
+            logger.info("the relay %s is gone", short_id(relay))
             del self._reservations[relay]
         if not self.needs_relays:
             self._reservations.clear()
@@ -194,7 +194,7 @@ class Reachability:
             by_circuit = (p for p, found in connected.items() if multiaddrs.only_circuits(found))
             await self._have_holes_punched(list(by_circuit))
         if self.relayed_addresses() != relayed_before and self.needs_relays:
-            log.info("%s", self.sentence())
+            logger.info("%s", self.sentence())
 
     async def _have_holes_punched(self, relayed: Iterable[str]) -> None:
         """Closes the relayed connections that are due, so that p2pd tries to punch a hole."""
@@ -212,7 +212,7 @@ class Reachability:
             # The first pass closes all connections, since they may be older than p2pd's knowledge
             # of its address.
             if is_due and (is_first or not is_new):
-                log.info("closing the relayed connection to %s for a direct one", short_id(peer))
+                logger.info("closing the relayed connection to %s for a direct one", short_id(peer))
                 await self._control.disconnect(peer)
 
     async def _keep_reservations(self) -> None:
@@ -220,7 +220,7 @@ class Reachability:
             try:
                 await self.poll()
             except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
-                log.debug("cannot look after relays: %s", error)
+                logger.debug("cannot look after relays: %s", error)
             await asyncio.sleep(POLL_S)
 
     async def _renew(self, direct: Mapping[str, tuple[str, ...]]) -> None:
@@ -232,7 +232,7 @@ class Reachability:
             self._reservations[relay] = HeldReservation(reservation.addresses, now)
             # Only a refusal loses the reservation, since silence may just be a full queue.
             if await self._reserve(relay, direct[relay]) is False:
-                log.info("the relay %s has no slot for this node any more", short_id(relay))
+                logger.info("the relay %s has no slot for this node any more", short_id(relay))
                 del self._reservations[relay]
 
     async def _fill(self, direct: Mapping[str, tuple[str, ...]]) -> None:
@@ -270,7 +270,7 @@ class Reachability:
             timeout_s = self._round_trips.timeout_s(relay, CONTROL_TIMEOUT_S)
             reservation = await reserve(self._control, relay, timeout_s)
         except ConnectionError as error:
-            log.debug("no slot at %s: %s", relay, error)
+            logger.debug("no slot at %s: %s", relay, error)
             return None
         dialed_at = tuple(multiaddrs.through(address, relay) for address in _direct(found_at))
         if reservation.is_good:
@@ -288,9 +288,9 @@ class Reachability:
             try:
                 await self._ask_peers()
             except OSError as error:
-                log.debug("cannot ask whether this node can be dialed: %s", error)
+                logger.debug("cannot ask whether this node can be dialed: %s", error)
             if self.dialable is not None and self.sentence() != before:
-                log.info("%s", self.sentence())
+                logger.info("%s", self.sentence())
             longest_s = CONFIRM_S if self.dialable else ASK_S[1]
             try:
                 async with asyncio.timeout(backoff_s(ASK_S[0], num_tries, longest_s)):
@@ -319,7 +319,7 @@ class Reachability:
             async with self._control.calling(peer, AUTONAT_PROTOCOL, request, timeout_s) as reply:
                 return await protobuf.read_delimited(reply)
         except (OSError, EOFError) as error:
-            log.debug("%s does not tell whether it can dial this node: %s", peer, error)
+            logger.debug("%s does not tell whether it can dial this node: %s", peer, error)
             return b""
 
 

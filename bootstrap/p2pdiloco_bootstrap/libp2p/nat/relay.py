@@ -25,7 +25,7 @@ from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import NetworkDaemon, running_p2pd
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 GRANTED_BYTES_MIN = 1 << 30
 """The smallest usable limit per connection. The default service grants less, and cuts bodies
@@ -124,7 +124,7 @@ async def running_relay(
                 )
             if granted >= GRANTED_BYTES_MIN or attempt == STARTS_MAX - 1:
                 if granted < GRANTED_BYTES_MIN:
-                    log.warning(
+                    logger.warning(
                         "this relay carries %d bytes per connection only (expected %d): peers "
                         "behind NAT will not exchange weights through it; start it again",
                         granted,
@@ -144,5 +144,5 @@ async def _granted_bytes(
             await probe.connect(relay, [multiaddrs.encode(address) for address in transports])
         return (await reserve(probe, relay)).bytes_max
     except OSError as error:
-        log.debug("the relay did not answer the probe: %s", error)
+        logger.debug("the relay did not answer the probe: %s", error)
         return 0

@@ -1,28 +1,82 @@
-"""A client of p2pd's control socket.
+"""A client of p2pd's control socket, and the errors that it raises.
 
 Each connection carries one protobuf request and its response. Unlike hivemind's client, it closes
 the connection on an error or a timeout instead of leaving that to the garbage collector.
 """
 
 import asyncio
+import re
 import warnings
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import error_of
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
-    from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
-    from hivemind.proto import p2pd_pb2
+_FAILED_ADDRESS = re.compile(r"\* \[([^\]]+)\] (.+)")
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 CONTROL_TIMEOUT_S = 5.0
 """The time limit for a local query to p2pd, which takes a millisecond."""
+
+
+class DialError(ConnectionError):
+    """No address of a peer has led to a connection."""
+
+    def __init__(self, message: str, reasons: Mapping[str, str | None]) -> None:
+        super().__init__(message)
+        self.reasons = reasons
+        """Why each address has failed.
+
+        The reason is None if p2pd has skipped the address, because it had failed shortly before.
+        """
+
+
+class WrongPeerError(DialError):
+    """A peer other than the dialed one answers at an address."""
+
+
+class UnsupportedProtocolError(ConnectionError):
+    """The peer is connected, but speaks none of the protocols that were asked for."""
+
+
+def error_of(message: str) -> ConnectionError:
+    """Returns the typed exception for one of p2pd's error messages."""
+    reasons = {
+        address: None if reason == "dial backoff" else reason
+        for address, reason in _FAILED_ADDRESS.findall(message)
+    }
+    if "peer id mismatch" in message:
+        return WrongPeerError(message, reasons)
+    if reasons or "failed to dial" in message:
+        return DialError(message, reasons)
+    if "not supported" in message:
+        return UnsupportedProtocolError(message)
+    return ConnectionError(message)
+
+
+def combined(*errors: OSError) -> ConnectionError:
+    """Returns one error for several dials of a peer. A later reason for an address prevails."""
+    message = "\n".join(map(str, errors)).rstrip()
+    dial_errors = [error for error in errors if isinstance(error, DialError)]
+    if not dial_errors:
+        return ConnectionError(message)
+    reasons: dict[str, str | None] = {}
+    for error in dial_errors:
+        reasons.update(error.reasons)
+    return DialError(message, reasons)
+
+
+def reasons_of(error: BaseException) -> Mapping[str, str | None]:
+    """Returns `DialError.reasons`, which are empty for any other error."""
+    return error.reasons if isinstance(error, DialError) else {}
+
+
+def is_failed_dial(error: BaseException | None) -> bool:
+    """Whether the error, or one that has caused it, is a DialError."""
+    return error is not None and (isinstance(error, DialError) or is_failed_dial(error.__cause__))
 
 
 class P2pdClient:
@@ -117,3 +171,9 @@ async def _round_trip(stream: Stream, request: Any) -> Any:
 def _texts(encoded: Sequence[bytes]) -> list[str]:
     """Decodes multiaddrs, leaving out those that cannot be decoded."""
     return list(filter(None, map(multiaddrs.decode, encoded)))
+
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
+    from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
+    from hivemind.proto import p2pd_pb2

@@ -21,7 +21,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.silence import Silence
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 20.0
 """The time limit of a start, which is fifty times the usual 0.4 s, for a busy or cold machine."""
@@ -129,7 +129,7 @@ class NetworkDaemon:
         text = line.decode(errors="replace").rstrip("\n")
         if line:
             self._lines.append(text)
-            log.debug("p2pd: %s", text)
+            logger.debug("p2pd: %s", text)
         if not line:
             return ""
         return text or " "

@@ -1,5 +1,5 @@
 """Caps, counts and compresses a host's traffic.
 
-`throttle.py` has the upload cap, which `throttled_stream.py` applies to each stream. `packing.py`
+`throttle.py` applies the upload cap, and corrects it by the counts of `tcp_meter.py`. `packing.py`
 compresses headers and control messages.
 """

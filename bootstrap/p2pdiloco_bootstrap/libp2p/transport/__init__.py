@@ -1,5 +1,5 @@
 """Carries HTTP over libp2p streams, between peers that have shown their certificates.
 
-`streams.py` runs aiohttp on a stream, and `http_server.py` serves those that have passed
-`handshake.py`.
+`streams.py` runs aiohttp on the streams of peers that have passed `handshake.py`, and `serving.py`
+sends the bodies of responses.
 """

@@ -17,15 +17,14 @@ from p2pdiloco.display import short_id
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient, Stream
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import UnsupportedProtocolError
+from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient, Stream, UnsupportedProtocolError
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
 from p2pdiloco_bootstrap.libp2p.transport.serving import counted
 from p2pdiloco_bootstrap.membership import gate as gates
 from p2pdiloco_bootstrap.membership.certificate import Refusal
 from p2pdiloco_bootstrap.membership.gate import Gate
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 ADMISSION_PROTOCOL = "/p2pdiloco/admission/1"
 """This name and the framing of its messages never change, so that peers of any two protocols can
@@ -222,7 +221,7 @@ class Handshakes:
                         del strangers_since[peer]
                         await self._control.disconnect(peer)
             except OSError as error:  # p2pd hangs or is gone, which `Host.watch` reports.
-                log.debug("cannot look for strangers: %s", error)
+                logger.debug("cannot look for strangers: %s", error)
             else:
                 self._seek_sponsor([PeerId(peer) for peer in connected], now())
 

@@ -22,24 +22,7 @@ from aiohttp.typedefs import Handler
 
 from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco_bootstrap.libp2p.round_trips import RoundTrips
-from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
-from p2pdiloco_bootstrap.libp2p.traffic.throttled_stream import ThrottledStream
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
-
-
-@dataclass(frozen=True, slots=True)
-class FilePart:
-    """A body that lies inside a file."""
-
-    path: Path
-    offset: int
-    num_bytes: int
-
-
-Body = bytes | bytearray | memoryview | Path | FilePart
-"""A response body: a buffer that nobody changes meanwhile, a file, or a part of one."""
-
-log = logging.getLogger(__name__)
+from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle, ThrottledStream
 
 PLAIN_TCP = "plain-tcp"
 """`sender()` of a request that did not come over an authenticated stream."""
@@ -70,7 +53,8 @@ BULK_KINDS = frozenset({"state", "records", "file"})
 SMALL_BYTES = 8 * 1024
 """A body up to this size is never bulk. It delays others no more than a message does."""
 
-_SHUTDOWN_TIMEOUT_S = 2.0
+SHUTDOWN_TIMEOUT_S = 2.0
+"""The time that running requests get when a server stops."""
 
 current_sender: ContextVar[str] = ContextVar("current_sender", default=PLAIN_TCP)
 """The peer id of the current connection.
@@ -78,6 +62,55 @@ current_sender: ContextVar[str] = ContextVar("current_sender", default=PLAIN_TCP
 The transport sets it before it hands the connection to aiohttp, which handles all of its requests
 in a task that copies this context.
 """
+
+
+logger = logging.getLogger(__name__)
+
+
+class GrowingBody:
+    """A body that one download fills from the start, while any number of readers are served.
+
+    The download must call `end` when it is over. It has a deadline, so readers never wait for ever.
+    """
+
+    def __init__(self, num_bytes: int) -> None:
+        self.data = bytearray(num_bytes)
+        self.num_bytes = num_bytes
+        self._num_arrived = 0
+        self._has_ended = False
+        self._changed = asyncio.Event()
+
+    def grow_to(self, num_bytes: int) -> None:
+        """Releases the first `num_bytes` of `data` to the readers."""
+        self._num_arrived = max(self._num_arrived, num_bytes)
+        self._changed.set()
+
+    def end(self) -> None:
+        """Tells the readers that nothing more will arrive."""
+        self._has_ended = True
+        self._changed.set()
+
+    async def read(self, start: int, stop: int) -> memoryview:
+        """Returns at least one byte from `start` on, or raises ConnectionError."""
+        while self._num_arrived <= start:
+            if self._has_ended:
+                raise ConnectionError("the download that it was passed on from has failed")
+            self._changed.clear()
+            await self._changed.wait()
+        return memoryview(self.data)[start : min(stop, self._num_arrived)]
+
+
+@dataclass(frozen=True, slots=True)
+class FilePart:
+    """A body that lies inside a file."""
+
+    path: Path
+    offset: int
+    num_bytes: int
+
+
+Body = bytes | bytearray | memoryview | Path | FilePart
+"""A response body: a buffer that nobody changes meanwhile, a file, or a part of one."""
 
 
 @dataclass(slots=True)
@@ -170,7 +203,7 @@ async def send_body(
             start += len(chunk)
         await response.write_eof()
     except (ConnectionError, TimeoutError) as error:  # the receiver went away, or takes no data
-        log.debug("%s does not take %s to the end: %s", sender(), request.path, error)
+        logger.debug("%s does not take %s to the end: %s", sender(), request.path, error)
         if request.transport is not None:
             request.transport.abort()
     finally:
@@ -183,7 +216,7 @@ async def send_body(
 @asynccontextmanager
 async def serving_on_tcp(app: web.Application) -> AsyncIterator[str]:
     """Serves `app` on a free port of loopback, and yields its URL without a trailing slash."""
-    runner = web.AppRunner(app, shutdown_timeout=_SHUTDOWN_TIMEOUT_S, access_log=None)
+    runner = web.AppRunner(app, shutdown_timeout=SHUTDOWN_TIMEOUT_S, access_log=None)
     await runner.setup()
     try:
         await web.TCPSite(runner, "127.0.0.1", 0).start()

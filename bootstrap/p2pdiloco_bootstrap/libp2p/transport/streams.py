@@ -7,21 +7,31 @@ works.
 
 import asyncio
 import base64
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any, NamedTuple
 
 import aiohttp
+from aiohttp import web
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
+from aiohttp.typedefs import Handler, Middleware
 from yarl import URL
 
 from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient, Stream
 from p2pdiloco_bootstrap.libp2p.traffic.packing import Packing
-from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle
-from p2pdiloco_bootstrap.libp2p.traffic.throttled_stream import ThrottledStream
+from p2pdiloco_bootstrap.libp2p.traffic.throttle import Throttle, ThrottledStream
+from p2pdiloco_bootstrap.libp2p.transport.handshake import Handshakes
+from p2pdiloco_bootstrap.libp2p.transport.serving import (
+    MAX_REQUESTS,
+    MAX_REQUESTS_PER_PEER,
+    SHUTDOWN_TIMEOUT_S,
+    counted,
+    current_sender,
+)
+from p2pdiloco_bootstrap.membership.gate import PATHS_WITHOUT_RUN, REFUSED, VISIT_HEADER, forbidden
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
-from p2pdiloco_bootstrap.membership.visits import PATHS_WITHOUT_RUN
 
 HTTP_PROTOCOL = "/p2pdiloco/packed-http/1"
 """HTTP with compressed headers and control messages; see `packing`."""
@@ -38,7 +48,7 @@ MAX_CONNECTIONS_PER_PEER = 16
 Eight are for chunks, six for concurrent rounds, and two so that messages need not wait for those.
 """
 
-_KEEP_ALIVE_S = 15.0
+_CLIENT_KEEP_ALIVE_S = 15.0
 """How long the client keeps an idle connection. It is less than the server's, so we hang up
 first."""
 
@@ -46,6 +56,17 @@ StreamHandler = Callable[..., Awaitable[None]]
 """Serves an incoming stream, given its description, its reader and its writer."""
 RequireRun = Callable[[str], Awaitable[None]]
 """Raises OSError unless a connected peer holds the spec of our run."""
+
+CONNECTIONS_PER_PEER = 2 * MAX_REQUESTS_PER_PEER
+CONNECTIONS = 2 * MAX_REQUESTS
+"""The most members' streams that are served at once, including idle ones. More are closed."""
+STRANGERS_CONNECTIONS = 128
+"""The most streams of peers that are not admitted yet.
+
+They are counted separately, so that they cannot crowd out the members.
+"""
+
+_SERVER_KEEP_ALIVE_S = 30.0
 
 
 class PackedStream(NamedTuple):
@@ -116,7 +137,7 @@ class AttachedStream(asyncio.Protocol):
 
 
 def attach(
-    inner: asyncio.Protocol, stream: Stream, throttle: Throttle | None = None, peer: str = ""
+    inner: asyncio.Protocol, stream: Stream, throttle: Throttle | None = None
 ) -> AttachedStream:
     """Hands an open stream over to `inner`, with what asyncio had already read from it."""
     reader, writer = stream
@@ -152,7 +173,7 @@ class StreamConnector(aiohttp.BaseConnector):
         require_run: RequireRun | None = None,
     ) -> None:
         super().__init__(
-            keepalive_timeout=_KEEP_ALIVE_S, limit=0, limit_per_host=MAX_CONNECTIONS_PER_PEER
+            keepalive_timeout=_CLIENT_KEEP_ALIVE_S, limit=0, limit_per_host=MAX_CONNECTIONS_PER_PEER
         )
         self._open_stream = open_stream
         self._on_silence = on_silence
@@ -193,7 +214,7 @@ class StreamConnector(aiohttp.BaseConnector):
         except OSError as error:
             raise aiohttp.ClientConnectionError(str(error)) from error
         handler = ResponseHandler(self._loop)
-        attached = attach(handler, stream, self._throttle, peer)
+        attached = attach(handler, stream, self._throttle)
 
         def report_silence(_ended: object) -> None:
             if not attached.heard:
@@ -201,19 +222,6 @@ class StreamConnector(aiohttp.BaseConnector):
 
         attached.ended.add_done_callback(report_silence)
         return handler
-
-
-async def _drop_empty_body(
-    request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
-) -> aiohttp.ClientResponse:
-    """Removes a request's empty body, which changes nothing on the wire.
-
-    With an empty body, aiohttp writes the headers in a task whose failure nobody retrieves, so a
-    stream that broke just then would log a traceback.
-    """
-    if request.headers.get("Content-Length") == "0":
-        await request.update_body(None)
-    return await handler(request)
 
 
 def new_session(
@@ -230,3 +238,70 @@ def new_session(
         skip_auto_headers=("Accept", "Accept-Encoding", "User-Agent"),
         middlewares=(_drop_empty_body,),
     )
+
+
+@asynccontextmanager
+async def http_server(
+    app: web.Application, handshakes: Handshakes, throttle: Throttle | None
+) -> AsyncIterator[StreamHandler]:
+    """Runs a server that answers only members, and yields its handler of streams."""
+    app.middlewares.insert(0, _members_only(handshakes))
+    runner = web.AppRunner(
+        app,
+        shutdown_timeout=SHUTDOWN_TIMEOUT_S,
+        keepalive_timeout=_SERVER_KEEP_ALIVE_S,
+        access_log=None,
+    )
+    await runner.setup()
+    assert runner.server is not None
+    server = runner.server
+    of_members = Counter[str]()
+    of_strangers = Counter[str]()
+
+    async def on_stream(info: Any, *stream: Any) -> None:
+        peer = info.peer_id.to_base58()
+        open_streams = of_members
+        streams_max = CONNECTIONS
+        if not handshakes.gate.admits(peer):
+            open_streams = of_strangers
+            streams_max = STRANGERS_CONNECTIONS
+        if open_streams[peer] >= CONNECTIONS_PER_PEER or open_streams.total() >= streams_max:
+            stream[1].transport.abort()  # `stream` is a reader and a writer.
+            return
+        current_sender.set(peer)
+        with counted(open_streams, peer):
+            await attach(server(), PackedStream(*stream), throttle).ended
+
+    try:
+        yield on_stream
+    finally:
+        await runner.cleanup()
+
+
+async def _drop_empty_body(
+    request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Removes a request's empty body, which changes nothing on the wire.
+
+    With an empty body, aiohttp writes the headers in a task whose failure nobody retrieves, so a
+    stream that broke just then would log a traceback.
+    """
+    if request.headers.get("Content-Length") == "0":
+        await request.update_body(None)
+    return await handler(request)
+
+
+def _members_only(handshakes: Handshakes) -> Middleware:
+    """Returns a middleware that checks each request, since a connection outlasts a revocation."""
+
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if VISIT_HEADER in request.headers:
+            return await handshakes.gate.visits.serve(current_sender.get(), request, handler)
+        in_run = request.path not in PATHS_WITHOUT_RUN
+        refusal = await handshakes.check(current_sender.get(), in_run=in_run)
+        if refusal:
+            return forbidden(f"{REFUSED}{refusal.value}")
+        return await handler(request)
+
+    return check

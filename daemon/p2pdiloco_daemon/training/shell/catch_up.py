@@ -23,10 +23,9 @@ from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.lineage import Record, describe, unpack_record
 from p2pdiloco.strategies.quorum.transfer import replay_pays
-from p2pdiloco_bootstrap.http.download import Download
+from p2pdiloco_bootstrap.http.download import Check, Download, check_payload
 from p2pdiloco_bootstrap.http.peer_api import RecordsPage, merge_path, merge_stream_path, state_path
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
-from p2pdiloco_daemon.network.checked_fetch import Check, check_payload
+from p2pdiloco_bootstrap.libp2p.transport.serving import GrowingBody
 from p2pdiloco_daemon.network.client import FetchFailed
 from p2pdiloco_daemon.storage.genesis_states import built_path, take_built
 from p2pdiloco_daemon.storage.partial_downloads import PartInfo

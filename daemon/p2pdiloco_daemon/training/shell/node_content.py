@@ -6,8 +6,7 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.wire import SEAL
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
-from p2pdiloco_bootstrap.libp2p.transport.serving import Body
+from p2pdiloco_bootstrap.libp2p.transport.serving import Body, GrowingBody
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 SEAL_PATH = "/v1/seal"

@@ -1,6 +1,6 @@
 """Visits a peer of the run to test the connection, without entering the DHT or sending heartbeats.
 
-The doctor comes as a visitor (see `membership.visits`), so it joins nothing.
+The doctor comes as a visitor (see `membership.gate.Visits`), so it joins nothing.
 
 A visit has two stages. First, a libp2p handshake is tried at each address that accepts TCP, and
 peers that cannot be dialed directly are tried through the tunnel. Then one peer that has answered
@@ -31,17 +31,16 @@ from p2pdiloco_bootstrap.libp2p.nat.reachability import (
     dial_status,
 )
 from p2pdiloco_bootstrap.libp2p.nat.relay import reserve
-from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient
+from p2pdiloco_bootstrap.libp2p.p2pd.control import P2pdClient, WrongPeerError
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import running_p2pd
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import WrongPeerError
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.libp2p.transport.streams import new_session, open_http, peer_url
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership import protobuf
+from p2pdiloco_bootstrap.membership.gate import REFUSED, VISIT_HEADER
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_urls import is_free_relay
-from p2pdiloco_bootstrap.membership.visits import REFUSED, VISIT_HEADER
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel, running_tunnel
 from p2pdiloco_daemon.network.client import SPEC_BYTES_MAX, Exchange, ExchangeError, Refused, asking
 from p2pdiloco_daemon.workflows.doctor.dialing import (

@@ -5,7 +5,12 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_bootstrap.libp2p.connections.redial import FORGET_S, HEALTHY_S, PEERS_MAX, Redialer
+from p2pdiloco_bootstrap.libp2p.connections.dialer import (
+    REDIAL_FORGET_S,
+    REDIAL_HEALTHY_S,
+    REDIALED_PEERS_MAX,
+    Redialer,
+)
 
 
 class Found(dict[str, list[float]]):
@@ -53,7 +58,7 @@ def test_a_peer_that_was_found_is_redialed_at_once_when_it_is_lost_again() -> No
         await _ask_each_second(found, 100)
         found.gone.clear()
         await _ask_each_second(found, 100)
-        await asyncio.sleep(HEALTHY_S + 1)
+        await asyncio.sleep(REDIAL_HEALTHY_S + 1)
         found["ann"].clear()
         found.redialer.schedule("ann")
         await asyncio.sleep(1)
@@ -75,7 +80,7 @@ def test_a_peer_that_is_found_and_answers_nothing_is_redialed_less_and_less_ofte
 def test_a_peer_that_nobody_asked_for_is_forgotten() -> None:
     async def script(found: Found) -> None:
         await _ask_each_second(found, 100)
-        await asyncio.sleep(FORGET_S)
+        await asyncio.sleep(REDIAL_FORGET_S)
         found["ann"].clear()
         await _ask_each_second(found, 4)
 
@@ -86,13 +91,13 @@ def test_a_peer_that_nobody_asked_for_is_forgotten() -> None:
 
 def test_no_more_peers_are_redialed_than_are_remembered() -> None:
     async def script(found: Found) -> None:
-        for number in range(2 * PEERS_MAX):
+        for number in range(2 * REDIALED_PEERS_MAX):
             found.redialer.schedule(f"peer {number}")
         await asyncio.sleep(1)
 
-    found = Found(*(f"peer {number}" for number in range(2 * PEERS_MAX)))
+    found = Found(*(f"peer {number}" for number in range(2 * REDIALED_PEERS_MAX)))
     run_script(found, script)
-    assert len(found) == PEERS_MAX
+    assert len(found) == REDIALED_PEERS_MAX
 
 
 def test_a_slow_redial_is_not_joined_by_more_for_the_same_peer() -> None:

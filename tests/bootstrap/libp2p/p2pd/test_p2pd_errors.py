@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pdiloco_bootstrap.libp2p.p2pd.p2pd_errors import (
+from p2pdiloco_bootstrap.libp2p.p2pd.control import (
     DialError,
     UnsupportedProtocolError,
     WrongPeerError,

@@ -22,7 +22,7 @@ from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec
-from p2pdiloco_bootstrap.libp2p.transport.growing_body import GrowingBody
+from p2pdiloco_bootstrap.libp2p.transport.serving import GrowingBody
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.states import LearnerState
 from tests.daemon.training.reporting.test_status import report_of

@@ -31,9 +31,8 @@ from p2pdiloco.protocol.names import valid_name
 from p2pdiloco.protocol.signed.orders import Amendment, Order, OrderBody, OrderLog, Rollback
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.membership.contacts import Contact, valid_contacts
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_bootstrap.membership.invite import make_invite
+from p2pdiloco_bootstrap.membership.invite import Contact, make_invite, valid_contacts
 from p2pdiloco_bootstrap.membership.relay_urls import is_url
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (

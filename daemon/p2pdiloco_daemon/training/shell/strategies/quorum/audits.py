@@ -8,9 +8,8 @@ from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.lineage import REVERT_DEPTH, Record
-from p2pdiloco_bootstrap.http.download import Download
+from p2pdiloco_bootstrap.http.download import Download, check_payload
 from p2pdiloco_bootstrap.http.peer_api import audit_path
-from p2pdiloco_daemon.network.checked_fetch import check_payload
 from p2pdiloco_daemon.training.shell.catch_up import fetch_checked
 from p2pdiloco_daemon.training.shell.interface import Expected, Shell, reason_of
 

@@ -1,25 +1,60 @@
-"""Decides when a tunnel's process is replaced although it still answers. It has no I/O or clock.
+"""Decides when a tunnel tries again: with another dial of a peer, or with a new process.
 
-iroh can get stuck in ways that it does not report, and a new process has new sockets and queues.
-So the rule does not ask why a tunnel reaches nobody. Often the others are merely off, which is why
-each renewal doubles the wait for the next.
+It has no I/O or clock.
 """
 
-from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco.protocol.backoff import Backoff, backoff_s
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco_bootstrap.tunnel.messages import Report
 
-PATIENCE_S = (45.0, 1800.0)
+ABSENT_PAUSE_S = (1.0, 20.0)
+"""The first and the longest pause after a failed dial. The pause doubles.
+
+A failed dial takes 10 s, and a host asks for a bootstrap peer at least every 20 s. A peer that
+returns is therefore dialed within 50 s.
+"""
+
+RENEWAL_PATIENCE_S = (45.0, 1800.0)
 """The first and the longest time for which a tunnel may reach nobody.
 
 The first leaves time to change relays, and to repeat a check that has failed by chance.
 """
 
-HEALTHY_S = 300.0
+RENEWAL_HEALTHY_S = 300.0
 """The patience is reset once a process has reached peers for this long."""
 
 
+class AbsentPeers:
+    """The peers whose last dial has timed out, by key.
+
+    Every dial passes here on its way to the relays, so heartbeats, redials and the search for a
+    bootstrap peer may ask as often as they like.
+    """
+
+    def __init__(self) -> None:
+        self._pauses = Backoff(*ABSENT_PAUSE_S)
+
+    def __contains__(self, key: str) -> bool:
+        return self._pauses.count(PeerId(key)) > 0
+
+    def may_dial(self, key: str, now: float) -> bool:
+        return self._pauses.over(PeerId(key), now)
+
+    def note_absent(self, key: str, now: float) -> None:
+        self._pauses.begin(PeerId(key), now)
+
+    def note_link(self, key: str) -> None:
+        """Ends a peer's pause, whichever side has opened the link."""
+        self._pauses.forgive(PeerId(key))
+
+
 class Renewal:
-    """Follows the reports and dials of a tunnel's processes."""
+    """Decides when a tunnel's process is replaced although it still answers.
+
+    iroh can get stuck in ways that it does not report, and a new process has new sockets and
+    queues. So the rule does not ask why a tunnel reaches nobody. Often the others are merely off,
+    which is why each renewal doubles the wait for the next.
+    """
 
     def __init__(self) -> None:
         self._num_renewals = 0
@@ -41,12 +76,12 @@ class Renewal:
         is_working = bool(report.links) and not is_failing
         self._failing_since = _since(self._failing_since, is_failing, now)
         self._working_since = _since(self._working_since, is_working, now)
-        if self._working_since is not None and now >= self._working_since + HEALTHY_S:
+        if self._working_since is not None and now >= self._working_since + RENEWAL_HEALTHY_S:
             self._num_renewals = 0
 
     def take_due(self, now: float) -> bool:
         """Returns whether the process is to be replaced now."""
-        patience_s = backoff_s(PATIENCE_S[0], self._num_renewals + 1, PATIENCE_S[1])
+        patience_s = backoff_s(RENEWAL_PATIENCE_S[0], self._num_renewals + 1, RENEWAL_PATIENCE_S[1])
         if self._failing_since is None or now < self._failing_since + patience_s:
             return False
         self._num_renewals += 1
