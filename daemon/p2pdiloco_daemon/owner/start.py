@@ -203,14 +203,14 @@ async def signed_run(
             file.owner,
             directory,
             file.path.absolute().parent,
-            partial(_show, run.spec, hardware, time_row, more_rows or {}),
-            forkserver,
-            num_members,
-            hardware,
-            partial(_keep_length, file.path),
-            run.membership_id,
-            on_base,
-            peer.preloader,
+            on_checked=partial(_show, run.spec, hardware, time_row, more_rows or {}),
+            forkserver=forkserver,
+            num_members=num_members,
+            hardware=hardware,
+            on_shortened=partial(_keep_length, file.path),
+            membership_id=run.membership_id,
+            on_base=on_base,
+            preloader=peer.preloader,
         )
         with logging_store_errors():
             await asyncio.to_thread(note_given_keys, file.draft, directory)

@@ -52,6 +52,7 @@ async def prepare_run(
     owner: Identity,
     directory: Path,
     base: Path = Path(),
+    *,
     on_checked: Callable[[AnyReport], None] = lambda _: None,
     forkserver: Forkserver | None = None,
     num_members: int = MEMBERS,
