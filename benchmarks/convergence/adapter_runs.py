@@ -20,8 +20,8 @@ from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, REAL_VALUES, STEP_S, AdapterCell
 from benchmarks.harness.convergence.adapter_swarm import announced_mbit_s, merges_of, play
 from benchmarks.harness.convergence.whole_run import install
+from benchmarks.harness.model_measures import held_out_loss
 from benchmarks.harness.unsigned_run import with_layout_of
-from p2pdiloco.learn.evaluate import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.text import BLOCK_BYTES, ByteTokenizer, Text, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter

@@ -23,10 +23,10 @@ import numpy as np
 import torch
 
 from benchmarks.harness.faulty_member import FAULTS, Fault
+from benchmarks.harness.model_measures import held_out_loss
 from benchmarks.harness.reporting import RESULTS, read_json, table, write_json
 from benchmarks.harness.unsigned_run import made_up_spec
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.learn.evaluate import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.text import ByteTokenizer, Text, TextStream, open_text, split_text
 from p2pdiloco.models.presets import build_model

@@ -12,14 +12,14 @@ import numpy.typing as npt
 import torch
 
 from benchmarks.convergence.joint_stream import JointStream
-from benchmarks.harness.reporting import read_json, write_json
-from p2pdiloco.learn.evaluate import (
+from benchmarks.harness.model_measures import (
     held_out_loss,
     output_disagreement,
-    output_distributions,
     parameter_disagreement,
     probe_batch,
 )
+from benchmarks.harness.reporting import read_json, write_json
+from p2pdiloco.learn.evaluate import output_distributions
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream
 from p2pdiloco.learn.text import Text, TextStream, open_text
 from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes

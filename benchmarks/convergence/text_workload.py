@@ -8,7 +8,7 @@ import torch
 from pydantic import JsonValue
 
 from benchmarks.convergence.joint_stream import JointStream
-from p2pdiloco.learn.evaluate import held_out_loss
+from benchmarks.harness.model_measures import held_out_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.text import Text, TextStream, open_text
 from p2pdiloco.models.presets import build_model

@@ -15,8 +15,8 @@ from benchmarks.convergence.worth_runs import with_settings
 from benchmarks.finetuning.update_cost import measured_cost, whole_updates
 from benchmarks.harness.convergence.adapter_cell import REAL_VALUES, STEP_S
 from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER, until_the_end
+from benchmarks.harness.model_measures import total_loss
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.learn.evaluate import total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.run_model import set_weights

@@ -2,8 +2,8 @@
 
 import statistics
 
+from benchmarks.harness.model_measures import parameter_disagreement
 from benchmarks.harness.virtual_swarm import VirtualSwarm
-from p2pdiloco.learn.evaluate import parameter_disagreement
 from p2pdiloco.optim.merge import Vector
 
 

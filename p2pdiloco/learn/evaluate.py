@@ -1,30 +1,20 @@
 """Evaluates a language model: its loss on examples, its predictions, and its greedy answers."""
 
-import itertools
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import signature
 from itertools import takewhile
 
-import numpy as np
 import torch
 from transformers import MaxTimeCriteria, PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.errors import UserError
-from p2pdiloco.learn.inner_loop import next_token_loss
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.paired_losses import ExampleLoss, combined
 from p2pdiloco.learn.pass_context import as_in_training, eval_mode
-from p2pdiloco.learn.predictions import prediction_distance
-from p2pdiloco.learn.text import Text, Tokenizer
 from p2pdiloco.models.fragment_tensors import is_sharded
 from p2pdiloco.models.hardware.accelerators import is_out_of_memory
-from p2pdiloco.optim.merge import Vector, norm
-
-_BATCH_TOKENS = 8192
-"""Tokens per evaluation batch, where memory allows."""
+from p2pdiloco.optim.merge import Vector
 
 
 @contextmanager
@@ -80,65 +70,6 @@ def example_losses(model: torch.nn.Module, examples: Iterable[Example]) -> list[
         return [combined(list(map(loss_of, example.sequences()))) for example in examples]
 
 
-def total_loss(model: torch.nn.Module, examples: Iterable[Example]) -> float:
-    """Returns the summed loss of all target tokens, in nats."""
-    return sum(each.loss * each.weight for each in example_losses(model, examples))
-
-
-def held_out_loss(
-    model: torch.nn.Module, text: Text, sequence_length: int, windows_per_block: int = 4
-) -> float:
-    """Returns the mean nats per byte, over windows that are spread evenly in each held-out block.
-
-    A loss per byte makes models with different tokenizers comparable.
-    """
-    windows = _held_out_windows(text, sequence_length, windows_per_block)
-    device = next(model.parameters()).device
-
-    def summed_loss(piece: slice) -> float:
-        batch = torch.from_numpy(np.stack(windows[piece]).astype(np.int64))
-        return next_token_loss(model, batch.to(device)).item() * len(batch)
-
-    batch_size = max(1, _BATCH_TOKENS // len(windows[0]))
-    with as_in_training(model):
-        sums = in_pieces(model, summed_loss, len(windows), batch_size)
-    return sum(sums) / len(windows) / text.held_out_bytes_per_token
-
-
-def sample_text(
-    model: torch.nn.Module,
-    tokenizer: Tokenizer,
-    prompt: str,
-    num_tokens: int,
-    sequence_length: int,
-    *,
-    temperature: float = 0.8,
-    seed: int = 0,
-) -> str:
-    """Continues the prompt by `num_tokens` sampled tokens. A temperature of 0 decodes greedily.
-
-    Each token is drawn after a whole forward pass over the last `sequence_length` tokens. That is
-    slow, but works the same on every model, and always uses all the context that the model was
-    trained for. Raises UserError if the predictions are not finite, or if the prompt has no tokens.
-    """
-    generator = torch.Generator().manual_seed(seed)
-    tokens = [int(token) for token in tokenizer.encode(prompt.encode() or b"\n")]
-    num_prompt = len(tokens)
-    if not tokens:
-        raise UserError(
-            f"the tokenizer finds no tokens in the prompt {prompt!r:.80}; give another prompt"
-        )
-    with evaluating(model) as device:
-        for _ in range(num_tokens):
-            window = torch.tensor([tokens[-sequence_length:]], device=device)
-            logits = model(input_ids=window, use_cache=False).logits[0, -1].float().cpu()
-            tokens.append(_sample_token(logits, temperature, generator))
-    # Decode together with the prompt, since some tokenizers drop a leading space.
-    whole_text = tokenizer.decode(tokens)
-    prompt_text = tokenizer.decode(tokens[:num_prompt])
-    return whole_text[len(prompt_text) :]
-
-
 def greedy_tokens(
     model: PreTrainedModel,
     prompts: Sequence[Sequence[int]],
@@ -166,34 +97,15 @@ def greedy_tokens(
     return [each for piece in pieces for each in piece]
 
 
-def probe_batch(text: Text, sequence_length: int, num_sequences: int) -> torch.Tensor:
-    """Returns the starts of evenly spaced held-out blocks, as int64 [num_sequences, S].
-
-    The batch is the same on every node. S is `sequence_length`, unless a block is shorter.
-    """
-    width = min(sequence_length, *(len(part) for part in text.held_out))
-    blocks = np.linspace(0, len(text.held_out) - 1, num_sequences).astype(int)
-    starts = [text.held_out[block].start for block in blocks]
-    rows = [text.tokens[start : start + width] for start in starts]
-    return torch.from_numpy(np.stack(rows).astype(np.int64))
-
-
 def output_distributions(model: torch.nn.Module, probe: torch.Tensor) -> Vector:
-    """Returns the distribution of the next token at each position of the probe, as f32 [N, V]."""
+    """Returns the distribution of the next token at each position of the probe, as f32 [N, V].
+
+    `probe` has the tokens [B, S], and N = B S. `predictions.py` compares such distributions.
+    """
     with evaluating(model) as device:
         logits_bsv = model(input_ids=probe.to(device), use_cache=False).logits
     probabilities: Vector = torch.softmax(logits_bsv.float().flatten(0, 1), dim=-1).cpu().numpy()
     return probabilities
-
-
-def output_disagreement(distributions: Sequence[Vector]) -> float:
-    """Returns the mean Jensen-Shannon distance over all pairs of distributions, each f32 [N, V]."""
-    return _mean_over_pairs(distributions, prediction_distance)
-
-
-def parameter_disagreement(vectors: Sequence[Vector]) -> float:
-    """Returns the mean Euclidean distance over all pairs of the workers' flat parameters."""
-    return _mean_over_pairs(vectors, lambda a, b: norm(a - b))
 
 
 def _greedy_batch(
@@ -255,36 +167,3 @@ def _generate(
             **other_inputs,
         )[:, width:].tolist()
     return written
-
-
-def _sample_token(logits: torch.Tensor, temperature: float, generator: torch.Generator) -> int:
-    """Samples a token from float32 logits. Raises UserError if the largest logit is not finite."""
-    largest = float(logits.max())
-    if not math.isfinite(largest):
-        raise UserError(
-            f"the model cannot write text: a prediction is {largest}, expected a finite number; "
-            "its training has diverged or its weights are damaged, so use an earlier model"
-        )
-    if temperature == 0:
-        return int(logits.argmax())
-    probabilities = torch.softmax(logits / temperature, 0)
-    return int(torch.multinomial(probabilities, 1, generator=generator))
-
-
-def _held_out_windows(text: Text, sequence_length: int, windows_per_block: int) -> list[np.ndarray]:
-    """Returns views of `sequence_length` + 1 tokens, or of fewer if a held-out block is shorter."""
-    width = min(sequence_length + 1, *(len(part) for part in text.held_out))
-    starts = [
-        int(start)
-        for part in text.held_out
-        for start in np.linspace(part.start, part.stop - width, windows_per_block)
-    ]
-    return [text.tokens[start : start + width] for start in starts]
-
-
-def _mean_over_pairs[Worker](
-    workers: Sequence[Worker], distance: Callable[[Worker, Worker], float]
-) -> float:
-    """Returns the mean distance over all pairs of workers, or 0 for a single worker."""
-    distances = [distance(a, b) for a, b in itertools.combinations(workers, 2)]
-    return sum(distances) / len(distances) if distances else 0.0

@@ -32,9 +32,9 @@ from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.cross_entropy import head_of
 from p2pdiloco.learn.layout import Layout, tree_rules
 from p2pdiloco.learn.local_model import LocalModel, StepResult
-from p2pdiloco.learn.loss import Objective, batch_loss
+from p2pdiloco.learn.loss import Objective
 from p2pdiloco.learn.offloading import Offloading
-from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Batch, Row, objection_to_packing, pack
+from p2pdiloco.learn.packing import WIDTH_MULTIPLE, Row, objection_to_packing, pack
 from p2pdiloco.learn.pass_context import register_pass_context
 from p2pdiloco.learn.shortcuts import (
     Kernels,
@@ -539,11 +539,3 @@ def as_examples(batch: npt.NDArray[np.int64] | Sequence[Example]) -> Sequence[Ex
     if isinstance(batch, np.ndarray):
         return [Example(row, np.ones(len(row), np.bool_)) for row in batch]
     return batch
-
-
-def next_token_loss(model: torch.nn.Module, batch: torch.Tensor) -> torch.Tensor:
-    """Returns the mean cross-entropy of a batch, int64 [B, S + 1], in nats per token.
-
-    In training mode, a mixture of experts adds its balancing loss.
-    """
-    return batch_loss(model, Batch(batch[:, :-1], batch[:, 1:].flatten()))

@@ -145,11 +145,6 @@ class LocalModel(LocalFragments):
         self.num_steps += self._batch_factor
         self._optimizer.zero_grad()
 
-    def _end_step(self, num_tokens: int) -> int:
-        """Applies the gradient and returns `num_tokens`, or 0 if the gradient is not finite."""
-        is_finite = self._clip()
-        return self._update(num_tokens) if is_finite else 0
-
     def _clip(self) -> bool:
         """Unscales and clips the gradient, and returns whether it is finite.
 

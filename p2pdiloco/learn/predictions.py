@@ -4,7 +4,8 @@ For two workers with next-token distributions p, q at each of N positions the di
 
     JS(p, q) = sqrt( 1/N sum over positions of ( KL(p | m) + KL(q | m) ) / 2 ),  m = (p + q) / 2
 
-with logarithms to base 2: 0 if they always say the same, 1 if they never do.
+with logarithms to base 2: 0 if they always say the same, 1 if they never do. It foretells loss
+spikes where the distance of parameters does not (Factored Gossip DiLoCo, arXiv 2606.22768).
 
 No node holds another's whole model, so each publishes its predictions at `POSITIONS` positions of
 the same held-out text, with token t folded into class t mod `BUCKETS`. This is exact for bytes and

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 from two_ranks import on_two_ranks
 
+from benchmarks.harness.model_measures import held_out_loss, total_loss
 from benchmarks.harness.planned_step import plain_path
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
@@ -25,7 +26,6 @@ from p2pdiloco.data.sharding.row_formats import RowFormat
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.learn import cross_entropy, muon
-from p2pdiloco.learn.evaluate import held_out_loss, total_loss
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.parallel import Replicas, Shards
 from p2pdiloco.learn.text import ByteTokenizer, split_text

@@ -8,10 +8,10 @@ import torch
 from tiny_checkpoint import SIZES, tiny_model
 from torch.nn.functional import cross_entropy as plain_cross_entropy
 
+from benchmarks.harness.model_measures import held_out_loss, total_loss
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import cross_entropy
 from p2pdiloco.learn.cross_entropy import head_of
-from p2pdiloco.learn.evaluate import held_out_loss, total_loss
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.learn.text import ByteTokenizer, split_text
 from p2pdiloco.models.adapters import add_adapter

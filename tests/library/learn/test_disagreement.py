@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import torch
 
-from p2pdiloco.learn.evaluate import (
+from benchmarks.harness.model_measures import (
     output_disagreement,
-    output_distributions,
     parameter_disagreement,
     probe_batch,
 )
+from p2pdiloco.learn.evaluate import output_distributions
 from p2pdiloco.learn.text import ByteTokenizer, split_text
 
 

@@ -1,19 +1,15 @@
-"""Held-out loss and sampling."""
+"""The held-out loss of a text in memory."""
 
 import math
 from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
-import numpy.typing as npt
 import pytest
 import torch
 
-from p2pdiloco.errors import UserError
-from p2pdiloco.learn.evaluate import held_out_loss, sample_text
+from benchmarks.harness.model_measures import held_out_loss
 from p2pdiloco.learn.text import ByteTokenizer, Text, split_text
-from p2pdiloco.models.presets import build_model
-from p2pdiloco.spec import ModelSpec
 
 SEQUENCE = 16
 
@@ -53,50 +49,3 @@ def test_evaluation_leaves_the_training_mode_alone(text: Text) -> None:
     assert model.training
     held_out_loss(model.eval(), text, SEQUENCE)
     assert not model.training
-
-
-def test_sampling_never_looks_beyond_the_trained_length() -> None:
-    model = Uniform()
-    assert len(sample_text(model, ByteTokenizer(), "In the beginning God", 50, SEQUENCE)) > 0
-    assert model.longest == SEQUENCE
-
-
-def test_a_seed_gives_one_text() -> None:
-    model = build_model(ModelSpec(preset="tiny"), 0, SEQUENCE)
-    texts = [sample_text(model, ByteTokenizer(), "", 20, SEQUENCE, seed=seed) for seed in (1, 1, 2)]
-    assert texts[0] == texts[1] != texts[2]
-
-
-def test_cold_sampling_is_greedy_and_equals_a_full_forward() -> None:
-    model = build_model(ModelSpec(preset="tiny"), 0, SEQUENCE)
-    text = sample_text(model, ByteTokenizer(), "abc", 6, SEQUENCE, temperature=0.0)
-    tokens = list(b"abc")
-    with torch.no_grad():
-        for _ in range(6):
-            tokens.append(int(model(torch.tensor([tokens])).logits[0, -1].argmax()))
-    assert text == ByteTokenizer().decode(tokens[3:])
-
-
-@pytest.mark.parametrize("temperature", [0.0, 0.8])
-@pytest.mark.parametrize("weight", [math.nan, math.inf])
-def test_a_model_whose_weights_are_no_numbers_writes_a_sentence(
-    weight: float, temperature: float
-) -> None:
-    model = build_model(ModelSpec(preset="tiny"), 0, SEQUENCE)
-    with torch.no_grad():
-        next(model.parameters()).fill_(weight)
-    with pytest.raises(UserError, match="expected a finite number; its training has diverged"):
-        sample_text(model, ByteTokenizer(), "abc", 6, SEQUENCE, temperature=temperature)
-    assert model.training
-
-
-class NoTokenizer(ByteTokenizer):
-    """Makes no tokens of anything."""
-
-    def encode(self, text: bytes) -> npt.NDArray[np.uint8]:
-        return np.empty(0, np.uint8)
-
-
-def test_a_prompt_without_tokens_is_answered_with_a_sentence() -> None:
-    with pytest.raises(UserError, match="finds no tokens in the prompt ' '"):
-        sample_text(Uniform(), NoTokenizer(), " ", 6, SEQUENCE)

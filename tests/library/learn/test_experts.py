@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
+from benchmarks.harness.model_measures import total_loss
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn import muon
-from p2pdiloco.learn.evaluate import total_loss
 from p2pdiloco.learn.inner_optimizer import InnerOptimizer, hidden_matrix_names
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.adapters import add_adapter

@@ -2,18 +2,15 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 
 import pytest
-import torch
 from pydantic import JsonValue
 from rl_builders import TASKS
-from tiny_checkpoint import END_OF_TURN, TEMPLATE, tiny_model, write_checkpoint
+from tiny_checkpoint import END_OF_TURN, TEMPLATE, write_checkpoint
 from transformers import GenerationConfig, LlamaTokenizer, PreTrainedTokenizerBase
 
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import PeerError
-from p2pdiloco.learn.evaluate import sample_text
 from p2pdiloco.learn.text import HubTokenizer
 from p2pdiloco.rollout.prompting import Prompter, end_tokens_of
 from p2pdiloco.rollout.request import Token
@@ -156,11 +153,3 @@ def test_a_dialogue_with_tools_gets_calls_and_answers_them(folder: str) -> None:
     assert text.endswith(
         f"{call}<end>\n<turn>user\n<tool_response>\n42\n</tool_response><end>\n<turn>assistant\n"
     )
-
-
-def test_a_sample_keeps_its_first_space(spacing: PreTrainedTokenizerBase, tmp_path: Path) -> None:
-    spacing.save_pretrained(tmp_path)
-    model = tiny_model(vocab_size=len(spacing))
-    model.lm_head = torch.nn.Linear(model.config.hidden_size, len(spacing))
-    model.lm_head.bias.data[spacing.convert_tokens_to_ids("▁b")] = 99
-    assert sample_text(model, HubTokenizer(str(tmp_path)), "a", 2, 16, temperature=0) == " b b"
