@@ -306,7 +306,7 @@ class InnerLoop(MicroBatchLoop[Row]):
 
     Examples share a row and their common prefix, if the model can keep them apart. The unit that
     the base class calls an example is here a `Row`, which holds one or more. Without a `fit`, the
-    loop starts with whole batches, in the precision that `bf16` selects.
+    loop starts with whole batches, in float32.
     """
 
     shortcuts = Shortcuts()
@@ -320,11 +320,10 @@ class InnerLoop(MicroBatchLoop[Row]):
         fragments: Sequence[Fragment],
         device: torch.device | str = "cpu",
         *,
-        bf16: bool = False,
         fit: Fit | None = None,
         objective: Objective | None = None,
     ) -> None:
-        fit = fit or Fit("bf16" if bf16 else "float32", spec.batch_size)
+        fit = fit or Fit("float32", spec.batch_size)
         super().__init__(model, spec, fragments, device, fit)
         if fit.precision == "4bit" and not self._traits.shares_host_memory:
             keep_embedding_on_host(self.model)

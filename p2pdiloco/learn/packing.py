@@ -13,8 +13,8 @@ vocabulary.
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -215,13 +215,6 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
         return SEES_OTHERS
     half = PROBE_TOKENS // 2
     size = num_embeddings(model)
-    nudges: list[Tensor] = []
-
-    # Adding a zero gives a gradient for each input, even if the embedding is frozen.
-    def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
-        nudges.append(torch.zeros_like(embedded_bsh, requires_grad=True))
-        return embedded_bsh + nudges[-1]
-
     try:
         # Four short examples run once in a row each (`apart`), and once two to a row (`together`).
         # The logits of a row's second example must not depend on the inputs of its first.
@@ -232,7 +225,7 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
         with eval_mode(model), torch.compiler.set_stance("force_eager"):
             with torch.no_grad():
                 apart, _ = forward(model, Batch(tokens.view(4, -1), tokens))
-            with model.get_input_embeddings().register_forward_hook(nudge):
+            with nudged_inputs(model) as nudges:
                 together, _ = forward(model, packed)
             (influence_bsh,) = torch.autograd.grad(together[:, half:].amax(-1).sum(), nudges[0])
     except (MemoryError, RuntimeError, TypeError, ValueError, IndexError) as error:
@@ -245,6 +238,22 @@ def objection_to_packing(model: PreTrainedModel) -> str | None:
     if difference > _ROUNDING_SHARE * apart.abs().max():
         return "this architecture numbers the positions in its own way"
     return None
+
+
+@contextmanager
+def nudged_inputs(model: PreTrainedModel) -> Iterator[list[Tensor]]:
+    """Adds zeros to the embeddings of each pass within the block, and yields the list of those.
+
+    Their gradient is that of the inputs, even if the embedding is frozen.
+    """
+    nudges: list[Tensor] = []
+
+    def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
+        nudges.append(torch.zeros_like(embedded_bsh, requires_grad=True))
+        return embedded_bsh + nudges[-1]
+
+    with model.get_input_embeddings().register_forward_hook(nudge):
+        yield nudges
 
 
 def _replace_mask(

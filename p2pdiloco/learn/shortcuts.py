@@ -36,7 +36,7 @@ from p2pdiloco.learn.fused_layers import (
     norm_forwards,
     rotations,
 )
-from p2pdiloco.learn.packing import SEES_OTHERS, Row, collate, forward
+from p2pdiloco.learn.packing import SEES_OTHERS, Row, collate, forward, nudged_inputs
 from p2pdiloco.learn.pass_context import eval_mode
 from p2pdiloco.learn.prefix_tree import Tree
 from p2pdiloco.models.fragment_tensors import is_sharded
@@ -348,20 +348,13 @@ class _ProbePass:
     @staticmethod
     def of(model: PreTrainedModel, row: Row, matrices: Sequence[Tensor]) -> _ProbePass:
         """Runs the model forward and backward on one row, without changing any `grad`."""
-        nudges: list[Tensor] = []
-
-        # Adding a zero gives a gradient for each input, even if the embedding is frozen.
-        def nudge(_embedding: object, _inputs: object, embedded_bsh: Tensor) -> Tensor:
-            nudges.append(torch.zeros_like(embedded_bsh, requires_grad=True))
-            return embedded_bsh + nudges[-1]
-
         batch = collate(model, [row])
         assert batch.wanted_n is not None
         with (
             eval_mode(model),
             torch.enable_grad(),
             torch.compiler.set_stance("force_eager"),
-            model.get_input_embeddings().register_forward_hook(nudge),
+            nudged_inputs(model) as nudges,
         ):
             if is_recurrent(model):
                 _keep_checkpointing(model)

@@ -103,12 +103,15 @@ def max_positions(config: PretrainedConfig) -> int | None:
     return getattr(config.get_text_config(), "max_position_embeddings", None)
 
 
-def auto_class(config: PretrainedConfig) -> Any:
+def auto_class(config: PretrainedConfig, genesis: GenesisSpec | None = None) -> Any:
     """Returns the auto class of transformers that builds the whole model.
 
     For some multimodal models, AutoModelForCausalLM would build only the text model, whose tensors
-    have other names.
+    have other names. Given a signed run's `genesis`, this is the class that its owner had.
     """
+    # If the run's config has another model type, the owner built only the checkpoint's text model.
+    if genesis and genesis.config and genesis.config["model_type"] != config.model_type:
+        return AutoModelForCausalLM
     is_saved_as_text = any(name.endswith("ForCausalLM") for name in config.architectures or ())
     prefers_text = is_saved_as_text or config.model_type in _WHOLE_NEEDS_IMAGES
     if prefers_text and type(config) in AutoModelForCausalLM._model_mapping:
@@ -155,9 +158,6 @@ def load_checkpoint(
     `is_reproducible`.
     """
     config = load_config(source)
-    # If the run's config has another model type, the owner built only the checkpoint's text model.
-    is_text_model = genesis and genesis.config and genesis.config["model_type"] != config.model_type
-    kind = AutoModelForCausalLM if is_text_model else auto_class(config)
     trained = genesis.tensor_names if genesis else ()
 
     def trim(model: PreTrainedModel) -> None:
@@ -165,7 +165,7 @@ def load_checkpoint(
             drop_towers(model, trained)
 
     model = load_weights(
-        kind,
+        auto_class(config, genesis),
         source,
         config,
         precision,

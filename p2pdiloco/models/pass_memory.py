@@ -123,8 +123,6 @@ class _Layer:
 class _ReachedHead(Exception):
     """Ends a dry run when the model calls its head."""
 
-    pass
-
 
 class _Probe:
     """Runs a model as if it were checkpointed, and adds up what its layers would otherwise keep."""

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from safetensors import safe_open
 from torch import Tensor
-from transformers import AutoModelForCausalLM, GenerationConfig, PretrainedConfig, PreTrainedModel
+from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel
 
 from p2pdiloco.models import checkpoint
 from p2pdiloco.models.experts import stack_names
@@ -30,10 +30,8 @@ _PACKED_EXPERT = re.compile(r"\.experts\..*\.quant_state\.")
 
 def meta_model(config: PretrainedConfig, genesis: GenesisSpec | None = None) -> PreTrainedModel:
     """Builds the language model on the meta device; given a `genesis`, as its owner had it."""
-    is_text_model = genesis and genesis.config and genesis.config["model_type"] != config.model_type
-    kind = AutoModelForCausalLM if is_text_model else checkpoint.auto_class(config)
     with torch.device("meta"):
-        return load_model(kind, config)
+        return load_model(checkpoint.auto_class(config, genesis), config)
 
 
 def load_skeleton(

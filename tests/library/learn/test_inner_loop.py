@@ -14,6 +14,7 @@ from p2pdiloco.learn.local_model import learning_rate_at
 from p2pdiloco.learn.mixed_precision import bf16_is_faster
 from p2pdiloco.learn.text import ByteTokenizer, Text, TextStream, split_text
 from p2pdiloco.models.adapters import add_adapter
+from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
 from p2pdiloco.spec import AdapterSpec, InnerSpec, ModelSpec
@@ -254,9 +255,8 @@ def test_bf16_is_chosen_where_it_clearly_wins(seconds: tuple[float, float], expe
 
 def test_bf16_steps_learn(text: Text) -> None:
     plain = make_loop(text)
-    loop = InnerLoop(
-        plain.model, TextStream(text, SEQUENCE, 0, "x"), SPEC, plain.fragments, bf16=True
-    )
+    stream = TextStream(text, SEQUENCE, 0, "x")
+    loop = InnerLoop(plain.model, stream, SPEC, plain.fragments, fit=Fit("bf16", SPEC.batch_size))
     losses = [loop.step().loss for _ in range(20)]
     assert losses[-1] < losses[0]
 

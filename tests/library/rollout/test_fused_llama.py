@@ -65,6 +65,25 @@ def test_the_layers_of_an_adapter_may_differ_in_rank_and_scale() -> None:
     assert_follows_merges(model, "float32")
 
 
+def test_a_rank_stabilized_adapter_has_its_own_scale() -> None:
+    model = random_model("mistral")
+    get_peft_model(model, LoraConfig(target_modules="all-linear", use_rslora=True))
+    assert_follows_merges(model, "float32")
+
+
+@pytest.mark.parametrize(
+    ("family", "scaling"),
+    [
+        ("llama", {"rope_type": "llama3", "low_freq_factor": 1.0, "high_freq_factor": 4.0}),
+        ("qwen3", {"rope_type": "yarn"}),
+    ],
+)
+def test_positions_may_be_scaled(family: str, scaling: dict[str, object]) -> None:
+    rope = {"rope_theta": 1e4, "factor": 4.0, "original_max_position_embeddings": 16} | scaling
+    model = random_model(family, rope_parameters=rope, max_position_embeddings=64)
+    assert_follows_merges(model, "float32")
+
+
 def assert_generates_as(engine: Engine, model: PreTrainedModel) -> None:
     wanted = requests(2, num_tokens=8)
     expected = {r.id: [c.token for c in tokens_by_the_rule(model, r)] for r in wanted}

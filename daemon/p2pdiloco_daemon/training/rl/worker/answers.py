@@ -34,7 +34,6 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
     Progressed,
     RequestRefused,
     Submit,
-    column_bytes,
 )
 
 SLICE_TOKENS = 1024
@@ -266,9 +265,9 @@ class Answers:
             Progressed(
                 answer.command.id,
                 text,
-                column_bytes("i", ids[:num_tokens]),
-                column_bytes("f", [token.logprob for token in tokens]),
-                column_bytes("q", [token.version for token in tokens]),
+                array("i", ids[:num_tokens]).tobytes(),
+                array("f", [token.logprob for token in tokens]).tobytes(),
+                array("q", [token.version for token in tokens]).tobytes(),
                 json.dumps(texts),
                 json.dumps(alternatives),
             )

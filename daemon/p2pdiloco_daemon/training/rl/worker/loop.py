@@ -12,6 +12,7 @@ import select
 import socket
 import threading
 import time
+from array import array
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -46,7 +47,6 @@ from p2pdiloco_daemon.training.rl.worker.messages import (
     Start,
     Stop,
     Submit,
-    column_bytes,
 )
 from p2pdiloco_daemon.training.rl.worker.turns import Turns
 
@@ -341,8 +341,8 @@ class RolloutLoop:
                 row_tokens=num_rows * self._length_max,
                 cache_tokens=engine.prefix_tokens,
                 prefill_tokens_per_s=engine.pace.prefill_tokens_per_s / factor,
-                batches=column_bytes("i", [batch for batch, _seconds in pace]),
-                token_s=column_bytes("f", [seconds * factor for _batch, seconds in pace]),
+                batches=array("i", [batch for batch, _seconds in pace]).tobytes(),
+                token_s=array("f", [seconds * factor for _batch, seconds in pace]).tobytes(),
             )
         )
         self._speeds_reported_at = self._clock()

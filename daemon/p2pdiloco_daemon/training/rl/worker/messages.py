@@ -4,12 +4,10 @@
 trajectory, and `Evaluate` plays the held-out tasks. The version of a policy is the number of merges
 in its weights. A reply carries the `id` of its command.
 
-Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes.
+Weights travel in shared memory, one float32 vector per fragment. Numeric arrays travel as bytes, in
+this machine's order.
 """
 
-import sys
-from array import array
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pdiloco_daemon.training.learner.messages import UNLIMITED
@@ -48,7 +46,7 @@ class Submit:
     prompt: str = ""
     """Empty if `prompt_tokens` or `chat` are given."""
     prompt_tokens: bytes = b""
-    """int32, little-endian."""
+    """int32."""
     trajectory: str = ""
     """A name that, together with `seed`, selects the random numbers of the sampling."""
     num_tokens_max: int = 16
@@ -158,11 +156,11 @@ class Progressed:
     id: int
     text: str
     tokens: bytes
-    """int32, little-endian."""
+    """int32."""
     logprobs: bytes
-    """float32, little-endian."""
+    """float32."""
     versions: bytes
-    """The policy version of each token: int64, little-endian."""
+    """The policy version of each token: int64."""
     token_texts: str = "[]"
     """JSON list, if the request `spells_tokens`."""
     alternatives: str = "[]"
@@ -276,9 +274,9 @@ class Speeds:
     cache_tokens: int
     prefill_tokens_per_s: float
     batches: bytes
-    """The measured batch sizes: int32, little-endian."""
+    """The measured batch sizes: int32."""
     token_s: bytes
-    """The seconds per token and sequence at each batch size: float32, little-endian."""
+    """The seconds per token and sequence at each batch size: float32."""
     row_tokens: int = 0
 
 
@@ -296,11 +294,3 @@ Message = (
     | EngineLoad
     | Speeds
 )
-
-
-def column_bytes(kind: str, numbers: Sequence[float]) -> bytes:
-    """Packs numbers of one of `array`'s kinds, little-endian."""
-    column = array(kind, numbers)
-    if sys.byteorder == "big":
-        column.byteswap()
-    return column.tobytes()
