@@ -8,8 +8,7 @@ from p2pdiloco.export.architectures import why_no_gguf
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.status.progress_line import losses_of
-from p2pdiloco_daemon.status.results import result_lines
-from p2pdiloco_daemon.status.samples import general_lines, sample_lines
+from p2pdiloco_daemon.status.results import general_lines, result_lines, sample_lines
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.status.whole_run import OllamaStep
 from p2pdiloco_daemon.storage.exports import ollama_command

@@ -23,9 +23,9 @@ from p2pdiloco.planning.evaluation import Costs, own_result_share
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.lowest_loss import keep_lowest, read_lowest
+from p2pdiloco_daemon.status.findings import Remaining
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
-from p2pdiloco_daemon.status.states import Remaining
 from p2pdiloco_daemon.status.whole_run import GeneralResult, ResultRow
 from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json
 from p2pdiloco_daemon.storage.genesis_states import seeded_state

@@ -10,7 +10,7 @@ from p2pdiloco_bootstrap.membership.draft_notice import POLL_S
 from p2pdiloco_daemon.member.current_spec import SpecSource
 from p2pdiloco_daemon.member.draft_watch import DraftWatch
 from p2pdiloco_daemon.member.provision.store import FileStore
-from p2pdiloco_daemon.status.rules.network import HOW_TO_GET_IN
+from p2pdiloco_daemon.status.problems import HOW_TO_GET_IN
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.waiting import in_background
 from p2pdiloco_daemon.training.assembly import PeerContext

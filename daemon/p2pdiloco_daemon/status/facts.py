@@ -6,8 +6,7 @@ from dataclasses import dataclass
 from p2pdiloco.planning.gain import GainEstimate
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
-from p2pdiloco_daemon.status.findings import Cause
-from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.findings import Cause, Remaining
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
 from p2pdiloco_daemon.system.processes.diagnostics import Death

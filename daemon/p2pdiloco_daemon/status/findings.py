@@ -1,13 +1,48 @@
-"""What a diagnosis can find: the causes behind a node's states, and the texts that explain them."""
+"""What a diagnosis can find: a node's states, their causes, and the texts that explain them."""
 
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Annotated, Literal, Self
 
 from p2pdiloco_daemon.status.figures import Private
-from p2pdiloco_daemon.status.states import NodeState
 
 Tone = Literal["good", "busy", "idle", "warn", "bad"]
+
+
+class NodeState(StrEnum):
+    """The state of the node as a whole; `Cause` says why."""
+
+    STARTING = "starting"
+    FETCHING = "fetching"
+    """Getting the run's files, its base model, or the state of the fragments."""
+    TRAINING = "training"
+    ISOLATED = "isolated"
+    """Training locally, without another node to merge with."""
+    PAUSED = "paused"
+    SETTLED = "settled"
+    """Training has stopped on request, and all merges have arrived."""
+    STOPPING = "stopping"
+    ERROR = "error"
+    """The learner is dead or stuck."""
+    FOLLOWING = "following"
+    """Applying and serving the merges without training, as the bootstrap peer does."""
+    FINISHING = "finishing"
+    FINISHED = "finished"
+
+
+class Remaining(StrEnum):
+    """The work that is left on this machine after the last step of the run."""
+
+    CHECK = "check"
+    """The check of work that a member has done alone."""
+    EVALUATION = "evaluation"
+    RESUME = "resume"
+    """The check or the evaluation, which waits while the owner's node is paused."""
+    RESULTS = "results"
+    """The wait for the members' results on their own data."""
+    EXPORT = "export"
+    OWNERS_RESULT = "owners_result"
+    """A member's wait for the owner's evaluation, and for the weights that it chooses."""
 
 
 class Cause(Enum):

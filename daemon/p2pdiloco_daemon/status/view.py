@@ -7,14 +7,14 @@ means "not known yet". The sections that are not frozen are the base classes of 
 updated in place.
 
 Begin with `Status`, near the end. Its fields hold the sections, which are dataclasses too. Further
-sections are defined in `workers.py`, `whole_run.py`, `tables.py` and `plan.py`. `figures.py`
+sections are defined in `workers.py`, `whole_run.py` and `swarm.py`. `figures.py`
 explains the arguments of the annotations. The docstrings of the sections and their fields are
 published in docs/reference/status.md, and the glossary in ARCHITECTURE.md defines their terms.
 """
 
 import dataclasses
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Annotated, Any
@@ -22,31 +22,30 @@ from typing import Annotated, Any
 from p2pdiloco.limits.settings import WRITE_BYTES_PER_DAY_DEFAULT
 from p2pdiloco_daemon.status import whole_run
 from p2pdiloco_daemon.status.control import Control
-from p2pdiloco_daemon.status.counters import Totals
 from p2pdiloco_daemon.status.figures import Figure, Metric, Private, private_fields
 from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.findings import Finding
-from p2pdiloco_daemon.status.plan import Plan as Plan
-from p2pdiloco_daemon.status.states import LearnerState as LearnerState
-from p2pdiloco_daemon.status.states import NodeState as NodeState
-from p2pdiloco_daemon.status.states import Remaining as Remaining
-from p2pdiloco_daemon.status.states import RolloutState as RolloutState
-from p2pdiloco_daemon.status.tables import Bound as Bound
-from p2pdiloco_daemon.status.tables import DispatchedWorker as DispatchedWorker
-from p2pdiloco_daemon.status.tables import Fragment as Fragment
-from p2pdiloco_daemon.status.tables import FragmentSync as FragmentSync
-from p2pdiloco_daemon.status.tables import Member as Member
-from p2pdiloco_daemon.status.tables import NextSync as NextSync
-from p2pdiloco_daemon.status.tables import Pacing as Pacing
-from p2pdiloco_daemon.status.tables import Round as Round
+from p2pdiloco_daemon.status.findings import NodeState as NodeState
+from p2pdiloco_daemon.status.findings import Remaining as Remaining
+from p2pdiloco_daemon.status.swarm import Bound as Bound
+from p2pdiloco_daemon.status.swarm import Fragment as Fragment
+from p2pdiloco_daemon.status.swarm import FragmentSync as FragmentSync
+from p2pdiloco_daemon.status.swarm import Member as Member
+from p2pdiloco_daemon.status.swarm import NextSync as NextSync
+from p2pdiloco_daemon.status.swarm import Pacing as Pacing
+from p2pdiloco_daemon.status.swarm import Plan as Plan
+from p2pdiloco_daemon.status.swarm import Round as Round
 from p2pdiloco_daemon.status.whole_run import ResultRow
+from p2pdiloco_daemon.status.workers import DispatchedWorker as DispatchedWorker
 from p2pdiloco_daemon.status.workers import Dispatching as Dispatching
 from p2pdiloco_daemon.status.workers import Episode as Episode
 from p2pdiloco_daemon.status.workers import Experts as Experts
 from p2pdiloco_daemon.status.workers import Fit as Fit
 from p2pdiloco_daemon.status.workers import Learner as Learner
+from p2pdiloco_daemon.status.workers import LearnerState as LearnerState
 from p2pdiloco_daemon.status.workers import Learning as Learning
 from p2pdiloco_daemon.status.workers import Rollouts as Rollouts
+from p2pdiloco_daemon.status.workers import RolloutState as RolloutState
 from p2pdiloco_daemon.system.private_text import redacted, unmarked
 
 CURVE_POINTS_MAX = 500
@@ -64,6 +63,9 @@ them, and its metrics omit them."""
 
 type CurvePoint = tuple[int, float]
 """An inner step, and a curve's value there."""
+
+type Totals = Mapping[str, Mapping[Hashable, float]]
+"""Values by the name of their metric, and then by their labels."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -432,7 +434,7 @@ class Status:
     events: Annotated[Sequence[Event], Private()] = ()
     """Newest first."""
     counters: Totals = field(default_factory=dict)
-    """The values of the Prometheus counters; see `counters.py`. The JSON leaves them out."""
+    """The values of the Prometheus counters; see `metrics.py`. The JSON leaves them out."""
 
     @property
     def only_follows(self) -> bool:

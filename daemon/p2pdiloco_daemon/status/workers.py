@@ -8,14 +8,29 @@ their arguments.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Annotated, Self
 
 from p2pdiloco_daemon.status.figures import Figure, Metric, Private
-from p2pdiloco_daemon.status.states import LearnerState, RolloutState
-from p2pdiloco_daemon.status.tables import DispatchedWorker
 
 EPISODES_MAX = 8
 """The most episodes in the status. It is small because the status is sent once a second."""
+
+
+class LearnerState(StrEnum):
+    """The state of the learner process."""
+
+    STARTING = "starting"
+    WAITING = "waiting"
+    """The learner runs, but takes no step until it has received every fragment."""
+    TRAINING = "training"
+    IDLE = "idle"
+    """The learner has processed all its rollouts and waits for more."""
+    PAUSED = "paused"
+    RESTARTING = "restarting"
+    STOPPED = "stopped"
+    DETACHED = "detached"
+    """The node has no learner of its own, and no script is attached to it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -187,6 +202,21 @@ class Learning:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DispatchedWorker:
+    """What one rollout worker has delivered since this node started."""
+
+    peer: str
+    turns: int
+    tokens: int
+    token_share: float | None = None
+    """Its share of the tokens that all listed workers have generated; None before the first."""
+    cached_share: float | None
+    """The share of prompt tokens served from its cache."""
+    failures: int
+    last_problem: Annotated[str | None, Private()] = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Dispatching:
     """The step whose rollouts this node dispatches; present only in an RL run."""
 
@@ -200,6 +230,16 @@ class Dispatching:
     """The number of groups that no learner has taken yet."""
     workers: Sequence[DispatchedWorker] = ()
     """Sorted by contribution, largest first."""
+
+
+class RolloutState(StrEnum):
+    """The state of the rollout worker."""
+
+    STARTING = "starting"
+    WAITING = "waiting"
+    """The worker runs, but has no weights yet."""
+    SERVING = "serving"
+    RESTARTING = "restarting"
 
 
 @dataclass(kw_only=True)

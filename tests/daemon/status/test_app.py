@@ -15,8 +15,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.status import app as status_app
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, build_app, serving_page
-from p2pdiloco_daemon.status.connections import CONNECTIONS_MAX
+from p2pdiloco_daemon.status.app import BODY_BYTES_MAX, CONNECTIONS_MAX, build_app, serving_page
 from p2pdiloco_daemon.system.log import drop_malformed_requests
 
 TOKEN = "0123456789abcdef" * 2

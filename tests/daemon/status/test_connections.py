@@ -7,8 +7,7 @@ import aiohttp
 from aiohttp import web
 
 from p2pdiloco_daemon.status.api_routes import COMPLETIONS_PATH
-from p2pdiloco_daemon.status.app import build_app, serving_page
-from p2pdiloco_daemon.status.connections import CONNECTIONS_MAX, REQUESTS_MAX
+from p2pdiloco_daemon.status.app import CONNECTIONS_MAX, REQUESTS_MAX, build_app, serving_page
 from tests.daemon.status.test_view import status as any_status
 
 NUM_CLIENTS = CONNECTIONS_MAX + 40

@@ -7,8 +7,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pdiloco_daemon.status import view
-from p2pdiloco_daemon.status.counters import SERIES_MAX, Counters
-from p2pdiloco_daemon.status.metrics import metrics_text, totals_of
+from p2pdiloco_daemon.status.metrics import SERIES_MAX, Counters, metrics_text, totals_of
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from tests.daemon.status.test_view import status

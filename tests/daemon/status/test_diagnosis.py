@@ -13,9 +13,8 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.status.control import Pause
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
-from p2pdiloco_daemon.status.findings import Cause
-from p2pdiloco_daemon.status.rules.machine import REASON_CHARACTERS_MAX
-from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.findings import Cause, Remaining
+from p2pdiloco_daemon.status.problems import REASON_CHARACTERS_MAX
 from p2pdiloco_daemon.status.whole_run import LossJump
 from p2pdiloco_daemon.status.workers import Learning
 from p2pdiloco_daemon.system.processes.diagnostics import Death

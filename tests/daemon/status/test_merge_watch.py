@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pdiloco_daemon.status.merge_watch import MergeWatch
+from p2pdiloco_daemon.training.reporting.reporter import MergeWatch
 
 
 def watched(seconds: int, period_s: int = 10) -> MergeWatch:

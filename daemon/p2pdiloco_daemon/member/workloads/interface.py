@@ -17,7 +17,7 @@ from p2pdiloco_daemon.training.learner.supervision.learner import Learner, Learn
 from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
-from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
+from p2pdiloco_daemon.training.reporting.reporter import WorkloadReport
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.pressure import Serves
 

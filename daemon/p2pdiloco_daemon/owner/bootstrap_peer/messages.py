@@ -24,8 +24,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
 from p2pdiloco_daemon.owner.preflight.forecast import read_evaluated_work
 from p2pdiloco_daemon.owner.preflight.report import sharing_of
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.status.results import result_lines
-from p2pdiloco_daemon.status.samples import general_lines, sample_lines
+from p2pdiloco_daemon.status.results import general_lines, result_lines, sample_lines
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult, ResultRow
 from p2pdiloco_daemon.system.log_file import log_file_path
 from p2pdiloco_daemon.system.private_text import printable_message

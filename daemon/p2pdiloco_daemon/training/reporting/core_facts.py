@@ -9,8 +9,8 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.training.learner.supervision.report import STILL_S, LearnerReport
-from p2pdiloco_daemon.training.reporting.learner_status import is_stalled
 from p2pdiloco_daemon.training.reporting.member_status import MemberNames
+from p2pdiloco_daemon.training.reporting.node_status import is_stalled
 
 
 def with_stage(facts: Facts, node: Node) -> Facts:

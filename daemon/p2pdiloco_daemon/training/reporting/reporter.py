@@ -4,14 +4,16 @@ It supplies the sections that the page shows, and the facts from which `status/d
 how the peer is doing. A node that trains has a `learner`, the owner's node has an `owner_view` with
 or without one, and a member that only serves the final model has neither.
 
-A field belongs in the module of its topic: `run_status`, `round_status`, `member_status`,
-`learner_status` or `disk_status`, and a fact in `core_facts`. This module calls those, and adds
-only what needs the reporter's own samples or settings.
+A field belongs in the module of its topic: `run_status`, `member_status` or `node_status`, and a
+fact in `core_facts`. This module calls those, and adds only what needs the reporter's own samples
+or settings.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Protocol
 
 from p2pdiloco.planning.gain import GainWarning
@@ -22,26 +24,27 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.views import FragmentView
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.facts import Facts
-from p2pdiloco_daemon.status.merge_watch import MergeWatch
 from p2pdiloco_daemon.storage.write_budget import BYTES_PER_DAY
 from p2pdiloco_daemon.system.disk import DayOfWrites
 from p2pdiloco_daemon.system.loop_lag import LagMonitor
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
-from p2pdiloco_daemon.training.reporting import (
-    core_facts,
-    disk_status,
-    learner_status,
-    round_status,
-    run_status,
-)
+from p2pdiloco_daemon.training.reporting import core_facts, node_status, run_status
 from p2pdiloco_daemon.training.reporting.member_status import MemberNames, MemberTable
-from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 MEASURE_EVERY_S = 1.0
 VERSIONS_BEHIND_MAX = 2
 """A node that is more versions behind than this is catching up. Its merges then say nothing about
 how often the run merges."""
+
+
+MERGES_KEPT = 32
+"""The number of recent merges whose gaps count as usual."""
+MERGES_NEEDED = 3
+"""The fewest merges from which a period is computed."""
+STALL_S = 60.0
+STALL_GAPS = 3
+"""Merging counts as stalled after both `STALL_S` and this many times its longest recent gap."""
 
 
 class OwnerView(Protocol):
@@ -57,6 +60,17 @@ class OwnerView(Protocol):
     def saved_model(self) -> whole_run.SavedModel | None: ...
     def accounts(self) -> Sequence[whole_run.Account]: ...
     def refused_newcomers(self) -> Sequence[str]: ...
+
+
+class WorkloadReport:
+    """Adds the part of a node's status that comes from its workload."""
+
+    def add_sections(self, status: view.Status, now: float) -> view.Status:
+        return status
+
+    def add_facts(self, facts: Facts) -> Facts:
+        """Returns the facts for the diagnosis, with those that only the workload knows."""
+        return facts
 
 
 @dataclass
@@ -157,7 +171,7 @@ class Reporter:
         `started` is the monotonic time at which the node started.
         """
         status = self._with_run(status)
-        status = round_status.with_rounds(status, self.shell, started, self.now())
+        status = node_status.with_rounds(status, self.shell, started, self.now())
         status = self._with_daemon(status)
         status = self.workload.add_sections(status, self.now())
         if self.owner_view:
@@ -216,11 +230,11 @@ class Reporter:
                 p99_ms=self.lag.percentile_ms(0.99),
                 max_ms=self.lag.percentile_ms(1.0),
             ),
-            checkpoint=disk_status.checkpoint(
+            checkpoint=node_status.checkpoint(
                 self.storage,
                 self.now(),
                 save_period_s=self.save_period_s,
-                unmerged_s=round_status.unmerged_s(self.node, self._period_s()),
+                unmerged_s=node_status.unmerged_s(self.node, self._period_s()),
                 written_last_day_bytes=self.writes.num_bytes,
                 budget_bytes_per_day=self.write_budget,
             ),
@@ -231,7 +245,7 @@ class Reporter:
         )
 
     def _with_learner(self, status: view.Status, learner: LearnerReport) -> view.Status:
-        section = learner_status.learner(self.node, learner, self.now())
+        section = node_status.learner(self.node, learner, self.now())
         processed_tokens_per_s = self._processed_rate(section.tokens_per_s)
         return replace(
             status,
@@ -241,8 +255,8 @@ class Reporter:
             held_out_per_token_curve=learner.held_out_per_token.points(),
             held_out_accuracy_curve=learner.accuracies.points(),
             experts=learner.experts,
-            plan=learner_status.plan(self.node, self._gain_warning.newest),
-            pacing=learner_status.pacing(self.node),
+            plan=node_status.plan(self.node, self._gain_warning.newest),
+            pacing=node_status.pacing(self.node),
         )
 
     def _overview(self, owner: OwnerView) -> whole_run.Overview:
@@ -292,6 +306,39 @@ class Reporter:
         if targets_per_s is None or self.processed_per_target is None:
             return None
         return targets_per_s * self.processed_per_target
+
+
+class MergeWatch:
+    """Measures the time between a run's merges, and notices when they have stalled."""
+
+    def __init__(self) -> None:
+        self._version: int | None = None
+        self._merges: deque[tuple[float, int]] = deque(maxlen=MERGES_KEPT)
+
+    def add(self, now: float, version: int | None) -> None:
+        """Adds a sample of the version.
+
+        The history is discarded if `version` is None, as it is while the node catches up, or if it
+        has fallen, as after a rollback.
+        """
+        before = self._version
+        self._version = version
+        if version is None or before is None or version < before:
+            self._merges.clear()
+        elif version > before:
+            self._merges.append((now, version))
+
+    def is_stalled(self, now: float) -> bool:
+        gaps = [later - earlier for (earlier, _), (later, _) in pairwise(self._merges)]
+        return bool(gaps) and now - self._merges[-1][0] > max(STALL_S, STALL_GAPS * max(gaps))
+
+    def period_s(self, now: float) -> float | None:
+        """Returns the mean time per version, or None after too few merges or during a stall."""
+        if len(self._merges) < MERGES_NEEDED or self.is_stalled(now):
+            return None
+        start, first = self._merges[0]
+        end, last = self._merges[-1]
+        return (end - start) / (last - first)
 
 
 def _is_current(fragment: FragmentView) -> bool:

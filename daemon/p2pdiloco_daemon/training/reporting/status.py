@@ -25,11 +25,10 @@ from p2pdiloco_bootstrap.libp2p.nat.reach import PathKind, PeerPath
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.control import Control, Pause
-from p2pdiloco_daemon.status.counters import Counters
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
-from p2pdiloco_daemon.status.metrics import ledger_totals, totals_of
+from p2pdiloco_daemon.status.metrics import Counters, ledger_totals, totals_of
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
 from p2pdiloco_daemon.status.whole_run import ResultRow
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE

@@ -8,7 +8,7 @@ from pydantic import ValidationError
 
 from p2pdiloco.errors import PeerError, StoreError
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.findings import Remaining
 from p2pdiloco_daemon.status.whole_run import ResultSummary
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import Changes

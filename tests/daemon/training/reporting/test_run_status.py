@@ -41,7 +41,7 @@ from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
-from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
+from p2pdiloco_daemon.training.reporting.reporter import WorkloadReport
 from tests.daemon.status.test_merge_watch import watched as merged_for
 from tests.daemon.status.test_view import samples
 from tests.daemon.training.reporting.test_status import FakeNetwork, Shown

@@ -24,7 +24,7 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec
 from p2pdiloco_bootstrap.libp2p.transport.serving import GrowingBody
 from p2pdiloco_daemon.status.findings import Cause
-from p2pdiloco_daemon.status.states import LearnerState
+from p2pdiloco_daemon.status.view import LearnerState
 from tests.daemon.training.reporting.test_status import report_of
 
 NEW = with_defaults(RunSpec(name="a", model=ModelSpec(checkpoint="b"), adapter=AdapterSpec()))

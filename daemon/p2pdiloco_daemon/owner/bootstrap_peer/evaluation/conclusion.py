@@ -18,7 +18,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.members.member_reports import MemberResults
 from p2pdiloco_daemon.owner.bootstrap_peer.messages import farewell
-from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.findings import Remaining
 from p2pdiloco_daemon.status.whole_run import GeneralResult, SavedModel
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, read_general

@@ -37,7 +37,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.workloads.interface import BootstrapW
 from p2pdiloco_daemon.owner.bootstrap_peer.workloads.rl import RlBootstrapWorkload
 from p2pdiloco_daemon.owner.preflight.forecast import read_evaluated_work
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.findings import Remaining
 from p2pdiloco_daemon.status.whole_run import Evaluation, GeneralResult
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.progress import Count, CountFollower, Meter

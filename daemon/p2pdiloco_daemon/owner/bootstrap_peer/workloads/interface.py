@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Coroutine, Mapping
 from typing import NoReturn, Protocol
 
-from p2pdiloco_daemon.training.reporting.workload_report import WorkloadReport
+from p2pdiloco_daemon.training.reporting.reporter import WorkloadReport
 
 
 class Curves(Protocol):

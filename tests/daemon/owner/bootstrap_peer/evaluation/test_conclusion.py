@@ -13,7 +13,7 @@ from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation import conclusion as conclusions
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.conclusion import Conclusion
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_evaluation import RunEvaluation
-from p2pdiloco_daemon.status.states import Remaining
+from p2pdiloco_daemon.status.findings import Remaining
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.system.waiting import Changes
 from tests.daemon.owner.bootstrap_peer.test_app import FOLLOWED, options_of

@@ -26,7 +26,7 @@ from p2pdiloco.protocol.signed.orders import Amendment, Finish
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import EndSpec, InnerSpec, RunSpec, SyncSpec
 from p2pdiloco_daemon.network.client import IDLE_TIMEOUT_S, Unreachable
-from p2pdiloco_daemon.status.plan import Plan
+from p2pdiloco_daemon.status.swarm import Plan
 
 NAMES = ("anna", "bert", "cleo", "dora")
 STEP_S = 0.25
