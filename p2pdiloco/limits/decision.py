@@ -5,10 +5,9 @@ from datetime import date, datetime, time, tzinfo
 from typing import Literal
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.amounts import bytes_text
+from p2pdiloco.limits.amounts import Usage, bytes_text, period_around, used_bytes
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.limits.times import instant_text
-from p2pdiloco.limits.traffic import Usage, period_around, used_bytes
 
 Cause = Literal["asked", "memory", "traffic", "hours", "battery"]
 """The causes of a pause, in order of precedence."""

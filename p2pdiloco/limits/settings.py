@@ -10,9 +10,16 @@ from dataclasses import dataclass, replace
 
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.amounts import bytes_text, rate_text, read_bits_per_s, read_bytes, read_share
+from p2pdiloco.limits.amounts import (
+    Allowance,
+    bytes_text,
+    rate_text,
+    read_allowance,
+    read_bits_per_s,
+    read_bytes,
+    read_share,
+)
 from p2pdiloco.limits.times import Hours, read_hours
-from p2pdiloco.limits.traffic import Allowance, read_allowance
 
 NAMES = ("upload", "memory", "threads", "hours", "traffic", "writes", "on_battery")
 BOOTSTRAP_PEER_NAMES = ("upload", "traffic", "writes")

@@ -20,7 +20,7 @@ from benchmarks.harness.network.stand_in_relay import running_stand_in
 from p2pdiloco.bandwidth.upload_cap import WINDOW_S
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
-from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.loopback, pytest.mark.slow]

@@ -14,7 +14,7 @@ from p2pdiloco.simulation.machine import KeyedSigner
 from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
+from p2pdiloco_daemon.limits.record import NEW_RECORD, save_record
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
     MembersFile,

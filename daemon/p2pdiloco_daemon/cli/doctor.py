@@ -20,7 +20,7 @@ from p2pdiloco_daemon.cli.options.directory import directory_path
 from p2pdiloco_daemon.cli.options.network import add_tunnel_option
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.cli.peers.node_client import read_status
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.member.claim import place_for_member
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.network.ports import host_and_port, require_free

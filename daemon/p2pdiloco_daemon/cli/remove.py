@@ -8,9 +8,8 @@ from rich.filesize import decimal
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_daemon.cli.service import manager_of
-from p2pdiloco_daemon.limits.files import why_ended
-from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE
-from p2pdiloco_daemon.service.service_file import installed_job
+from p2pdiloco_daemon.limits.record import why_ended
+from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE, installed_job
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.followed_runs import newest_node
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, named_run

@@ -17,7 +17,7 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
-from p2pdiloco_daemon.limits.files import why_ended
+from p2pdiloco_daemon.limits.record import why_ended
 from p2pdiloco_daemon.service.job import (
     BOOTSTRAP_PEER,
     NODE,
@@ -26,11 +26,13 @@ from p2pdiloco_daemon.service.job import (
     Job,
     Role,
     ServiceManager,
+    install,
+    installed_job,
     kept_environment,
+    remove,
 )
 from p2pdiloco_daemon.service.launchd import Launchd
-from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
-from p2pdiloco_daemon.service.service_file import install, installed_job, remove
+from p2pdiloco_daemon.service.supervisor import LOG_FILE, last_note
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.directories import data_directory, relay_directory
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node

@@ -1,6 +1,6 @@
 """Pausing, limiting and leaving a node (docs/how-to/member.md).
 
-`controller.py` enforces the limits. It applies the user's requests with `requests.py`, and stops
+`controller.py` enforces the limits. It applies the user's requests with `record.py`, and stops
 the node when necessary. `obstacles.py` finds what a node must wait for before it can start again
 after a pause.
 

@@ -23,17 +23,18 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.limits.amounts import with_traffic
 from p2pdiloco.limits.decision import Power, Situation, decide, lapsed, traffic_pause
 from p2pdiloco.limits.settings import Limits, Machine, spare_threads
-from p2pdiloco.limits.traffic import with_traffic
-from p2pdiloco_daemon.limits.files import (
+from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
+from p2pdiloco_daemon.limits.record import (
     ControlState,
     Record,
+    after_request,
+    control_of,
     save_record,
     save_usage,
 )
-from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
-from p2pdiloco_daemon.limits.requests import after_request, control_of
 from p2pdiloco_daemon.status.control import Control, Pause
 from p2pdiloco_daemon.status.diagnosis import diagnose
 from p2pdiloco_daemon.status.facts import Facts

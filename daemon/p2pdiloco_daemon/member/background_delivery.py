@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
-from p2pdiloco_daemon.limits.files import ControlState
+from p2pdiloco_daemon.limits.record import ControlState
 from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS, deadline_words, grant_lease
 from p2pdiloco_daemon.member.handover import InheritedFds, detach, hand_over
 from p2pdiloco_daemon.member.options import JoinOptions

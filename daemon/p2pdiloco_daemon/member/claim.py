@@ -26,8 +26,14 @@ from p2pdiloco_bootstrap.membership.certificate import unpack_certificate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.limits.files import NEW_RECORD, ControlState, Record, load_kept, why_ended
-from p2pdiloco_daemon.limits.requests import record_at_start
+from p2pdiloco_daemon.limits.record import (
+    NEW_RECORD,
+    ControlState,
+    Record,
+    load_kept,
+    record_at_start,
+    why_ended,
+)
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
 from p2pdiloco_daemon.member.following.next_node import is_in_ollama
 from p2pdiloco_daemon.member.handover import InheritedFds

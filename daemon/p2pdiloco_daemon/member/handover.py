@@ -18,7 +18,7 @@ from typing import BinaryIO, NoReturn
 from pydantic import TypeAdapter
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.limits.files import ControlState
+from p2pdiloco_daemon.limits.record import ControlState
 from p2pdiloco_daemon.storage.page_file import Page, note_page
 from p2pdiloco_daemon.system.log_file import close_log_file
 from p2pdiloco_daemon.system.output import passing_output_on

@@ -14,7 +14,7 @@ from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import SEAL
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.storage.local_runs import DAMAGE, LocalPeer
 from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory

@@ -19,8 +19,8 @@ from aiohttp import web
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import Record
 from p2pdiloco_daemon.limits.obstacles import OBSTACLES
+from p2pdiloco_daemon.limits.record import Record
 from p2pdiloco_daemon.member.delivery_lease import lease_ended
 from p2pdiloco_daemon.member.following.history import history_of
 from p2pdiloco_daemon.member.following.waiting import Waiting, is_between_runs

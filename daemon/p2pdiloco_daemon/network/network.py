@@ -21,6 +21,7 @@ from typing import Any
 
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, body_rate
 from p2pdiloco.errors import NetworkError, UserError
+from p2pdiloco.installation import advice_to_update
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -32,7 +33,6 @@ from p2pdiloco_bootstrap.membership.addresses import only_relayed, relays_in
 from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.key_use import KeyUse, advice_on_twin
 from p2pdiloco_daemon.network.audience import newcomers_audience
-from p2pdiloco_daemon.network.other_protocols import OWNER_MUST_UPDATE, warn_of_other_protocols
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
 HEALTHY_S = 60.0
@@ -50,6 +50,15 @@ KEY_IN_USE = "this node's key is in use on another machine, as happens when a di
 
 Work = Callable[[Host], Coroutine[Any, Any, None]]
 """A task that runs on a host, and is cancelled when the host ends."""
+
+PROTOCOLS_POLL_S = 0.5
+
+OWNER_MUST_UPDATE = (
+    "the run's owner has an older version of p2pdiloco, and must update first; this machine keeps "
+    "trying, and goes on by itself once the owner has started the run again"
+)
+_MEMBER_IS_NEWER = "a member has a newer version of p2pdiloco, and cannot train with this one; %s"
+
 
 logger = logging.getLogger(__name__)
 
@@ -88,32 +97,6 @@ def first_start_failed(error: OSError) -> NetworkError:
         f"the network process p2pd did not come up ({reason_of(error)}); see whether this machine "
         "has free memory, or whether another program stops p2pd, then try again"
     )
-
-
-@dataclass(slots=True)
-class _HostSession:
-    """One host, from its start to its end, with the tasks that run on it."""
-
-    host: Host
-    tasks: asyncio.TaskGroup
-    may_relay: bool
-    ended: asyncio.Future[str | None] = field(
-        default_factory=lambda: asyncio.get_running_loop().create_future()
-    )
-    """Resolves to the reason for the host's end, or to None if the node has ended it on purpose."""
-    working: asyncio.Task[None] | None = None
-
-    def run(self, call: Awaitable[object], name: str) -> asyncio.Task[None]:
-        """Runs `call`. A network error ends this host, and any other error ends the node."""
-
-        async def until_ended() -> None:
-            try:
-                await call
-            except OSError as error:
-                if not self.ended.done():
-                    self.ended.set_result(reason_of(error))
-
-        return self.tasks.create_task(until_ended(), name=name)
 
 
 class Network:
@@ -394,7 +377,7 @@ class Network:
         async with asyncio.TaskGroup() as tasks:
             self._current = current = _HostSession(host, tasks, options.may_relay)
             watching = current.run(host.watch(), "p2pd")
-            warning = current.run(warn_of_other_protocols(options.gate), "other protocols")
+            warning = current.run(_warn_of_other_protocols(options.gate), "other protocols")
             if self._work:
                 self._start_work(current)
             if self._outage:
@@ -465,3 +448,47 @@ async def running_network(
                 await keeping
         finally:
             await network.session.close()
+
+
+@dataclass(slots=True)
+class _HostSession:
+    """One host, from its start to its end, with the tasks that run on it."""
+
+    host: Host
+    tasks: asyncio.TaskGroup
+    may_relay: bool
+    ended: asyncio.Future[str | None] = field(
+        default_factory=lambda: asyncio.get_running_loop().create_future()
+    )
+    """Resolves to the reason for the host's end, or to None if the node has ended it on purpose."""
+    working: asyncio.Task[None] | None = None
+
+    def run(self, call: Awaitable[object], name: str) -> asyncio.Task[None]:
+        """Runs `call`. A network error ends this host, and any other error ends the node."""
+
+        async def until_ended() -> None:
+            try:
+                await call
+            except OSError as error:
+                if not self.ended.done():
+                    self.ended.set_result(reason_of(error))
+
+        return self.tasks.create_task(until_ended(), name=name)
+
+
+async def _warn_of_other_protocols(gate: Gate) -> None:
+    """Warns once if the owner is older, and once if a member is newer, until cancelled.
+
+    An owner who is newer ends this peer instead; see `storage.admission.require_member`.
+    """
+    has_told_of_owner = False
+    has_told_of_member = False
+    while True:
+        if gate.owners_protocol < PROTOCOL_VERSION and not has_told_of_owner:
+            has_told_of_owner = True
+            logger.warning(OWNER_MUST_UPDATE)
+        is_member_newer = gate.has_met_newer_protocol and gate.owners_protocol <= PROTOCOL_VERSION
+        if is_member_newer and not has_told_of_member:
+            has_told_of_member = True
+            logger.warning(_MEMBER_IS_NEWER, await asyncio.to_thread(advice_to_update))
+        await asyncio.sleep(PROTOCOLS_POLL_S)

@@ -18,8 +18,7 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket, read_ticket
 from p2pdiloco_bootstrap.membership.relay_urls import require_valid_variable
-from p2pdiloco_daemon.limits.files import load_kept
-from p2pdiloco_daemon.limits.requests import record_at_start
+from p2pdiloco_daemon.limits.record import load_kept, record_at_start
 from p2pdiloco_daemon.network.ports import PORT_MAX, announced_addresses, require_free
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (

@@ -11,12 +11,14 @@ import logging
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
 from p2pdiloco_daemon.service.job import NODE, Job
-from p2pdiloco_daemon.service.log_files import leave_note, open_log
+from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.system.private_text import redacted
@@ -28,6 +30,13 @@ USAGE_ERROR = 2
 
 _DRAIN_S = 5.0
 """The longest wait for the rest of a peer's output after it has exited."""
+
+LOG_FILE = "service.log"
+_NOTE_FILE = "last-note.txt"
+
+LOG_BYTES_MAX = 2 << 20
+"""The size at which the log is rotated, about ten thousand lines. One older file is kept."""
+
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +87,49 @@ def supervise(
         time.sleep(wait_s)
 
 
+def main(arguments: Sequence[str]) -> int:
+    job = Job.of_arguments(sys.executable, *arguments)
+    hide_secrets(job.command)
+    node_flags = ["--unless-ended"] if job.role == NODE else []
+    command = cli_command(*job.peer_arguments, *node_flags)
+    open_log(job.log_folder)
+    try:
+        with interruptible():
+            return supervise(command, job.directory, job.log_folder, Waits(), job.role.noun)
+    except KeyboardInterrupt:
+        leave_note(job.log_folder, "the service was stopped")
+        return 0
+
+
+def open_log(folder: Path) -> None:
+    """Logs to a file, because launchd keeps no output, and to stderr, which systemd keeps."""
+    logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stderr)
+    logging.raiseExceptions = False  # a full disk would print a traceback for each line
+    try:
+        make_private(folder)
+        file = RotatingFileHandler(folder / LOG_FILE, "a", LOG_BYTES_MAX, 1, "utf-8")
+    except OSError as error:
+        logger.warning("%s cannot be written: %s", folder / LOG_FILE, error.strerror)
+    else:
+        logging.getLogger().addHandler(file)
+
+
+def leave_note(folder: Path, sentence: str) -> None:
+    """Logs what has just happened, and saves it as the last note, which `service status` shows."""
+    note = f"{time.strftime('%Y-%m-%d %H:%M:%S')} {sentence}"
+    logger.info("%s", note)
+    try:
+        (folder / _NOTE_FILE).write_text(note, "utf-8", "replace")
+    except OSError as error:
+        logger.warning("%s cannot be written: %s", folder / _NOTE_FILE, error.strerror)
+
+
+def last_note(folder: Path) -> str | None:
+    with suppress(OSError):
+        return (folder / _NOTE_FILE).read_text("utf-8", "replace") or None
+    return None
+
+
 def _run_node(command: Sequence[str]) -> tuple[int, str]:
     """Runs the peer once. Returns its exit code, and its error or else its last line of output."""
     node = SupervisedCommand(command, on_line=partial(logger.info, "%s"))
@@ -91,20 +143,6 @@ def _run_node(command: Sequence[str]) -> tuple[int, str]:
         node.release()
         node.drain(_DRAIN_S)
     return node.process.returncode, redacted(node.error or node.last_line)
-
-
-def main(arguments: Sequence[str]) -> int:
-    job = Job.of_arguments(sys.executable, *arguments)
-    hide_secrets(job.command)
-    node_flags = ["--unless-ended"] if job.role == NODE else []
-    command = cli_command(*job.peer_arguments, *node_flags)
-    open_log(job.log_folder)
-    try:
-        with interruptible():
-            return supervise(command, job.directory, job.log_folder, Waits(), job.role.noun)
-    except KeyboardInterrupt:
-        leave_note(job.log_folder, "the service was stopped")
-        return 0
 
 
 if __name__ == "__main__":

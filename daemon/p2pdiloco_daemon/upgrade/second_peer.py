@@ -23,7 +23,7 @@ from p2pdiloco.protocol.signed.credentials import NEVER
 from p2pdiloco.protocol.signed.orders import Roster
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.limits.files import (
+from p2pdiloco_daemon.limits.record import (
     CONTROL_FILE,
     TRAFFIC_FILE,
     load_record,

@@ -11,7 +11,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.limits.files import save_record
+from p2pdiloco_daemon.limits.record import save_record
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile, OwnerFiles
 from p2pdiloco_daemon.storage.files import write_json

@@ -11,7 +11,7 @@ from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.peers import node_client
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 

@@ -15,7 +15,7 @@ from saved_runs import SavedRun
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import status
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories

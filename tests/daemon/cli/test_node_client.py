@@ -16,7 +16,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import doctor, export, leave, service
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage import directories

@@ -13,7 +13,7 @@ from saved_runs import SavedRun
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.member.standby import build_standby
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE

@@ -12,12 +12,19 @@ import pytest
 from p2pdiloco_daemon.cli import service
 from p2pdiloco_daemon.cli.catalog import COMMANDS
 from p2pdiloco_daemon.cli.main import build_parser, main
-from p2pdiloco_daemon.limits.files import NEW_RECORD, save_record
+from p2pdiloco_daemon.limits.record import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
-from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE, RELAY, ROLES, Job, Role
+from p2pdiloco_daemon.service.job import (
+    BOOTSTRAP_PEER,
+    NODE,
+    RELAY,
+    ROLES,
+    Job,
+    Role,
+    installed_job,
+)
 from p2pdiloco_daemon.service.launchd import Launchd
-from p2pdiloco_daemon.service.log_files import leave_note
-from p2pdiloco_daemon.service.service_file import installed_job
+from p2pdiloco_daemon.service.supervisor import leave_note
 from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.directories import (
     data_directory,

@@ -18,7 +18,7 @@ from p2pdiloco.spec import RunSpec, SyncSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.limits.files import CONTROL_FILE
+from p2pdiloco_daemon.limits.record import CONTROL_FILE
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.member import process as node_process
 from p2pdiloco_daemon.member.delivery_lease import grant_lease, has_lease, revoke_lease

@@ -16,7 +16,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits import controller
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import (
+from p2pdiloco_daemon.limits.record import (
     load_kept,
 )
 from p2pdiloco_daemon.network.network import OFFLINE, Network

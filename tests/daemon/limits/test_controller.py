@@ -16,7 +16,7 @@ from p2pdiloco.limits import decision
 from p2pdiloco.limits.settings import Limits, Machine
 from p2pdiloco_daemon.limits import controller
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import (
+from p2pdiloco_daemon.limits.record import (
     CONTROL_FILE,
     NEW_RECORD,
     TRAFFIC_FILE,

@@ -26,8 +26,8 @@ from p2pdiloco_bootstrap.libp2p.host_options import check_port_is_free
 from p2pdiloco_daemon.cli import resume
 from p2pdiloco_daemon.limits import controller, obstacles
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import NEW_RECORD, ControlState
 from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
+from p2pdiloco_daemon.limits.record import NEW_RECORD, ControlState
 from p2pdiloco_daemon.member import process as node_process
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.standby import Standby

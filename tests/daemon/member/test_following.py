@@ -15,7 +15,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_bootstrap.membership.rendezvous import Answer, Offer, Rendezvous
 from p2pdiloco_daemon.cli.join import parse_options
-from p2pdiloco_daemon.limits.files import ControlState, SetAside, load_record, save_record
+from p2pdiloco_daemon.limits.record import ControlState, SetAside, load_record, save_record
 from p2pdiloco_daemon.member.claim import Claim, claim_node
 from p2pdiloco_daemon.member.following.next_node import (
     NextNode,

@@ -10,7 +10,7 @@ from yarl import URL
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.member.context import act_and_warn
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.storage.files import lock_directory

@@ -10,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pdiloco_daemon.limits.files import load_record, save_record
+from p2pdiloco_daemon.limits.record import load_record, save_record
 from p2pdiloco_daemon.service import supervisor
-from p2pdiloco_daemon.service.log_files import last_note
-from p2pdiloco_daemon.service.supervisor import Waits, supervise
+from p2pdiloco_daemon.service.supervisor import Waits, last_note, supervise
 from p2pdiloco_daemon.storage.files import lock_directory
 
 BRIEF = Waits(first_s=0.001, longest_s=0.004, lock_s=0.001)

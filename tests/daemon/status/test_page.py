@@ -22,7 +22,7 @@ from p2pdiloco.protocol.end_stages import EndStage
 from p2pdiloco.protocol.signed.orders import Finish, Revocation
 from p2pdiloco.protocol.suspicion import Accusation
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import ControlState, load_record
+from p2pdiloco_daemon.limits.record import ControlState, load_record
 from p2pdiloco_daemon.status import view, whole_run
 from p2pdiloco_daemon.status.app import build_app, serving_page
 from p2pdiloco_daemon.status.diagnosis import diagnose

@@ -13,7 +13,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from benchmarks.harness.daemons import wait_until
-from p2pdiloco_daemon.limits.files import ControlState
+from p2pdiloco_daemon.limits.record import ControlState
 from p2pdiloco_daemon.system import awake, sensors
 from p2pdiloco_daemon.system.awake import keeping_awake
 

@@ -16,7 +16,7 @@ from benchmarks.harness.released_code import COMMITS
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco_bootstrap.membership.certificate import check_certificate, unpack_certificate
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.member.saved_progress import node_progress, read_progress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.storage.directories import node_directory

@@ -17,7 +17,7 @@ from benchmarks.harness.small_run import SPEC
 from benchmarks.harness.swarm import Swarm
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.limits.files import load_kept
+from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.own_paths import remembered_paths
 

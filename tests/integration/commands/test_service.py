@@ -23,7 +23,7 @@ from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.cli.peers.node_client import read_status
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, Job
-from p2pdiloco_daemon.service.log_files import LOG_FILE, last_note
+from p2pdiloco_daemon.service.supervisor import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.page_file import running_page
 

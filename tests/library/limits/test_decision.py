@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pdiloco.errors import UserError
+from p2pdiloco.limits.amounts import DAYS_KEPT, Allowance, Usage, used_bytes, with_traffic
 from p2pdiloco.limits.decision import (
     PLUGGED_S,
     UNPLUGGED_S,
@@ -22,7 +23,6 @@ from p2pdiloco.limits.decision import (
 )
 from p2pdiloco.limits.settings import Limits
 from p2pdiloco.limits.times import Hours, read_instant
-from p2pdiloco.limits.traffic import DAYS_KEPT, Allowance, Usage, used_bytes, with_traffic
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NIGHTS = Limits().changed({"hours": "22:00-07:00"})

@@ -7,10 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.limits.amounts import AMOUNT_MAX
+from p2pdiloco.limits.amounts import AMOUNT_MAX, Allowance
 from p2pdiloco.limits.settings import NAMES, Limits, Machine, spare_threads
 from p2pdiloco.limits.times import is_time_of_day, read_instant
-from p2pdiloco.limits.traffic import Allowance
 
 MACHINE = Machine(memory_bytes=16 << 30, num_cores=8)
 NOON = datetime(2027, 1, 4, 12, tzinfo=UTC).timestamp()

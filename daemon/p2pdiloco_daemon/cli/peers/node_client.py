@@ -133,7 +133,7 @@ def send_request(
     deadline = time.monotonic() + NOTE_S
     while target.page is None:
         # Imported late, because asking a running node needs neither pydantic nor the storage.
-        from p2pdiloco_daemon.limits.requests import store_request
+        from p2pdiloco_daemon.limits.record import store_request
 
         # A locked directory means that a node is running there, so we wait for it to record its
         # port.

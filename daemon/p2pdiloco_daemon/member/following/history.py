@@ -4,7 +4,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 

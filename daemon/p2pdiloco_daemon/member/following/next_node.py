@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.limits.files import ControlState, Record, save_record, save_usage
+from p2pdiloco_daemon.limits.record import ControlState, Record, save_record, save_usage
 from p2pdiloco_daemon.member.following.offers import OfferedRun
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.storage.admission import open_gate

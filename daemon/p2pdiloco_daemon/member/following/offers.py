@@ -9,7 +9,7 @@ from typing import NamedTuple
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
-from p2pdiloco_daemon.limits.files import ControlState, SetAside, why_ended
+from p2pdiloco_daemon.limits.record import ControlState, SetAside, why_ended
 from p2pdiloco_daemon.storage.directories import node_directory
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS

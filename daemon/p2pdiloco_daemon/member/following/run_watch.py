@@ -11,7 +11,7 @@ from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, base_files, listed
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import SetAside
+from p2pdiloco_daemon.limits.record import SetAside
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
 from p2pdiloco_daemon.member.following.offers import offered_runs, wanted_run

@@ -11,8 +11,8 @@ from pathlib import Path
 from rich.filesize import decimal
 
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco_daemon.limits.files import ControlState, SetAside
 from p2pdiloco_daemon.limits.obstacles import failed_start
+from p2pdiloco_daemon.limits.record import ControlState, SetAside
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.system.private_text import redacted
 

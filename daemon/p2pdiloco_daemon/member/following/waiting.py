@@ -8,8 +8,8 @@ from p2pdiloco.errors import P2PDilocoError, ShortageError, UserError
 from p2pdiloco_bootstrap.libp2p.without_torch import leave_out_torch
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.limits.files import ControlState, why_ended
 from p2pdiloco_daemon.limits.obstacles import pause_for_room
+from p2pdiloco_daemon.limits.record import ControlState, why_ended
 from p2pdiloco_daemon.member.following.next_node import NextNode, prepare_next_node
 from p2pdiloco_daemon.member.following.offers import next_run, offered_runs, wanted_run
 from p2pdiloco_daemon.member.following.set_aside import pass_over

@@ -8,7 +8,7 @@ from p2pdiloco.protocol.signed.orders import OrderBody
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.relay_ticket import RelayTicket
-from p2pdiloco_daemon.limits.files import ControlState
+from p2pdiloco_daemon.limits.record import ControlState
 from p2pdiloco_daemon.member.learning import Learning
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.parts import NodeParts

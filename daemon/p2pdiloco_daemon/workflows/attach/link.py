@@ -22,7 +22,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.invite import read_invite
-from p2pdiloco_daemon.limits.files import load_record
+from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.storage.directories import (
     STATUS_PORT,
     make_private,
