@@ -276,8 +276,10 @@ def test_a_single_mistake_among_few_examples_is_no_jump(
     run: TrainingRun, num_examples: int, has_jumped: bool
 ) -> None:
     evaluator = run.train([2] * 60, ends=False)
-    newest = evaluator._scores.newest.model_copy(update={"loss": 0.5, "num_examples": num_examples})
-    evaluator._scores = evaluator._scores.model_copy(update={"newest": newest})
+    newest = evaluator._history.newest.model_copy(
+        update={"loss": 0.5, "num_examples": num_examples}
+    )
+    evaluator._history = evaluator._history.model_copy(update={"newest": newest})
     evaluator._retention = SimpleNamespace(best=SimpleNamespace(version=1, loss=0.15))
     assert bool(evaluator.status().jump) == has_jumped
 
