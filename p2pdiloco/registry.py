@@ -14,9 +14,6 @@ from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
-DataFormat = str
-"""The name under which the data pipeline knows a task: a key of `spec.traits.TRAITS`."""
-
 TaskName = str
 """A key of `TASK_DEFINITIONS`, or "PACKAGE:NAME"."""
 

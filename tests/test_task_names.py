@@ -8,17 +8,14 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.registry import TASK_DEFINITIONS
-from p2pdiloco.spec.traits import TRAITS
 
 ROOT = Path(__file__).parents[1]
 FOLDERS = ("p2pdiloco", "daemon/p2pdiloco_daemon", "bootstrap/p2pdiloco_bootstrap")
-NAMES = {*TASK_DEFINITIONS, *TRAITS}
-"""The tasks, and their data formats."""
 
 EXEMPT = "daemon/p2pdiloco_daemon/cli/demo.py"
 """Its --task chooses among the demo's own scenarios, some of which are named like tasks."""
 
-_NAMES_A_TASK = re.compile(r"(task|task_name|data_format|kind)\W*$")
+_NAMES_A_TASK = re.compile(r"(task|task_name|kind)\W*$")
 """Words such as "text" and "chat" also name the types of messages and the formats of prompts, so a
 comparison counts only if its other side ends in one of these."""
 
@@ -28,7 +25,7 @@ def has_name(node: ast.AST) -> bool:
     if isinstance(node, ast.Call | ast.Subscript):
         return False
     if isinstance(node, ast.Constant):
-        return node.value in NAMES
+        return node.value in TASK_DEFINITIONS
     return any(map(has_name, ast.iter_child_nodes(node)))
 
 
@@ -52,7 +49,7 @@ def comparisons(source: str) -> Iterator[int]:
     "source",
     [
         'spec.task_name == "dpo"',
-        '"pairs" != spec.data_format',
+        '"dpo" != draft.task',
         'options.task not in (None, "rl")',
         'document.get("task") == "script"',
         'match task:\n    case "chat" | "dpo": pass',

@@ -30,7 +30,7 @@ def data_parallel(job: Job, num_machines: int, rung: Rung, seed: int) -> dict[st
     peaks = spec.inner.learning_rate, spec.inner.muon_learning_rate
     model = job.workload.model(spec)
     # Each learner has a quarter of the images, and a rung needs all of them, as the swarm has.
-    names = LEARNERS if spec.data_format == "images" else _names(num_machines)
+    names = LEARNERS if spec.traits.classifies_images else _names(num_machines)
     trainer = job.workload.trainer(model, with_layout_of(model, spec), names)
     steps = job.tokens // (rung.batch_size * job.example_tokens)
     for step in range(steps):
@@ -81,7 +81,7 @@ def swarm_spec(cell: Cell, seed: int, settings: Mapping[str, Any]) -> RunSpec:
     job = JOBS[cell.job]
     draft = job.workload.draft(seed)
     tokens = job.tokens * sum(cell.speeds)
-    counted = tokens / job.example_tokens if draft.data_format == "images" else tokens
+    counted = tokens / job.example_tokens if draft.traits.classifies_images else tokens
     tree = draft.model_dump(exclude_unset=True) | {"end": {"tokens": round(counted)}}
     return with_settings(tree, {**cell.settings, **settings})
 

@@ -12,9 +12,9 @@ from p2pdiloco.data.chat.template_marks import TemplateMarks
 from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport, Document, Progress, Record
 from p2pdiloco.data.sources import Source, list_sources
-from p2pdiloco.registry import DataFormat, load
+from p2pdiloco.registry import TaskName, load
 from p2pdiloco.spec import DataSpec
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.task import task_traits
 
 
 class TaskReader:
@@ -60,10 +60,10 @@ class TaskReader:
 
 
 def reader_for(
-    task: DataFormat | None, data: DataSpec, tokenizer: PreTrainedTokenizerBase | None
+    task: TaskName | None, data: DataSpec, tokenizer: PreTrainedTokenizerBase | None
 ) -> TaskReader:
     """Returns the task's reader. Data whose task is still to be guessed is read as text."""
-    path = TRAITS[task].reader if task else None
+    path = task_traits(task).reader
     reader_class = load(path) if path else TaskReader
     reader: TaskReader = reader_class(data, tokenizer)
     return reader

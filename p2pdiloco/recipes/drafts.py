@@ -20,7 +20,7 @@ from p2pdiloco.spec import (
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.task import task_traits
 
 FINE_TUNING_EPOCHS = 3
 """The usual number of epochs, as in the trainers of transformers and TRL."""

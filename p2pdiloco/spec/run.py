@@ -13,7 +13,6 @@ from typing import Self
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
-from p2pdiloco.registry import DataFormat
 from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, Predecessor, RunFile
 from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
@@ -30,7 +29,6 @@ from p2pdiloco.spec.task import (
     task_definition,
     tasks_with_key,
 )
-from p2pdiloco.spec.traits import data_format_of
 
 
 class RunSpec(Section):
@@ -296,11 +294,6 @@ class RunSpec(Section):
         return [file for file in files if file.name == CODE_FILE]
 
     # ---------------------------------------------------------------- the data and the run's length
-
-    @property
-    def data_format(self) -> DataFormat | None:
-        """The format of the task's shards, or None if the task's nodes read no data."""
-        return data_format_of(self.task_name)
 
     @property
     def shares_data(self) -> bool:

@@ -207,6 +207,14 @@ def checked_data_task(name: str) -> str:
     )
 
 
+def task_traits(name: str | None) -> TaskTraits:
+    """Returns the traits of the named task, or those of `text` if the name is unknown."""
+    try:
+        return task_definition(name or "text").traits
+    except ValueError:  # Validating the spec reports it.
+        return task_definition("text").traits
+
+
 def _checked_task(name: str) -> str:
     task_definition(name)
     return name

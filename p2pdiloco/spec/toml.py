@@ -23,8 +23,8 @@ from p2pdiloco.files.exclusions import private_name
 from p2pdiloco.spec.model import VISION_PRESETS
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
-from p2pdiloco.spec.traits import task_traits
 
 type Adapt = Callable[[dict[str, Any]], dict[str, Any]]
 """Takes the tables of a TOML text, which may be invalid, and returns those to validate."""

@@ -74,7 +74,7 @@ from p2pdiloco.spec import (
     SyncSpec,
 )
 from p2pdiloco.spec.files import HELD_OUT_SHARD, RunFiles, sha256_of, shard_name, shards_in
-from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.language_model import FootprintProbe, LanguageModel

@@ -10,16 +10,16 @@ from p2pdiloco.data.checks.dropped_data import NOTABLE_SHARE, Trainable, dropped
 from p2pdiloco.data.checks.target_checks import TargetChecks
 from p2pdiloco.data.classes import classes_among, spelling_warnings
 from p2pdiloco.data.records import ChatPiece, DataReport, Example
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.task import task_traits
 
 
 class Judge:
     """Collects statistics on the examples that pass through `observed`, and derives warnings."""
 
-    def __init__(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> None:
-        self._end_ids = end_of_turn_ids(tokenizer) if TRAITS[task].imitates_answers else []
+    def __init__(self, task: TaskName, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._end_ids = end_of_turn_ids(tokenizer) if task_traits(task).imitates_answers else []
         self._added_ids = list(tokenizer.added_tokens_decoder)
         id_max = max(tokenizer.get_vocab().values())
         self._num_examples_by_target = np.zeros(id_max + 1, np.int64)
@@ -29,7 +29,7 @@ class Judge:
         self._num_rows = 0
         self._num_without_end = 0
         self._has_seen_all = False
-        self._has_chats = TRAITS[task].marks_answers
+        self._has_chats = task_traits(task).marks_answers
         self._targets = TargetChecks(tokenizer, has_answers=self._has_chats)
 
     def observed(self, examples: Iterable[Example]) -> Iterator[Example]:

@@ -52,11 +52,10 @@ from p2pdiloco.data.sharding.row_formats import PictureRowFormat, RowFormat, Tre
 from p2pdiloco.data.sharding.split_chats import GroupedRows, Row
 from p2pdiloco.data.sharding.spool import row_offsets
 from p2pdiloco.errors import StoreError, UserError
-from p2pdiloco.registry import DataFormat, load
+from p2pdiloco.registry import TaskName, load
 from p2pdiloco.spec.data import TOKENS_MAX, DataSpec
 from p2pdiloco.spec.files import HELD_OUT_SHARD, shard_name
-from p2pdiloco.spec.task import TaskDefinition
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.task import TaskDefinition, task_traits
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -222,7 +221,7 @@ def shard_writer_for(task: TaskDefinition, data: DataSpec) -> Callable[..., Shar
 
 def write_shards(
     examples: Iterable[Example],
-    task: DataFormat,
+    task: TaskName,
     tokenizer: PreTrainedTokenizerBase,
     sequence_length: int,
     folder: Path,
@@ -237,7 +236,7 @@ def write_shards(
     """
     id_max = max(tokenizer.get_vocab().values())
     width = next(each for each in _WIDTHS if id_max < 256**each)
-    traits = TRAITS[task]
+    traits = task_traits(task)
     form = RowFormat(width, traits.marks_answers, traits.num_sequences)
     if traits.takes_pictures:
         form = PictureRowFormat(width)

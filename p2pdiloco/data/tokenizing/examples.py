@@ -55,9 +55,9 @@ from p2pdiloco.data.tokenizing.tokenizer import (
     unknown_id,
 )
 from p2pdiloco.errors import UserError
-from p2pdiloco.registry import DataFormat, load
+from p2pdiloco.registry import TaskName, load
 from p2pdiloco.spec import DataSpec
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.task import task_traits
 
 BATCH_CHARACTERS = 1 << 18
 """The characters at which a batch for the tokenizer is full. The tokenizer needs a few hundred
@@ -103,10 +103,10 @@ Tokens = npt.NDArray[np.int64]
 def to_examples(
     records: Iterator[Record],
     data: DataSpec,
-    task: DataFormat | None,
+    task: TaskName | None,
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
-) -> tuple[DataFormat, Iterator[Example]]:
+) -> tuple[TaskName, Iterator[Example]]:
     """Returns the task, and an iterator over the examples of the records.
 
     If `task` is None, the kind of record that has the most text in the first batch decides it. The
@@ -140,10 +140,10 @@ class Encoder[Piece](Protocol):
 def choose_encoder(
     records: Iterator[tuple[int, Record]],
     data: DataSpec,
-    task: DataFormat | None,
+    task: TaskName | None,
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
-) -> tuple[DataFormat, Encoder[Any], Iterator[tuple[int, Record]]]:
+) -> tuple[TaskName, Encoder[Any], Iterator[tuple[int, Record]]]:
     """Returns the task, its encoder, and an iterator that still has all the numbered `records`.
 
     A task of None is guessed as in `to_examples`.
@@ -154,14 +154,14 @@ def choose_encoder(
         head = next(in_batches(records, lambda item: num_characters(item[1])), [])
         task = guess_task([record for _, record in head])
         records = chain(head, records)
-        if not TRAITS[task].marks_answers:
+        if not task_traits(task).marks_answers:
             return task, TextEncoder(data, tokenizer, report, is_guessed=True), records
-    path = TRAITS[task].encoder
+    path = task_traits(task).encoder
     assert path, f"{task} is not made of text"
     return task, load(path)(data, tokenizer, report), records
 
 
-def guess_task(records: list[Record]) -> DataFormat:
+def guess_task(records: list[Record]) -> TaskName:
     """Returns "chat" if most of the records' text is in conversations, and otherwise "text"."""
     in_chats = sum(num_characters(each) for each in records if isinstance(each, Conversation))
     total = sum(num_characters(each) for each in records)

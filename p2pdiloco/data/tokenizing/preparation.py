@@ -46,9 +46,9 @@ from p2pdiloco.data.tokenizing.record_store import RecordStore
 from p2pdiloco.data.tokenizing.segments import Position, SegmentLog
 from p2pdiloco.data.tokenizing.tokenizer import is_byte_tokenizer
 from p2pdiloco.data.tokenizing.validation import Validation, validation_in_data
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.task import task_traits
 
 SEGMENT_CHARACTERS = 1 << 23
 """The characters in a segment. An interruption loses at most one segment of work, and a segment's
@@ -76,7 +76,7 @@ class Preparation:
     def __init__(
         self,
         data: DataSpec,
-        task: DataFormat | None,
+        task: TaskName | None,
         tokenizer: PreTrainedTokenizerBase,
         base: Path,
         report: DataReport,
@@ -113,8 +113,8 @@ class Preparation:
 
         Call it after `examples`. It yields nothing unless the task learns answers from text alone.
         """
-        traits = TRAITS[self._task] if self._task else None
-        if not (traits and traits.marks_answers) or traits.takes_pictures:
+        traits = task_traits(self._task)
+        if not traits.marks_answers or traits.takes_pictures:
             return
         report = DataReport()
         data = self._data.model_copy(update={"long_rows": "skip"})
@@ -127,7 +127,7 @@ class Preparation:
 
     def examples(
         self, progress: Progress | None = None, map_batches: BatchMap = map_in_process
-    ) -> tuple[DataFormat, Iterator[Example]]:
+    ) -> tuple[TaskName, Iterator[Example]]:
         """Returns the task and the examples, as `to_examples` does.
 
         `map_batches` may share the tokenizing among several cores. The examples may go beyond

@@ -21,7 +21,7 @@ from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizing.examples import num_characters, to_examples
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.files.splits import TRAIN, preferred_first, selected_splits
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
 
 RECORDS_MAX = 100_000
@@ -44,7 +44,7 @@ class Validation:
         self,
         data: DataSpec,
         base: Path,
-        task: DataFormat | None = None,
+        task: TaskName | None = None,
         tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> None:
         self._task = task
@@ -90,7 +90,7 @@ class Validation:
         """Yields the records, and notes in `report` how they are read."""
         return self._records(self.report)
 
-    def examples(self, task: DataFormat, tokenizer: PreTrainedTokenizerBase) -> Iterator[Example]:
+    def examples(self, task: TaskName, tokenizer: PreTrainedTokenizerBase) -> Iterator[Example]:
         """Yields the examples, in the format of the training data."""
         records = self.records()
         with self._naming_errors():
@@ -138,7 +138,7 @@ class _SplitOfData(Validation):
         data: DataSpec,
         split: str,
         files: Sequence[Source],
-        task: DataFormat | None,
+        task: TaskName | None,
         tokenizer: PreTrainedTokenizerBase,
     ) -> None:
         self.name = f'the split "{split}"'
@@ -160,7 +160,7 @@ def validation_in_data(
     data: DataSpec,
     base: Path,
     training: Sequence[Source],
-    task: DataFormat,
+    task: TaskName,
     tokenizer: PreTrainedTokenizerBase,
     report: DataReport,
 ) -> Validation | None:

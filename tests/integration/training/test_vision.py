@@ -182,7 +182,7 @@ def test_a_member_with_own_images_is_held_to_the_classes_of_the_run(tmp_path: Pa
 
     def bring(folder: Path) -> list[str]:
         data = run.spec.data.model_copy(update={"paths": (str(folder),)})
-        return update_shards(data, "images", run.task.files, lambda done, total: None)
+        return update_shards(data, "vision", run.task.files, lambda done, total: None)
 
     mine = write_photos(tmp_path / "mine", ["grey"])
     assert bring(mine)[-1] == "9 images to train on, 1 held out"

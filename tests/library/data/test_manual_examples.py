@@ -27,8 +27,8 @@ from p2pdiloco.data.prompts import read_prompts
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.spec import DataSpec
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco.spec.toml import parse_spec
-from p2pdiloco.spec.traits import TRAITS
 
 DOCS = Path(__file__).parents[3] / "docs"
 RULES = (DOCS / "reference/data.md").read_text("utf-8")
@@ -92,11 +92,11 @@ def transcript_of(path: Path, *, is_pair: bool = False, keys: str = "[data]") ->
     where = f'paths = ["{path.name}"]\nsequence_length = 512'
     data = parse_spec(f'name = "a"\n{keys}\n{where}', "run.toml").data
     report = DataReport()
-    wanted = "pairs" if is_pair else None
+    wanted = "dpo" if is_pair else None
     task, examples = Preparation(data, wanted, TOKENIZER, path.parent, report).examples()
     texts = []
     for example in examples:
-        for sequence in example.sequences(TRAITS[task].num_sequences):
+        for sequence in example.sequences(task_traits(task).num_sequences):
             text = ""
             for is_target, run in groupby(range(len(sequence.tokens)), sequence.is_target.item):
                 part = TOKENIZER.decode(sequence.tokens[list(run)], skip_special_tokens=True)

@@ -10,7 +10,7 @@ from types import NoneType
 from typing import Any, cast
 
 from p2pdiloco.data.records import Progress
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec, HubSource, RunSpec
 from p2pdiloco_daemon.system.processes.call import ChildFunction
 
@@ -68,7 +68,7 @@ class TokenizeRequest:
     """Asks a child to turn a member's own data into shards."""
 
     data: DataSpec
-    data_format: DataFormat
+    task: TaskName
     root: Path
     """The folder of the run's files."""
     paths: tuple[str, ...]

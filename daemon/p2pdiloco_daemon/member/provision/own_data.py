@@ -50,10 +50,10 @@ async def tokenize(
     forkserver: Forkserver | None,
 ) -> None:
     """Brings the shards in `files.data` up to date. Raises UserError if the data is unusable."""
-    assert spec.data_format, "a script reads its own data"
+    assert spec.task_definition.rows, "a script reads its own data"
     data = files.localized(spec).data
     num_cores = await asyncio.to_thread(_allowed_cores, files.root.parent)
-    request = TokenizeRequest(data, spec.data_format, files.root, tuple(paths), settings, num_cores)
+    request = TokenizeRequest(data, spec.task_name, files.root, tuple(paths), settings, num_cores)
     doing = "Tokenizing" if spec.traits.has_sequences else "Reading"
     with report.working(f"{doing} this machine's data") as progress:
 

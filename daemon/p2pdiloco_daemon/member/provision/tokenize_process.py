@@ -21,10 +21,10 @@ from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, examples_in
 from p2pdiloco.export.prompt_check import require_same_prompts
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.spec.traits import TRAITS, definition_of_format
+from p2pdiloco.spec.task import task_definition, task_traits
 from p2pdiloco_daemon.member.own_columns import own_data_spec
 from p2pdiloco_daemon.member.provision.child_calls import (
     TOKENIZE,
@@ -46,7 +46,7 @@ RECEIPT_FILE = "own-shards.json"
 
 def update_shards(
     data: DataSpec,
-    kind: DataFormat,
+    task: TaskName,
     files: RunFiles,
     progress: Progress,
     settings: Sequence[str] = (),
@@ -69,19 +69,19 @@ def update_shards(
     with suppress(OSError, ValueError, KeyError, TypeError):
         receipt = json.loads(receipt_path.read_bytes())
         is_same = receipt["inputs"] == inputs and receipt["kept"] == kept
-        are_images = TRAITS[kind].classifies_images
+        are_images = task_traits(task).classifies_images
         # Only tokenizing can make the record by which the node prompts the model.
         has_record = are_images or (files.root / OWN_CONVENTIONS_FILE).exists()
         if is_same and has_record and _has_shards(files):
             done = "read" if are_images else "tokenized"
             return [*receipt["lines"], f"the files have not changed and were not {done} again"]
-    data, notes = own_data_spec(data, definition_of_format(kind), settings)
+    data, notes = own_data_spec(data, task_definition(task), settings)
     report = DataReport()
     with disk_access(files.data):
-        if TRAITS[kind].classifies_images:
+        if task_traits(task).classifies_images:
             summary = [_write_images(data, files, report, progress)]
         else:
-            summary = _write_tokens(data, kind, files, report, progress, map_batches)
+            summary = _write_tokens(data, task, files, report, progress, map_batches)
         lines = [*report.lines(), *notes, *summary]
         receipt = {"inputs": inputs, "kept": kept, "shards": _digests(files.data), "lines": lines}
     write_whole(receipt_path, json.dumps(receipt).encode(), ())
@@ -98,7 +98,7 @@ def _has_shards(files: RunFiles) -> bool:
 
 def _write_tokens(
     data: DataSpec,
-    kind: DataFormat,
+    task: TaskName,
     files: RunFiles,
     report: DataReport,
     progress: Progress,
@@ -107,22 +107,22 @@ def _write_tokens(
     """Tokenizes the data into new shards, and returns warnings, a preview and the counts."""
     tokenizer = load_tokenizer(data.tokenizer)
     segments = files.root / "tokenized"
-    preparation = Preparation(data, kind, tokenizer, files.root, report, segments)
+    preparation = Preparation(data, task, tokenizer, files.root, report, segments)
     _, examples = preparation.examples(progress, map_batches)
     examples = with_length_advice(examples, report)
     first = next(examples)
-    judge = Judge(kind, tokenizer)
+    judge = Judge(task, tokenizer)
     examples = judge.observed(chain([first], examples))
     _make_empty(files.data)
-    write_shards = shard_writer_for(definition_of_format(kind), data)
+    write_shards = shard_writer_for(task_definition(task), data)
     length = data.sequence_length
     validation = preparation.validation
-    test_rows = validation.examples(kind, preparation.tokenizer) if validation else None
-    made = write_shards(examples, kind, tokenizer, length, files.data, data.max_tokens, test_rows)
+    test_rows = validation.examples(task, preparation.tokenizer) if validation else None
+    made = write_shards(examples, task, tokenizer, length, files.data, data.max_tokens, test_rows)
     shutil.rmtree(segments, ignore_errors=True)
     counts = f"{made.num_examples:,} examples with {made.num_tokens:,} tokens"
     held_out = f", {made.num_held_out:,} held out" if made.num_held_out else f"; {ALL_TRAINED}"
-    has_rows = bool(data.prompt_column) and TRAITS[kind].packs_documents
+    has_rows = bool(data.prompt_column) and task_traits(task).packs_documents
     conventions = conventions_of(
         examples_in(files.data), tokenizer, preparation.defaults, report, has_rows=has_rows
     )
@@ -130,7 +130,7 @@ def _write_tokens(
     conventions.write(files, is_private=True)
     doubts = chain(judge.warnings(report, data, positions=None), made.warnings())
     warnings = [f"warning: {each}" for each in doubts]
-    preview = Preview.of(first, tokenizer.decode, TRAITS[kind])
+    preview = Preview.of(first, tokenizer.decode, task_traits(task))
     return [*warnings, *_preview_lines(preview, report), counts + held_out]
 
 
@@ -197,9 +197,7 @@ def _work(request: TokenizeRequest, report: Callable[[ByteCount], None]) -> list
     data = request.data.model_copy(update=local)
     files = RunFiles(request.root)
     with batched_progress(report) as progress, WorkerPool(request.num_cores) as pool:
-        lines = update_shards(
-            data, request.data_format, files, progress, request.settings, pool.map
-        )
+        lines = update_shards(data, request.task, files, progress, request.settings, pool.map)
     return [displayable(line) for line in lines]
 
 

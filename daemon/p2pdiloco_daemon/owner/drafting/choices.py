@@ -35,9 +35,8 @@ from p2pdiloco.spec import (
     RunSpec,
 )
 from p2pdiloco.spec.data import TOKENS_MAX
-from p2pdiloco.spec.task import checked_data_task
+from p2pdiloco.spec.task import checked_data_task, task_traits
 from p2pdiloco.spec.toml import with_keys
-from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.pictures import picture_notes, picture_settings, task_of

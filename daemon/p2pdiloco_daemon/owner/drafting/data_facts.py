@@ -20,8 +20,8 @@ from p2pdiloco.data.tables.survey import SampleCache
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco.spec.toml import read_tables
-from p2pdiloco.spec.traits import task_traits
 from p2pdiloco_daemon.owner.drafting.choices import described_run
 from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
 from p2pdiloco_daemon.owner.drafting.locations import data_of, eval_paths_of, rl_files_of

@@ -6,7 +6,7 @@ from types import MappingProxyType
 from typing import Any, Literal, Self
 
 from p2pdiloco.spec import Preset
-from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, settings_in
 from p2pdiloco_daemon.training.rollout_backends import VLLM
 

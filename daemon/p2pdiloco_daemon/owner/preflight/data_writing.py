@@ -27,7 +27,7 @@ from p2pdiloco.models.untrained_tokens import (
 )
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.report import DataFacts
 from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool
@@ -84,32 +84,30 @@ def write_data(
     data_set = inputs.data
     files.data.mkdir(parents=True, exist_ok=True)
     with progress_bar("tokenizing") as progress, WorkerPool(inputs.machine.num_cores) as pool:
-        data_task, examples = data_set.examples(progress, pool.map)
+        task, examples = data_set.examples(progress, pool.map)
         validation = data_set.validation
-        held_out = validation.examples(data_task, data_set.tokenizer) if validation else None
+        held_out = validation.examples(task, data_set.tokenizer) if validation else None
         num_embeddings = probes.num_embeddings(model)
         if len(tokenizer) > num_embeddings:
             examples = (_embeddable(example, inputs, num_embeddings) for example in examples)
             if held_out:
                 held_out = (_embeddable(example, inputs, num_embeddings) for example in held_out)
-        trainable = partial(longest_trainable, draft.task or data_task)
+        trainable = partial(longest_trainable, task)
         positions = inputs.positions(model.config)
         examples = with_length_advice(examples, inputs.report, positions, trainable)
         first = next(examples)
-        judge = Judge(data_task, tokenizer)
+        judge = Judge(task, tokenizer)
         examples = judge.observed(chain([first], examples))
         max_tokens = draft.data.max_tokens
         write_shards = shard_writer_for(draft.task_definition, draft.data)
-        written = write_shards(
-            examples, data_task, tokenizer, length, files.data, max_tokens, held_out
-        )
+        written = write_shards(examples, task, tokenizer, length, files.data, max_tokens, held_out)
     _warn_about_data(inputs, model, judge, trainable)
     inputs.warnings += written.warnings()
     facts = _data_facts(inputs, data_set, written, first)
     # The owner has only a sample of members' own data, so a member may have longer examples.
     if draft.data.source != "own":
         example_tokens_max = written.example_tokens_max
-    return WrittenData(draft.task or data_task, example_tokens_max, facts)
+    return WrittenData(task, example_tokens_max, facts)
 
 
 def _embeddable(example: Example, inputs: Inputs, num_embeddings: int) -> Example:

@@ -147,15 +147,14 @@ class Inputs:
 
     @cached_property
     def data(self) -> Preparation:
-        """The data, listed but not yet read. Its format is detected if no task is set."""
+        """The data, listed but not yet read. It decides the task if none is set."""
         draft = self.draft
         if not self.workload.has_examples:
             raise UserError("an RL run has no examples: it learns from its own rollouts")
         if draft.data.source == "own" and not draft.data.paths:
             raise UserError("members bring their own data; name a sample of it in data.paths")
-        wanted = draft.data_format if draft.task else None
         return Preparation(
-            draft.data, wanted, self.tokenizer, self.base, self.report, self._segments
+            draft.data, draft.task, self.tokenizer, self.base, self.report, self._segments
         )
 
     def require_data(self) -> None:

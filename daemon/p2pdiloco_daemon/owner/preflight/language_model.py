@@ -23,7 +23,7 @@ from p2pdiloco.models.towers import drop_towers, dropped_towers
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, Manifest, RunSpec, TensorLayout
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 
 

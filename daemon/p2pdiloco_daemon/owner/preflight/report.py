@@ -22,7 +22,7 @@ from p2pdiloco.models.memory.capacity import FreeMemory
 from p2pdiloco.models.memory.fit import USABLE_SHARE, Precision
 from p2pdiloco.planning.gain import rounded_down
 from p2pdiloco.spec import GenesisSpec, RunSpec
-from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco.strategies.gossip.settings import blocking_mix
 from p2pdiloco_daemon.owner.preflight.forecast import MergeCost, TimeForecast, adapts
 from p2pdiloco_daemon.owner.preflight.machines import Admission, gpus_that_join

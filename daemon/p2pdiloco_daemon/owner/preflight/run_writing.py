@@ -36,7 +36,7 @@ from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import Footprint, GenesisSpec, HubSource, Manifest, RunFile, RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, BaseFiles, HubWeights
-from p2pdiloco.spec.traits import task_traits
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco_daemon.owner.preflight.genesis_files import describe_files, write_first_states
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.model_placement import NoRoom, find_placement

@@ -34,9 +34,9 @@ from p2pdiloco.models.untrained_tokens import (
 )
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS, epochs_for
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec, RunSpec
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs, require_task_for_pictures
 from p2pdiloco_daemon.owner.preflight.language_model import sketch_rl_run, sketch_run
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest, with_targets
@@ -90,38 +90,38 @@ def survey(request: SurveyRequest) -> Survey:
             "the model has no chat template, so each row is learnt as plain text: the input, an "
             "empty line and the answer; an instruct model would learn the answers alone"
         )
-    wanted = draft.data_format if draft.task else None
-    first, records = _sampled_records(data, wanted, inputs)
+    first, records = _sampled_records(data, draft.task, inputs)
     if CLASS_NUMBERS in inputs.report.left_out and "data.class_names" not in request.fixed:
         data = data.model_copy(update={"class_names": True})
         inputs.report.restore(DataReport())
-        first, records = _sampled_records(data, wanted, inputs)
+        first, records = _sampled_records(data, draft.task, inputs)
         notes.append("classes are learnt by their names in the data (data.class_names)")
     sample = _even_sample(records)
     report = inputs.report
     reader_warnings = list(report.warnings)
     chats = [record for record in records if isinstance(record, Conversation)]
     tokenizer = with_run_defaults(tokenizer, defaults_of_rows(chats, tokenizer), data)
-    task, encoder, _ = choose_encoder(zip(repeat(0), sample), data, wanted, tokenizer, report)
+    task, encoder, _ = choose_encoder(zip(repeat(0), sample), data, draft.task, tokenizer, report)
     judge = Judge(task, tokenizer)
     encoded = encoder.examples(encoder.pieces(sample))
     examples = list(judge.observed(islice(encoded, EXAMPLES_MADE)))
     longest = _longest_sequence(examples, report, task)
     targets, target_notes = _choose_targets(request, inputs, config, judge)
+    traits = task_traits(task)
     is_fixed = "data.sequence_length" in request.fixed
-    if TRAITS[task].marks_answers and longest > length and not is_fixed:
+    if traits.marks_answers and longest > length and not is_fixed:
         next_power_of_two = 1 << (longest - 1).bit_length()
         needed = min(next_power_of_two, positions or next_power_of_two)
         length = _affordable_length(with_targets(draft, targets), request.base, task, needed)
         cut = data.model_copy(update={"sequence_length": length})
         excess = _excess_share(sample, cut, task, tokenizer) if longest > limit else 0.0
-        verb = "splits" if TRAITS[task].splits_chats and _num_answers(sample[0]) > 1 else "cuts"
+        verb = "splits" if traits.splits_chats and _num_answers(sample[0]) > 1 else "cuts"
         notes.append(_length_note(length, needed, positions, excess, verb))
     reading = []
     if is_interpreted(report):
         example = next(encoder.examples(encoder.pieces([first])), None)
         if example:
-            rows = reading_rows(Preview.of(example, tokenizer.decode, TRAITS[task]), report)
+            rows = reading_rows(Preview.of(example, tokenizer.decode, traits), report)
             reading = [f"{label}: {text}" for label, text in rows.items()]
         reading += [f"warning: {each}" for each in reader_warnings]
     return Survey(
@@ -135,16 +135,16 @@ def survey(request: SurveyRequest) -> Survey:
     )
 
 
-def _longest_sequence(examples: list[Example], report: DataReport, task: DataFormat) -> int:
+def _longest_sequence(examples: list[Example], report: DataReport, task: TaskName) -> int:
     """Returns the tokens of the sample's longest sequence, even if that has made no example."""
     if report.lengths:
         return max(report.lengths)
     parts = (each for example in nonempty(iter(examples), report) for each in example.sequences())
     longest = max(len(each.tokens) for each in parts)
-    return longest // TRAITS[task].num_sequences
+    return longest // task_traits(task).num_sequences
 
 
-def _affordable_length(draft: RunSpec, base: Path, task: DataFormat, needed: int) -> int:
+def _affordable_length(draft: RunSpec, base: Path, task: TaskName, needed: int) -> int:
     """Returns the length that the data needs, or as much of it as the smallest GPU allows."""
     if needed <= USUAL_LENGTH:
         return needed
@@ -154,7 +154,7 @@ def _affordable_length(draft: RunSpec, base: Path, task: DataFormat, needed: int
 
 
 def _excess_share(
-    sample: list[Record], data: DataSpec, task: DataFormat, tokenizer: PreTrainedTokenizerBase
+    sample: list[Record], data: DataSpec, task: TaskName, tokenizer: PreTrainedTokenizerBase
 ) -> float:
     """Returns the share of the sample's text that lies beyond the sequence length."""
     report = DataReport()
@@ -194,16 +194,16 @@ def _choose_targets(
     return (*(draft.adapter.targets or usual), *needed), notes
 
 
-def _choose_epochs(records: list[Record], task: DataFormat, length: int) -> int:
-    if not TRAITS[task].imitates_answers:
+def _choose_epochs(records: list[Record], task: TaskName, length: int) -> int:
+    if not task_traits(task).imitates_answers:
         return FINE_TUNING_EPOCHS
-    if TRAITS[task].splits_chats:
+    if task_traits(task).splits_chats:
         return epochs_for(sum(_num_pieces(record, length) for record in records))
     return epochs_for(len(records))
 
 
 def _sampled_records(
-    data: DataSpec, task: DataFormat | None, inputs: Inputs
+    data: DataSpec, task: TaskName | None, inputs: Inputs
 ) -> tuple[Record, list[Record]]:
     """Returns the data's first record, and a sample that begins with the longest.
 

@@ -23,7 +23,7 @@ from p2pdiloco.learn.paired_losses import (
     loss_of,
     loss_rise,
 )
-from p2pdiloco.spec.traits import TRAITS
+from p2pdiloco.spec.task import task_traits
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.workflows.evaluate.overlap import Overlap
 from p2pdiloco_daemon.workflows.evaluate.rows import Rows
@@ -197,7 +197,7 @@ def _table(report: Report) -> Iterator[str]:
         if each.accuracy:
             row += [_percent(each.accuracy), f"{each.num_right:,} of {each.num_rows:,}"]
         cells.append(row)
-    as_text = "" if TRAITS[report.scored_as].marks_answers else " of plain text"
+    as_text = "" if task_traits(report.scored_as).marks_answers else " of plain text"
     yield f"Scores on {plural(report.num_rows, 'row')}{as_text}, with 95 % confidence intervals:"
     yield from _aligned(cells)
 

@@ -13,9 +13,9 @@ from p2pdiloco.data.records import Conversation, DataReport, Example, Record
 from p2pdiloco.data.tokenizing.examples import choose_encoder, guess_task
 from p2pdiloco.data.tokenizing.validation import Validation
 from p2pdiloco.errors import UserError
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
-from p2pdiloco.spec.traits import TRAITS, definition_of_format
+from p2pdiloco.spec.task import task_definition, task_traits
 from p2pdiloco_daemon.member.own_columns import own_data_spec
 from p2pdiloco_daemon.workflows.evaluate.candidates import Candidate
 
@@ -31,13 +31,13 @@ class Rows:
     records: list[Record]
     data: DataSpec
     """How they are read, with the length to which examples are cut."""
-    kind: DataFormat
+    kind: TaskName
     """Whether they are scored as chats or as text."""
     report: DataReport
 
     @property
     def has_answers(self) -> bool:
-        return TRAITS[self.kind].marks_answers
+        return task_traits(self.kind).marks_answers
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ def read_rows(
     local |= {"system": None, "max_tokens": None, "chat_template": None}
     of_run = (specs[0].data if specs else DataSpec()).model_copy(update=local)
     learns_text = bool(specs) and specs[0].traits.packs_documents
-    task = definition_of_format("text" if learns_text else "chat")
+    task = task_definition("text" if learns_text else "chat")
     data, _ = own_data_spec(of_run, task, settings)
     records, report = _read(data, models[0].tokenizer)
     if (certain := settled(data, report)) != data:

@@ -20,7 +20,7 @@ from p2pdiloco.data.sharding.shards import write_shards
 from p2pdiloco.data.tokenizing import examples, preparation
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.errors import UserError
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
 from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool
 
@@ -37,17 +37,17 @@ def pid_of_worker(_item: int) -> int:
     return os.getpid()
 
 
-def row(task: DataFormat, number: int) -> object:
+def row(task: TaskName, number: int) -> object:
     if number % 17 == 3:
         return {"text": "Plain text. " * number}
-    if task == "pairs":
+    if task == "dpo":
         return {"prompt": f"Why {number}?", "chosen": "So. " * number, "rejected": "No."}
     return reasoning_chat(1 + number % 5, 10 + 7 * (number % 9), str(number))
 
 
-@pytest.mark.parametrize("task", ["chat", "pairs", "text"])
+@pytest.mark.parametrize("task", ["chat", "dpo", "text"])
 def test_shards_and_report_do_not_depend_on_the_cores(
-    task: DataFormat, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    task: TaskName, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 10_000)
     (tmp_path / "a.jsonl").write_text("\n".join(json.dumps(row(task, n)) for n in range(80)))

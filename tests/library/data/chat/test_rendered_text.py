@@ -38,7 +38,7 @@ def learnt(
     return [
         (tokenizer.decode(one.tokens[~one.is_target]), tokenizer.decode(one.tokens[one.is_target]))
         for example in examples
-        for one in example.sequences(2 if task == "pairs" else 1)
+        for one in example.sequences(2 if task == "dpo" else 1)
     ]
 
 
@@ -71,7 +71,7 @@ def test_every_task_knows_the_text_of_every_template(family: str, messages: list
     asked = str(tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False))
     saved = asked.removeprefix(tokenizer.bos_token or "")
     [(prompt, answer)] = learnt({"prompt": saved, "completion": "B"}, tokenizer=tokenizer)
-    sides = learnt({"prompt": asked, "chosen": "B", "rejected": "C"}, "pairs", tokenizer)
+    sides = learnt({"prompt": asked, "chosen": "B", "rejected": "C"}, "dpo", tokenizer)
     assert prompt == asked and answer.removeprefix("B") in tokenizer.get_added_vocab()
     assert sides == [(asked, answer), (asked, answer.replace("B", "C", 1))]
     assert read_in_rl(saved + "Step one:", tokenizer) == asked + "Step one:"
@@ -80,7 +80,7 @@ def test_every_task_knows_the_text_of_every_template(family: str, messages: list
 
 def test_a_whole_chat_gets_no_second_end() -> None:
     good, bad = (f"{ASKED}{answer}<end>\n" for answer in "BC")
-    assert learnt({"chosen": good, "rejected": bad}, "pairs") == [
+    assert learnt({"chosen": good, "rejected": bad}, "dpo") == [
         (ASKED, "B<end>\n"),
         (ASKED, "C<end>\n"),
     ]

@@ -19,7 +19,7 @@ from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.preparation import Preparation
 from p2pdiloco.errors import UserError
-from p2pdiloco.registry import DataFormat
+from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
 
 PLAIN = "{{ tools or '' }}" + chatml("{{ m.content }}" + CALLS)
@@ -62,7 +62,7 @@ class Learnt:
         *rows: Any,
         ending: str = "jsonl",
         template: str = PLAIN,
-        task: DataFormat = "chat",
+        task: TaskName = "chat",
         **keys: Any,
     ) -> None:
         tokenizer, report = small_tokenizer(template), DataReport()

@@ -31,7 +31,7 @@ def test_chats_count_their_prompts_too(tmp_path: Path) -> None:
 def test_pairs_count_both_sides_and_no_padding(tmp_path: Path) -> None:
     files = RunFiles(tmp_path)
     pairs = (Example.joined([chat(n, 20, 8), chat(n, 14, 2)]) for n in range(200))
-    write_shards(pairs, "pairs", small_tokenizer(), 128, files.data)
+    write_shards(pairs, "dpo", small_tokenizer(), 128, files.data)
     assert processed_per_target(spec_of("dpo"), files) == pytest.approx(3.4)
 
 

@@ -42,7 +42,7 @@ NAMED = {"chosen_column": "Better one", "rejected_column": "worse"}
 
 
 def read(
-    path: Path, *rows: Any, task: str | None = "pairs", **keys: Any
+    path: Path, *rows: Any, task: str | None = "dpo", **keys: Any
 ) -> tuple[list[tuple[str, str]], str]:
     """Returns the prompt and the targets of each sequence, and the remarks."""
     if path.suffix == ".parquet":
@@ -59,7 +59,7 @@ def read(
     sides = [
         (tokenizer.decode(e.tokens[~e.is_target]), tokenizer.decode(e.tokens[e.is_target]))
         for example in Preparation(data, task, tokenizer, path.parent, report).examples()[1]
-        for e in example.sequences(2 if task == "pairs" else 1)
+        for e in example.sequences(2 if task == "dpo" else 1)
     ]
     return sides, "\n".join(line for line in report.lines() if not line.startswith("read"))
 
@@ -211,7 +211,7 @@ def test_the_share_that_is_cut_off_covers_both_sides() -> None:
 
 def test_the_padding_of_the_shorter_side_is_not_counted(tmp_path: Path) -> None:
     pair = Example.joined([Example(np.arange(size), np.arange(size) > 1) for size in (3, 9)])
-    written = write_shards([pair], "pairs", small_tokenizer(), 64, tmp_path)
+    written = write_shards([pair], "dpo", small_tokenizer(), 64, tmp_path)
     assert (written.num_tokens, written.num_targets) == (12, 8)
 
 
