@@ -17,8 +17,8 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import TaskDefinition, TaskTraits
 from p2pdiloco_daemon.member.own_settings import COLUMN_KEYS, ROW_KEYS
-from p2pdiloco_daemon.training.column_choice.column_questions import doubt_about_pictures
-from p2pdiloco_daemon.training.column_choice.columns import (
+from p2pdiloco_daemon.training.column_choice import (
+    doubt_about_pictures,
     picture_columns,
     settled_columns,
     with_other_tables,

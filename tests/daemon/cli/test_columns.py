@@ -21,7 +21,7 @@ from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport, Document
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.training.column_choice import column_questions
+from p2pdiloco_daemon.training import column_choice
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 
 Table = dict[str, list[Any]]
@@ -92,7 +92,7 @@ def doubted(table: Table | None, options: str = "", name: str = "t.csv") -> str:
 
 
 def type_in(monkeypatch: pytest.MonkeyPatch, *lines: str) -> None:
-    monkeypatch.setattr(column_questions, "has_keyboard", lambda: True)
+    monkeypatch.setattr(column_choice, "has_keyboard", lambda: True)
     monkeypatch.setattr("sys.stdin", io.StringIO("".join(f"{line}\n" for line in lines)))
 
 

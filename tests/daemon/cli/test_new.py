@@ -32,7 +32,7 @@ from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.owner.drafting import run_draft
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.system.number_arguments import token_count
-from p2pdiloco_daemon.training.column_choice import columns
+from p2pdiloco_daemon.training import column_choice
 
 MODEL = "some/model-0.5B"
 
@@ -51,9 +51,9 @@ def hub_config(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.Mon
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
     monkeypatch.setattr(huggingface_hub, "model_info", lambda name, timeout: download(name, ""))
     monkeypatch.setattr(run_draft, "survey_tokens", lambda *_: None)
-    inspect = columns._inspect
+    inspect = column_choice._inspect
     monkeypatch.setattr(
-        columns,
+        column_choice,
         "_inspect",
         lambda asked, cache: (
             ColumnChoice(asked.named) if asked.data.dataset else inspect(asked, cache)

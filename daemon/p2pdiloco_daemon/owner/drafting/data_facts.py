@@ -36,7 +36,7 @@ from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_i
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver
 from p2pdiloco_daemon.system.progress import timer
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.training.column_choice.columns import (
+from p2pdiloco_daemon.training.column_choice import (
     SURVEY_S,
     picture_columns,
     settled_columns,

@@ -6,7 +6,7 @@ from p2pdiloco.spec import VISION_PRESETS
 from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.system.terminal import Detail
-from p2pdiloco_daemon.training.column_choice.column_questions import doubt_about_pictures
+from p2pdiloco_daemon.training.column_choice import doubt_about_pictures
 
 TEXT_ALONE = "To learn the text alone, add --task chat or --task text"
 

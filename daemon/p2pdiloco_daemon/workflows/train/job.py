@@ -56,7 +56,7 @@ from p2pdiloco_daemon.system.processes.forkserver import (
 )
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import say
-from p2pdiloco_daemon.training.column_choice.column_questions import has_keyboard
+from p2pdiloco_daemon.training.column_choice import has_keyboard
 from p2pdiloco_daemon.training.compute_options import require_servable
 from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.training.rollout_backends import require_backend
