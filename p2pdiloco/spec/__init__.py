@@ -22,11 +22,10 @@ from p2pdiloco.spec.genesis import (
     RunFile,
     TensorLayout,
 )
-from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec, Preset
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import TRAJECTORY_TOKENS_MAX, RlSpec
-from p2pdiloco.spec.run import RunSpec
+from p2pdiloco.spec.run import EndSpec, LimitsSpec, RunSpec, SecuritySpec
 from p2pdiloco.spec.section import Share
 from p2pdiloco.spec.sync import WAIT_FOR_MAX, SyncSpec
 

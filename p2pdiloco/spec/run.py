@@ -1,4 +1,4 @@
-"""The whole run spec, and the validation rules that span several of its tables.
+"""The whole run spec with its small tables, and the rules that span several tables.
 
 An owner writes a *draft*, and a *recipe*, a table of tuned settings, fills in the keys that it
 leaves out. The draft becomes a *run* when it is signed together with its *genesis*, which describes
@@ -9,17 +9,16 @@ rules of a single task are in its definition.
 """
 
 import math
+from dataclasses import dataclass
 from typing import Self
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from p2pdiloco.spec.data import DataSpec
 from p2pdiloco.spec.genesis import CODE_FILE, Footprint, GenesisSpec, Manifest, Predecessor, RunFile
-from p2pdiloco.spec.limits import EndSpec, LimitsSpec, SecuritySpec
 from p2pdiloco.spec.model import VISION_PRESETS, AdapterSpec, ModelSpec
 from p2pdiloco.spec.optimizers import InnerSpec, OuterSpec
 from p2pdiloco.spec.rl import RlSpec
-from p2pdiloco.spec.rounds import Rounds, rounds_of
 from p2pdiloco.spec.section import AWAITS_RECIPE, JsonTable, Section
 from p2pdiloco.spec.sync import SyncSpec
 from p2pdiloco.spec.task import (
@@ -29,6 +28,69 @@ from p2pdiloco.spec.task import (
     task_definition,
     tasks_with_key,
 )
+
+
+class LimitsSpec(Section):
+    """Bounds that all nodes of a run must share."""
+
+    max_contributors: int = Field(default=64, ge=1, le=64)
+    """Contributions that one merge admits; they are listed in its record, whose size is bounded.
+    With sync.adaptive, more members than this are merged in two stages."""
+    max_step_tokens: int | None = Field(default=None, ge=1, le=1 << 24)
+    """The most tokens that count for one step of an attached script. This limits the weight that a
+    member can claim. The default is inner.batch_size times data.sequence_length."""
+
+
+class SecuritySpec(Section):
+    """The run's defences; see docs/explanation/security.md."""
+
+    robust: bool = True
+    """Contributions are bounded and screened, merges are witnessed and audited, and what one member
+    has merged alone is checked. A member is an invite, however many keys it has. All this needs a
+    synchronizer, so the default is false for the strategies `gossip` and `factored`."""
+
+
+class EndSpec(Section):
+    """The end of the run. Without either key it trains until `p2pdiloco finish`."""
+
+    tokens: int | None = Field(default=None, ge=1, lt=1 << 62)
+    """Merged tokens of all members together. In the task vision an image counts as one token."""
+    epochs: float | None = Field(default=None, gt=0, le=1e6)
+    """The same in multiples of the run's training data, or of all members' own data."""
+
+    @model_validator(mode="after")
+    def _at_most_one(self) -> Self:
+        if self.tokens and self.epochs:
+            raise ValueError("set either tokens or epochs, not both")
+        return self
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rounds:
+    """What follows from a spec's keys for its rounds and merges.
+
+    With the settings of a new run, the kinds of run differ as follows:
+
+                            quorum on data   quorum, a script   RL    gossip
+        overlaps_merges     yes              yes                no    no
+        are_planned         yes              yes                yes   no
+        can_autoscale       yes              no                 no    no
+    """
+
+    overlaps_merges: bool
+    """Learners keep training while a quorum merges."""
+    are_planned: bool
+    """A quorum's rounds adapt to the measured speed of the members' network links."""
+    can_autoscale: bool
+    """The run may scale its batch, its rates and the period between its merges."""
+    autoscales: bool
+    """`inner.autoscale` is set and has an effect."""
+    scales_outer_only: bool
+    """The run has an outer EMA, so more members lengthen the outer step and not the inner ones."""
+    has_forecast: bool
+    """The run is of the kind for which the forecast of its speed-up was calibrated."""
+    stores_momentum: bool
+    """The state of a fragment includes an outer momentum."""
 
 
 class RunSpec(Section):
@@ -338,8 +400,24 @@ class RunSpec(Section):
 
     @property
     def rounds(self) -> Rounds:
-        """How the run's rounds and merges work, as `rounds.py` derives it."""
-        return rounds_of(self)
+        """How the run's rounds and merges work."""
+        sync = self.sync
+        is_quorum = sync.strategy == "quorum"
+        has_outer_ema = self.outer.trend_decay > 0
+        can_autoscale = is_quorum and self.traits.is_steered
+        autoscales = self.inner.autoscale and sync.adaptive and can_autoscale
+        has_sparse_adapter = sync.is_sparse and self.adapter is not None
+        uses_momentum = self.outer.momentum > 0 or has_outer_ema
+        return Rounds(
+            overlaps_merges=is_quorum and not self.traits.rolls_out,
+            are_planned=is_quorum and sync.adaptive,
+            can_autoscale=can_autoscale,
+            autoscales=autoscales,
+            scales_outer_only=has_outer_ema,
+            has_forecast=autoscales and has_sparse_adapter and has_outer_ema,
+            # The outer step of gossip always carries a momentum, even at a factor of 0.
+            stores_momentum=uses_momentum or sync.gossips,
+        )
 
     @property
     def directions_agree(self) -> bool:

@@ -11,20 +11,21 @@ import difflib
 import json
 import re
 import tomllib
-from collections.abc import Callable, Mapping
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from p2pdiloco.display import escaped
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.exclusions import private_name
 from p2pdiloco.spec.model import VISION_PRESETS
 from p2pdiloco.spec.run import RunSpec
 from p2pdiloco.spec.section import AWAITS_RECIPE
 from p2pdiloco.spec.task import task_traits
-from p2pdiloco.spec.toml_lines import BACKSLASHES, key_line, syntax_advice
 
 type Adapt = Callable[[dict[str, Any]], dict[str, Any]]
 """Takes the tables of a TOML text, which may be invalid, and returns those to validate."""
@@ -66,6 +67,48 @@ _DEEP_KEY = re.compile(
 quadratic time and memory."""
 
 
+LINE_CHARACTERS_MAX = 160
+"""The most characters of a line that are quoted in a message or searched for a cause."""
+
+_BACKSLASHES = "in double quotes a backslash begins an escape; write paths with / in its place"
+
+_KEY = r"""[\w"'-][\w"'. \t-]*+"""
+_STATEMENT = re.compile(rf"\s*+(?:\[\[?\s*+(?P<table>{_KEY})\]\]?\s*+(?:#|$)|(?P<key>{_KEY})=)")
+"""Matches a line that is a heading, `[table]` or `[[table]]`, or that begins with `key =`."""
+_STRING_OR_COMMENT = re.compile(r""""(?:\\.|[^"\\\n])*+"|'[^'\n]*+'|#.*""")
+"""Matches a string in double quotes, a string in single quotes, or a comment."""
+
+_CAUSES_IN_ERROR = {
+    "Cannot overwrite": "the key is set twice; remove one",
+    "Cannot declare": "the table is begun twice; put its keys under one heading",
+    "Unescaped|Invalid hex|Escaped character": _BACKSLASHES,
+}
+"""Likely causes, by a pattern for the start of tomllib's error message."""
+# These patterns see the line without its comment, and with § in place of each complete string. Any
+# quote that remains is therefore unmatched.
+_CAUSES_IN_LINE = {
+    "^\\s*```": "remove the lines with ``` around the spec",
+    "[\u2018-\u201f\xab\xbb]": 'replace the typographic quotes with straight ones (")',
+    "[\xa0\u2000-\u200b\u202f\u3000\ufeff]": "replace the no-break or invisible space",
+    r"^\s*\{": "a spec is TOML, not JSON; `p2pdiloco new` writes one",
+    r"^\s*(//|;)|\s(//|;)|;$": "a comment begins with #, and a line needs no semicolon",
+    r"\\": _BACKSLASHES,
+    "[\"']": "a quote is not closed, or one inside the text needs a backslash",
+    r"^\s*[\w.§-]+\s*:": "write key = value, with = in place of the colon, and a table as [name]",
+    r"^\s*\[[^\]]*$": "the table's name lacks its ]",
+    r"^\s*\w+( +\w+)+\s*=": "write the key with _ in place of blanks",
+    r"^[^=\[\]§]*$": "write key = value, or begin a comment with #",
+    r"=\s*$": "the value is missing",
+    r"=\s*(True|False|TRUE|FALSE|yes|no)\s*$": "write true or false, in lower case",
+    r"=\s*(None|null)\s*$": "there is no empty value; remove the line",
+    r"=\s*(-?[\d.][\d,. ]*[kKMB%]?)\s*$": "write numbers such as 0.5, 1e-4 or 1_000_000",
+    r"§\s+§|^\s*§\s*$": "a comma is missing between the items of a list",
+    r"=\s*§\s*,": "put several values in [ ], and no comma after a single one",
+    r"=[\s\[§,]*+(?!true|false)([^\W\d]|[/~]|\.[./])": 'put text in quotes, as in key = "text"',
+}
+"""Likely causes, by a pattern for the faulty line. The first match counts."""
+
+
 def read_spec_file(path: Path, adapt: Adapt = dict) -> RunSpec:
     """Reads a draft from a TOML file.
 
@@ -82,6 +125,63 @@ def parse_spec(text: str, source: str, adapt: Adapt = dict) -> RunSpec:
 def read_tables(path: Path) -> dict[str, Any]:
     """Returns the tables of a spec file without validating them. Raises UserError."""
     return _parse_toml(_text_of(path), str(path))
+
+
+def with_keys(draft: RunSpec, keys: Mapping[str, Any], source: str) -> RunSpec:
+    """Returns the draft as if its file also had these keys, which are given as `table.key`.
+
+    A value of None removes the key.
+    """
+    values = _given_values(draft)
+    for key, value in keys.items():
+        *path, name = key.split(".")
+        table = values
+        for part in path:
+            table = table.setdefault(part, {})
+            if not isinstance(table, dict):
+                raise UserError(f"{source}: {key}: unknown key; {part} is no table")
+        table[name] = value
+        if value is None:
+            del table[name]
+    return _draft_of(values, source, "")
+
+
+def differences(
+    one: RunSpec, other: RunSpec, names: tuple[str, str] = ("ours", "theirs")
+) -> list[str]:
+    """Returns one sentence for each key in which the two specs differ."""
+    ours = flatten(one.model_dump(mode="json"))
+    theirs = flatten(other.model_dump(mode="json"))
+    return [
+        f"{key}: {names[0]} {_shown(ours.get(key))}, {names[1]} {_shown(theirs.get(key))}"
+        for key in sorted(ours.keys() | theirs.keys())
+        if ours.get(key) != theirs.get(key)
+    ]
+
+
+def describe_errors(error: ValidationError, source: str, text: str = "") -> str:
+    """Describes each mistake on one line: the key, what was expected and found, and a likely cause.
+
+    The first `LINES_SHOWN_MAX` mistakes are each followed by their line of the TOML `text`.
+    """
+    lines = []
+    for index, item in enumerate(error.errors()):
+        # A validator's error may point at a whole table, so its message helps to find the line.
+        about = item["msg"] if item["type"] == "value_error" else ""
+        line = _key_line(text, item["loc"], about) if index < LINES_SHOWN_MAX else ""
+        lines.append(f"{source}: {_describe_error(dict(item))}{line}")
+    return "\n".join(lines)
+
+
+def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Turns nested tables into one dictionary whose keys have the form `table.key`."""
+    flat: dict[str, Any] = {}
+    for key, value in values.items():
+        if isinstance(value, dict):
+            flat.update(flatten(value, f"{prefix}{key}."))
+        else:
+            flat[prefix + key] = value
+    return flat
 
 
 def _text_of(path: Path) -> str:
@@ -111,25 +211,6 @@ def _text_of(path: Path) -> str:
     return re.sub("\r\n?", "\n", text)
 
 
-def with_keys(draft: RunSpec, keys: Mapping[str, Any], source: str) -> RunSpec:
-    """Returns the draft as if its file also had these keys, which are given as `table.key`.
-
-    A value of None removes the key.
-    """
-    values = _given_values(draft)
-    for key, value in keys.items():
-        *path, name = key.split(".")
-        table = values
-        for part in path:
-            table = table.setdefault(part, {})
-            if not isinstance(table, dict):
-                raise UserError(f"{source}: {key}: unknown key; {part} is no table")
-        table[name] = value
-        if value is None:
-            del table[name]
-    return _draft_of(values, source, "")
-
-
 def _given_values(section: BaseModel) -> dict[str, Any]:
     """Returns the keys that a table sets explicitly, as nested dictionaries.
 
@@ -154,7 +235,7 @@ def _draft_of(values: dict[str, Any], source: str, text: str) -> RunSpec:
     if "genesis" in values:
         raise UserError(
             f"{source}: genesis: written by `p2pdiloco bootstrap`, not by hand; remove the table"
-            + key_line(text, ["genesis"])
+            + _key_line(text, ["genesis"])
         )
     # The recipe adjusts the missing keys to fit the given ones, so some checks must wait for it.
     try:
@@ -175,7 +256,7 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
     except ValueError as error:
         is_secret = private_name(Path(source).name) is not None
         advice = (
-            "; this is a key file, not a spec" if is_secret else syntax_advice(text, str(error))
+            "; this is a key file, not a spec" if is_secret else _syntax_advice(text, str(error))
         )
         raise UserError(f"{source}: not valid TOML: {error}{advice}") from error
     if values is None or _is_deeper(values, SPEC_NESTING_MAX):
@@ -199,8 +280,8 @@ def _check_paths(values: Mapping[str, Any], source: str, text: str) -> None:
         for path in paths:
             if isinstance(path, str) and re.search("[\0\b\t\n\f\r]", path):
                 raise UserError(
-                    f"{source}: {key}: {_shown(path)} has a control character: {BACKSLASHES}"
-                    + key_line(text, key.split("."))
+                    f"{source}: {key}: {_shown(path)} has a control character: {_BACKSLASHES}"
+                    + _key_line(text, key.split("."))
                 )
 
 
@@ -212,33 +293,6 @@ def _complete_data(data: dict[str, Any]) -> None:
         data.setdefault("source", "files")
     elif "dataset" in data:
         data.setdefault("source", "datasets")
-
-
-def differences(
-    one: RunSpec, other: RunSpec, names: tuple[str, str] = ("ours", "theirs")
-) -> list[str]:
-    """Returns one sentence for each key in which the two specs differ."""
-    ours = flatten(one.model_dump(mode="json"))
-    theirs = flatten(other.model_dump(mode="json"))
-    return [
-        f"{key}: {names[0]} {_shown(ours.get(key))}, {names[1]} {_shown(theirs.get(key))}"
-        for key in sorted(ours.keys() | theirs.keys())
-        if ours.get(key) != theirs.get(key)
-    ]
-
-
-def describe_errors(error: ValidationError, source: str, text: str = "") -> str:
-    """Describes each mistake on one line: the key, what was expected and found, and a likely cause.
-
-    The first `LINES_SHOWN_MAX` mistakes are each followed by their line of the TOML `text`.
-    """
-    lines = []
-    for index, item in enumerate(error.errors()):
-        # A validator's error may point at a whole table, so its message helps to find the line.
-        about = item["msg"] if item["type"] == "value_error" else ""
-        line = key_line(text, item["loc"], about) if index < LINES_SHOWN_MAX else ""
-        lines.append(f"{source}: {_describe_error(dict(item))}{line}")
-    return "\n".join(lines)
 
 
 def _describe_error(item: Mapping[str, Any]) -> str:
@@ -329,17 +383,104 @@ def _all_keys() -> list[str]:
     return keys
 
 
-def flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Turns nested tables into one dictionary whose keys have the form `table.key`."""
-    flat: dict[str, Any] = {}
-    for key, value in values.items():
-        if isinstance(value, dict):
-            flat.update(flatten(value, f"{prefix}{key}."))
-        else:
-            flat[prefix + key] = value
-    return flat
-
-
 def _shown(value: object) -> str:
     text = json.dumps(value, default=str)
     return text if len(text) <= 60 else text[:57] + "..."
+
+
+def _key_line(text: str, location: Sequence[str | int], about: str = "") -> str:
+    """Quotes the line of the key at `location`, to append to a message, or returns an empty string.
+
+    It prefers a key below `location` that the message `about` mentions, then `location` itself, and
+    then the tables around it. For an empty `location`, a dotted name in the message beats a single
+    word, which may be plain English.
+
+    Neither tomllib nor tomlkit reports the position of a key, so the lines are scanned.
+    """
+    lines = text.split("\n")
+    path = tuple(map(str, location))
+    first_lines: dict[tuple[str, ...], int] = {}
+    for key, index in _keys_with_lines(lines):
+        first_lines.setdefault(key, index)
+    mentioned = [(*path, *name.split(".")) for name in re.findall(r"\w+(?:\.\w+)*", about)]
+    mentioned_in_tables = [key for key in mentioned if path or len(key) > 1]
+    enclosing = [path[:length] for length in range(len(path), 0, -1)]
+    for key in mentioned_in_tables + enclosing + mentioned:
+        if key in first_lines:
+            return _quoted_line(lines, first_lines[key])
+    return ""
+
+
+def _syntax_advice(text: str, error: str) -> str:
+    """Returns the likely cause of tomllib's error and the faulty line, to append to a message."""
+    lines = text.rstrip().split("\n")
+    place = re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", error)
+    if not place:
+        return ""
+    line_number = place[1]  # None at the end of the document
+    index = min(int(line_number or len(lines)), len(lines)) - 1
+    first = _statement_start(lines, index)
+    # A value from an earlier line is still open. It was never closed if the file ends here or a
+    # new statement begins. Otherwise the mistake is inside the value, on this line.
+    if first < index and (not line_number or _STATEMENT.match(lines[index])):
+        return f"; a bracket or quote that opens here is not closed{_quoted_line(lines, first)}"
+    cause = _cause_of_syntax_error(lines[index], error)
+    advice = f"; {cause}" if cause else ""
+    return advice + _quoted_line(lines, index)
+
+
+def _cause_of_syntax_error(line: str, error: str) -> str | None:
+    """Returns the likely cause of tomllib's error in this line, or None if none is recognized."""
+    for pattern, cause in _CAUSES_IN_ERROR.items():
+        if re.match(pattern, error):
+            return cause
+    masked = _STRING_OR_COMMENT.sub(
+        lambda found: "" if found[0].startswith("#") else "§", line[:LINE_CHARACTERS_MAX]
+    )
+    for pattern, cause in _CAUSES_IN_LINE.items():
+        if re.search(pattern, masked):
+            return cause
+    if masked.count("[") > masked.count("]") or masked.count("{") > masked.count("}"):
+        return "a bracket is not closed"
+    return None
+
+
+def _keys_with_lines(lines: Sequence[str]) -> Iterator[tuple[tuple[str, ...], int]]:
+    """Yields each table and key with the index of its line."""
+    table: tuple[str, ...] = ()
+    for index, line in enumerate(lines):
+        found = _STATEMENT.match(line)
+        if not found:
+            continue
+        dotted_name = found["table"] or found["key"]
+        parts = tuple(part.strip(" \t\"'") for part in dotted_name.split("."))
+        if found["table"]:
+            table = parts
+            yield table, index
+        else:
+            yield (*table, *parts), index
+
+
+def _statement_start(lines: Sequence[str], index: int) -> int:
+    """Returns the line that begins a value still open at line `index`, or else `index` itself.
+
+    That is the last statement before which the file still parses, and bisection finds it.
+    """
+    starts = [i for i in range(index) if _STATEMENT.match(lines[i])] + [index]
+
+    def follows_mistake(start: int) -> bool:
+        try:
+            tomllib.loads("\n".join(lines[:start]))
+        except ValueError, RecursionError:
+            return True
+        return False
+
+    first_after_mistake = bisect_left(starts, True, key=follows_mistake)
+    return starts[max(0, first_after_mistake - 1)]
+
+
+def _quoted_line(lines: Sequence[str], index: int) -> str:
+    line = lines[index].strip(" \t\r").expandtabs(1)
+    start = escaped(line[:LINE_CHARACTERS_MAX])
+    ellipsis = " ..." if len(line) > LINE_CHARACTERS_MAX else ""
+    return f"\n  line {index + 1}: {start}{ellipsis}"
