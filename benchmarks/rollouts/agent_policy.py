@@ -19,7 +19,7 @@ from p2pdiloco.data.records import Example, Message
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import trained_parameters
-from p2pdiloco.recipes.inner import LORA_LEARNING_RATE
+from p2pdiloco.recipes.current import LORA_LEARNING_RATE
 from p2pdiloco.rollout.backend import overwrite_weights
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.rollout.request import Token

@@ -2,11 +2,11 @@
 
 import json
 
-from p2pdiloco.recipes.current import recipe_for
-from p2pdiloco.recipes.inner import (
+from p2pdiloco.recipes.current import (
     best_optimizer,
     fine_tuning_rate,
     optimizer_settings,
+    recipe_for,
     rl_rate,
     width_of,
 )

@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pdiloco.recipes.inner import fine_tuning_rate, rl_rate
+from p2pdiloco.recipes.current import fine_tuning_rate, rl_rate
 from p2pdiloco.spec import (
     AdapterSpec,
     DataSpec,

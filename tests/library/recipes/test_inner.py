@@ -5,7 +5,7 @@ from typing import Any, Literal
 import pytest
 
 from p2pdiloco.models.presets import build_config
-from p2pdiloco.recipes.inner import best_optimizer, optimizer_settings, width_of
+from p2pdiloco.recipes.current import best_optimizer, optimizer_settings, width_of
 from p2pdiloco.spec import InnerSpec, ModelSpec
 
 

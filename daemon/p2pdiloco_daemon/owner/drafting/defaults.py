@@ -5,7 +5,7 @@ from pathlib import Path
 
 from p2pdiloco.data.paths import locate
 from p2pdiloco.recipes import draft_warnings, with_defaults
-from p2pdiloco.recipes.inner import width_in
+from p2pdiloco.recipes.current import width_in
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.drafting.model_facts import read_config
 from p2pdiloco_daemon.system.terminal import warn

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pdiloco.data.tables.columns import ColumnChoice
-from p2pdiloco.recipes.inner import width_in
+from p2pdiloco.recipes.current import width_in
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.owner.preflight.launch import Survey
 

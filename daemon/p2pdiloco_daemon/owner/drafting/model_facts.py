@@ -17,7 +17,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.models import earlier
 from p2pdiloco.models.gguf_names import IS_GGUF, has_only_gguf, hint_for_missing
-from p2pdiloco.recipes.inner import width_in
+from p2pdiloco.recipes.current import width_in
 from p2pdiloco.spec.files import sha256_of
 from p2pdiloco_daemon.owner.drafting.facts import Merge, ModelFacts
 from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of, hub_name_in, seen_from

@@ -24,7 +24,7 @@ from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
 from p2pdiloco.planning.link_budget import DENSITY_MAX
 from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning
-from p2pdiloco.recipes.inner import width_in
+from p2pdiloco.recipes.current import width_in
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import listed, training_shards
 from p2pdiloco.tasks.base import Task

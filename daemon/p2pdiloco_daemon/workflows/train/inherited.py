@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from p2pdiloco.recipes.current import rl_rate, width_in
 from p2pdiloco.recipes.drafts import EPOCHS_MAX, FINE_TUNING_EPOCHS, fine_tuning, for_task
-from p2pdiloco.recipes.inner import rl_rate, width_in
 from p2pdiloco.recipes.resolve import settings_of
 from p2pdiloco.spec import DataSpec, RunSpec
 from p2pdiloco.spec.toml import flatten
