@@ -255,9 +255,7 @@ def _parse_toml(text: str, source: str) -> dict[str, Any]:
         values = None
     except ValueError as error:
         is_secret = private_name(Path(source).name) is not None
-        advice = (
-            "; this is a key file, not a spec" if is_secret else _syntax_advice(text, str(error))
-        )
+        advice = "; this is a key file, not a spec" if is_secret else _syntax_advice(text, error)
         raise UserError(f"{source}: not valid TOML: {error}{advice}") from error
     if values is None or _is_deeper(values, SPEC_NESTING_MAX):
         raise UserError(f"{source}: tables or lists are nested more than {SPEC_NESTING_MAX} deep")
@@ -411,20 +409,19 @@ def _key_line(text: str, location: Sequence[str | int], about: str = "") -> str:
     return ""
 
 
-def _syntax_advice(text: str, error: str) -> str:
+def _syntax_advice(text: str, error: ValueError) -> str:
     """Returns the likely cause of tomllib's error and the faulty line, to append to a message."""
-    lines = text.rstrip().split("\n")
-    place = re.search(r"\(at (?:line (\d+), column \d+|end of document)\)$", error)
-    if not place:
+    if not isinstance(error, tomllib.TOMLDecodeError):
         return ""
-    line_number = place[1]  # None at the end of the document
-    index = min(int(line_number or len(lines)), len(lines)) - 1
+    lines = text.rstrip().split("\n")
+    index = min(error.lineno, len(lines)) - 1
+    is_at_end = error.pos >= len(error.doc)
     first = _statement_start(lines, index)
     # A value from an earlier line is still open. It was never closed if the file ends here or a
     # new statement begins. Otherwise the mistake is inside the value, on this line.
-    if first < index and (not line_number or _STATEMENT.match(lines[index])):
+    if first < index and (is_at_end or _STATEMENT.match(lines[index])):
         return f"; a bracket or quote that opens here is not closed{_quoted_line(lines, first)}"
-    cause = _cause_of_syntax_error(lines[index], error)
+    cause = _cause_of_syntax_error(lines[index], error.msg)
     advice = f"; {cause}" if cause else ""
     return advice + _quoted_line(lines, index)
 
