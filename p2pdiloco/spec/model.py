@@ -11,7 +11,7 @@ VISION_PRESETS: tuple[Preset, ...] = ("tiny-vit", "tiny-resnet")
 
 
 class ModelSpec(Section):
-    """The model: exactly one of a preset, a transformers config and a checkpoint."""
+    """The model: set exactly one of these keys."""
 
     preset: Preset | None = None
     """Llamas over 256 byte tokens. `tiny`: 128 wide, 5 layers, 4 heads, 1.02 M parameters; `small`:
@@ -23,15 +23,15 @@ class ModelSpec(Section):
     checkpoint: str | None = None
     """A directory in Hugging Face format, or a name on the hub: the pretrained model."""
     module: str | None = None
-    """In place of those, the first weights of a model that each member builds and trains in a
-    script of its own; `p2pdiloco.new_run` writes the file (docs/how-to/attach.md)."""
+    """The first weights of a model that each member builds and trains in a script of its own;
+    `p2pdiloco.new_run` writes the file (docs/how-to/attach.md)."""
 
     @model_validator(mode="after")
     def _exactly_one(self) -> Self:
         given = [name for name, value in self if value is not None]
         if len(given) != 1:
             got = " and ".join(given) or "none"
-            raise ValueError(f"set exactly one of preset, config, checkpoint; got {got}")
+            raise ValueError(f"set exactly one of preset, config, checkpoint, module; got {got}")
         if self.config is not None and not isinstance(self.config.get("model_type"), str):
             raise ValueError('a config needs its model_type, for example model_type = "llama"')
         return self

@@ -211,7 +211,7 @@ def test_lists_become_tuples() -> None:
         (
             'name = "a"\n[model]\npreset = "tiny"\ncheckpoint = "x"',
             (
-                "run.toml: model: set exactly one of preset, config, checkpoint; "
+                "run.toml: model: set exactly one of preset, config, checkpoint, module; "
                 "got preset and checkpoint"
             ),
         ),
