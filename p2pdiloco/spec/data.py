@@ -134,12 +134,11 @@ class DataSpec(Section):
     """Tokens per sequence of text; the maximum length of a conversation or an RL trajectory."""
     long_rows: Literal["truncate", "skip", "split"] = "truncate"
     """The treatment of a conversation that is longer than sequence_length. `split` divides it at
-    its turns, so that each answer is learnt once; new runs of chats get this. Preference pairs and
-    chats with pictures cannot be split, and are truncated instead."""
+    its turns, so that each answer is learnt once. Preference pairs and chats with pictures cannot
+    be split, and are truncated instead."""
     prefix_trees: bool = False
     """Where a conversation's answers need sequences of their own, store these as one example, so
-    that a step computes their common start once. New runs of chats get this. Without it, each
-    sequence is an example of its own."""
+    that a step computes their common start once."""
     image_column: str | None = None
     """The column of a table that holds images, where it has several."""
     question: str | None = Field(default=None, min_length=1)

@@ -41,7 +41,7 @@ class AdapterSpec(Section):
     """LoRA (arXiv 2106.09685): the checkpoint is frozen; only the adapter is trained and sent."""
 
     kind: Literal["lora"] = "lora"
-    """The kind of adapter; LoRA is the only one."""
+    """The kind of adapter."""
     rank: int = Field(default=8, ge=1, le=1024)
     """The rank of each update. The size of a payload grows in proportion to it."""
     alpha: float = Field(default=16.0, gt=0)

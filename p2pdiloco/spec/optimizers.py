@@ -55,10 +55,9 @@ class InnerSpec(Section):
     with which it learns fastest, which may also be larger than batch_size. With 0, a member takes
     the smallest batch that keeps its device busy."""
     autoscale: bool = False
-    """Whether the run scales its settings to the swarm. batch_size and the learning rates are then
-    given as for one machine alone. The run scales them, and the outer step, to suit the number of
-    members and the time between merges. This needs sync.adaptive. It has no effect on RL and
-    scripts."""
+    """Whether the run scales batch_size, the learning rates and the outer step to the number of
+    members and the time between merges. They are then given as for one machine alone. This needs
+    sync.adaptive. It has no effect on RL and scripts."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 

@@ -57,7 +57,7 @@ class RlSpec(Section):
     """Prompts per step. With 0, a step has a multiple of 12 that keeps the members' GPUs busy, and
     its minibatches multiply with it."""
     growth_max: int = Field(default=4, ge=1, le=HELD_MAX)
-    """The largest such multiple. It has no effect unless num_groups is 0."""
+    """With num_groups = 0: the largest such multiple."""
     group_size: int = Field(default=16, ge=2, le=HELD_MAX)
     """Trajectories per prompt, whose rewards are compared with each other."""
     turns_max: int = Field(default=4, ge=1, le=1024)

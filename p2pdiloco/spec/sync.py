@@ -41,8 +41,8 @@ class SyncSpec(Section):
     """K: contributions needed to close a round. For factored: outer gradients, including the node's
     own, after which a learner waits only for the grace window."""
     wait_for: int = Field(default=0, ge=0, le=WAIT_FOR_MAX)
-    """The members' machines that must be ready before any of them takes its first step, up to 64.
-    `p2pdiloco start` starts without the missing ones, and those who join later never wait."""
+    """The members' machines that must be ready before any of them takes its first step. `p2pdiloco
+    start` starts without the missing ones, and those who join later never wait."""
     grace_factor: float = Field(default=0.8, gt=0, lt=1)
     """gamma: the part of the measured slack that a round may wait for more than the quorum."""
     merge: MergeRuleName = "rda"
@@ -52,8 +52,8 @@ class SyncSpec(Section):
     wire: CodecName = "int8"
     """The codec of outer gradients, applied before zstd."""
     density: float = Field(default=1 / 32, ge=1 / 256, le=1 / 4)
-    """For the codec `sparse`: the share of the values that a contribution carries, from 0.004 to
-    0.25. With adaptive, each member raises or lowers it to suit its uplink."""
+    """For the codec `sparse`: the share of the values that a contribution carries. With adaptive,
+    each member raises or lowers it to suit its uplink."""
     error_decay: float = Field(default=0.95, ge=0, le=1)
     """For the codec `sparse`: the share of the unsent rest that enters the next contribution."""
     error_lookahead: float = Field(default=0.0, ge=0, le=1)

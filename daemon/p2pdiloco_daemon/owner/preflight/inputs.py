@@ -35,7 +35,7 @@ from p2pdiloco_daemon.owner.preflight.input_record import InputRecord, save_reco
 from p2pdiloco_daemon.owner.preflight.launch import ANY_HARDWARE
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
-from p2pdiloco_daemon.training.column_choice.column_questions import doubt_about_file
+from p2pdiloco_daemon.training.column_choice import doubt_about_file
 
 _TEXT_ALONE = 'To learn the text alone, set task = "chat" or "text" (--task chat or --task text)'
 _MOSTLY_IMAGES = 'the data is mostly images; to classify them, set task = "vision" (--task vision)'
