@@ -8,11 +8,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from jinja2 import TemplateError
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
-from p2pdiloco.data.chat.rendering import end_of_turn_ids
+from p2pdiloco.data.chat.rendering import end_of_turn_ids, try_template
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts, digest_of
 from p2pdiloco.export.ollama.built_in import built_in_lines
 from p2pdiloco.export.ollama.comparison import differences_of, expected_prompts
@@ -111,11 +110,7 @@ def rendered(tokenizer: PreTrainedTokenizerBase, system: str | None, count: int)
     messages = [{"role": "system", "content": system}] if system else []
     for index, turn in enumerate(_turns(count)):
         messages.append({"role": "assistant" if index % 2 else "user", "content": turn})
-    try:
-        text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True)
-    except TemplateError, ValueError:
-        return None
-    return str(text)
+    return try_template(tokenizer, messages, prompt=True)
 
 
 def _template_lines(

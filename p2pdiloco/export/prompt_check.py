@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS, ChatTemplate, is_empty
+from p2pdiloco.data.chat.rendering import ChatTemplate, is_empty, try_template
 from p2pdiloco.data.formats.reservoir import evenly_spaced, until_full
 from p2pdiloco.data.records import Conversation, DataReport, Example
 from p2pdiloco.data.tokenizing.preparation import Preparation
@@ -63,13 +63,9 @@ def _prompts(chat: Conversation, asking: PreTrainedTokenizerBase) -> Iterator[st
     if chat.rejected:
         answers = answers[-1:]  # The earlier answers of a preference pair are its prompt.
     for index in (answers[each] for each in evenly_spaced(len(answers), ANSWERS_TRIED)):
-        try:
-            text = asking.apply_chat_template(
-                chat.messages[:index], chat.tools, add_generation_prompt=True, tokenize=False
-            )
-        except RENDER_ERRORS:
-            continue
-        yield _decoded(asking.encode(str(text), add_special_tokens=False, verbose=False), asking)
+        text = try_template(asking, chat.messages[:index], prompt=True, tools=chat.tools)
+        if text is not None:
+            yield _decoded(asking.encode(text, add_special_tokens=False, verbose=False), asking)
 
 
 def _decoded(tokens: list[int], tokenizer: PreTrainedTokenizerBase) -> str:

@@ -11,7 +11,7 @@ from statistics import median, median_low
 
 from transformers import PreTrainedModel
 
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS, end_of_turn_ids
+from p2pdiloco.data.chat.rendering import end_of_turn_ids, try_template
 from p2pdiloco.data.records import Example
 from p2pdiloco.learn.exact_match import Graded
 from p2pdiloco.learn.layout import usual_prefix
@@ -72,10 +72,7 @@ class ChatTask(TextTask):
         """The text that the template writes around a question, which is removed from displayed
         prompts."""
         question = [{"role": "user", "content": QUESTION_MARKER}]
-        try:
-            text = self.tokenizer.apply_chat_template(
-                question, add_generation_prompt=True, tokenize=False
-            )
-        except RENDER_ERRORS:  # The template needs more, such as a system message.
+        text = try_template(self.tokenizer, question, prompt=True)
+        if text is None:  # The template needs more, such as a system message.
             return ""  # Prompts are then shown whole.
-        return self._text_of(self.tokenizer.encode(str(text), add_special_tokens=False))
+        return self._text_of(self.tokenizer.encode(text, add_special_tokens=False))

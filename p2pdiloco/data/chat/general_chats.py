@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS
+from p2pdiloco.data.chat.rendering import try_template
 from p2pdiloco.data.records import Example, Message
 
 
@@ -24,8 +24,8 @@ class GeneralChat(NamedTuple):
 
     def prompt_tokens(self, tokenizer: PreTrainedTokenizerBase) -> list[int]:
         """Returns the prompt that asks the question. It is empty if the template refuses it."""
-        text = _rendered(tokenizer, [{"role": "user", "content": self.question}], is_prompt=True)
-        return list(tokenizer.encode(text, add_special_tokens=False))
+        text = try_template(tokenizer, [{"role": "user", "content": self.question}], prompt=True)
+        return list(tokenizer.encode(text or "", add_special_tokens=False))
 
     def opening(self, tokenizer: PreTrainedTokenizerBase) -> Example | None:
         """Returns the chat up to the first token of its answer, which is the only target.
@@ -37,7 +37,7 @@ class GeneralChat(NamedTuple):
             {"role": "user", "content": self.question},
             {"role": "assistant", "content": self.answer},
         ]
-        text = _rendered(tokenizer, messages, is_prompt=False)
+        text = try_template(tokenizer, messages) or ""
         start = text.rfind(self.answer)
         if start <= 0:
             return None
@@ -54,15 +54,3 @@ def general_chats() -> tuple[GeneralChat, ...]:
     """Returns the chats. The first one also serves as a sample prompt."""
     text = files(__package__).joinpath("general_chats.jsonl").read_text(encoding="utf-8")
     return tuple(GeneralChat(**json.loads(line)) for line in text.splitlines())
-
-
-def _rendered(
-    tokenizer: PreTrainedTokenizerBase, messages: list[Message], *, is_prompt: bool
-) -> str:
-    try:
-        text = tokenizer.apply_chat_template(
-            messages, add_generation_prompt=is_prompt, tokenize=False
-        )
-    except RENDER_ERRORS:  # The template needs more, such as a system message.
-        return ""
-    return str(text)

@@ -21,7 +21,7 @@ tool calls, needs a further rendering of the messages up to it.
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
@@ -131,6 +131,26 @@ class RenderedChat:
         """Returns the chat in another text, in which its last answer lies `shift` later."""
         positions = {marker: position + shift for marker, position in self.positions.items()}
         return replace(self, text=text, positions=positions)
+
+
+def try_template(
+    tokenizer: PreTrainedTokenizerBase,
+    messages: Sequence[Mapping[str, object]],
+    *,
+    prompt: bool = False,
+    **variables: object,
+) -> str | None:
+    """Returns the chat as the template writes it, or None if the template refuses the chat.
+
+    With `prompt`, the text ends with the generation prompt. `variables` include any `tools`.
+    """
+    try:
+        text = tokenizer.apply_chat_template(
+            messages, add_generation_prompt=prompt, tokenize=False, **variables
+        )
+    except RENDER_ERRORS:
+        return None
+    return str(text)
 
 
 def end_of_turn_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:

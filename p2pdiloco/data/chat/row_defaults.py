@@ -12,7 +12,7 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
 from p2pdiloco.data.chat.reasoning import reasons
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS
+from p2pdiloco.data.chat.rendering import try_template
 from p2pdiloco.data.chat.thinking import is_nearly_all, thinking_off, thinking_on
 from p2pdiloco.data.records import Conversation
 from p2pdiloco.spec import DataSpec
@@ -94,14 +94,7 @@ def _usual(systems: Counter[str], num_chats: int) -> str | None:
 
 def _changes_prompts(system: str, tokenizer: PreTrainedTokenizerBase) -> bool:
     """Returns whether the template takes this system message, and does not write it by itself."""
-
-    def prompt(*first: dict[str, str]) -> object:
-        messages = [*first, {"role": "user", "content": "?"}]
-        try:
-            return tokenizer.apply_chat_template(
-                messages, add_generation_prompt=True, tokenize=False
-            )
-        except RENDER_ERRORS:
-            return None
-
-    return prompt({"role": "system", "content": system}) not in (None, prompt())
+    question = {"role": "user", "content": "?"}
+    without = try_template(tokenizer, [question], prompt=True)
+    messages = [{"role": "system", "content": system}, question]
+    return try_template(tokenizer, messages, prompt=True) not in (None, without)

@@ -17,7 +17,7 @@ from p2pdiloco.data.chat.prompt_defaults import (
     with_defaults,
 )
 from p2pdiloco.data.chat.reasoning import open_think_block
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS
+from p2pdiloco.data.chat.rendering import try_template
 from p2pdiloco.data.records import Message
 
 GEMMA_EMPTY_BLOCK = "<|channel>thought\n<channel|>"
@@ -112,13 +112,7 @@ def _render(
 ) -> str:
     """Renders a test chat with this setting, or returns "" if the template refuses it."""
     variant = with_defaults(tokenizer, PromptDefaults(defaults_in(tokenizer).system, thinking))
-    try:
-        text = variant.apply_chat_template(
-            messages, add_generation_prompt=opens_turn, tokenize=False, **(variables or {})
-        )
-    except RENDER_ERRORS:
-        return ""
-    return str(text)
+    return try_template(variant, messages, prompt=opens_turn, **(variables or {})) or ""
 
 
 def _after_question(text: str) -> str:

@@ -5,7 +5,7 @@ import copy
 from transformers import PreTrainedTokenizerBase, ProcessorMixin
 
 from p2pdiloco.data.chat.prompt_defaults import start_of_own_text
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS
+from p2pdiloco.data.chat.rendering import try_template
 from p2pdiloco.data.image_chat.chat import with_parts
 from p2pdiloco.data.image_chat.settings import loading_processor
 from p2pdiloco.data.records import Message
@@ -62,8 +62,8 @@ def _template_of_processor(source: str) -> str | dict[str, str] | None:
 def _misreads_plain_text(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Returns whether the template renders string content differently from a list of parts."""
     for messages in (_EXCHANGE, [_SYSTEM, *_EXCHANGE]):
-        of_parts = _rendered(tokenizer, with_parts(messages))
-        if of_parts is not None and of_parts != _rendered(tokenizer, messages):
+        of_parts = try_template(tokenizer, with_parts(messages))
+        if of_parts is not None and of_parts != try_template(tokenizer, messages):
             return True
     return False
 
@@ -71,12 +71,5 @@ def _misreads_plain_text(tokenizer: PreTrainedTokenizerBase) -> bool:
 def _lacks_first_token(tokenizer: PreTrainedTokenizerBase) -> bool:
     """Returns whether the template omits a BOS token that the processor would add."""
     adds_bos = tokenizer.encode("a")[0] == tokenizer.bos_token_id
-    text = _rendered(tokenizer, with_parts(_EXCHANGE))
+    text = try_template(tokenizer, with_parts(_EXCHANGE))
     return adds_bos and text is not None and not text.startswith(tokenizer.bos_token)
-
-
-def _rendered(tokenizer: PreTrainedTokenizerBase, messages: list[Message]) -> str | None:
-    try:
-        return str(tokenizer.apply_chat_template(messages, tokenize=False))
-    except RENDER_ERRORS:
-        return None

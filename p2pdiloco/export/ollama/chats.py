@@ -7,7 +7,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import THINKING_SWITCHES
-from p2pdiloco.data.chat.rendering import RENDER_ERRORS
+from p2pdiloco.data.chat.rendering import try_template
 
 Tool = Mapping[str, Any]
 """A tool's definition in OpenAI's form: its `type`, and its `function` with a JSON schema."""
@@ -44,12 +44,12 @@ class Chat:
 
 def prompt_of(chat: Chat, tokenizer: PreTrainedTokenizerBase) -> str | None:
     """Returns the prompt that the tokenizer's template writes, or None if it refuses the chat."""
-    return _rendered(chat, tokenizer, add_generation_prompt=True)
+    return _rendered(chat, tokenizer, prompt=True)
 
 
 def finished_text_of(chat: Chat, tokenizer: PreTrainedTokenizerBase) -> str | None:
     """Returns the text of a chat that ends with an answer, or None if the template refuses it."""
-    return _rendered(chat, tokenizer, add_generation_prompt=False)
+    return _rendered(chat, tokenizer, prompt=False)
 
 
 def nearest_prompt_of(chat: Chat, tokenizer: PreTrainedTokenizerBase) -> str | None:
@@ -106,23 +106,12 @@ def _with_one_call_per_turn(chat: Chat) -> Chat:
     return replace(chat, turns=turns)
 
 
-def _rendered(
-    chat: Chat, tokenizer: PreTrainedTokenizerBase, *, add_generation_prompt: bool
-) -> str | None:
+def _rendered(chat: Chat, tokenizer: PreTrainedTokenizerBase, *, prompt: bool) -> str | None:
     messages = [] if chat.system is None else [{"role": "system", "content": chat.system}]
     messages += map(_message, chat.turns)
     switches = dict.fromkeys(THINKING_SWITCHES, False) if chat.is_thinking_off else {}
-    try:
-        text = tokenizer.apply_chat_template(
-            messages,
-            tools=list(chat.tools) or None,
-            add_generation_prompt=add_generation_prompt,
-            tokenize=False,
-            **switches,
-        )
-    except RENDER_ERRORS:
-        return None
-    return str(text)
+    tools = list(chat.tools) or None
+    return try_template(tokenizer, messages, prompt=prompt, tools=tools, **switches)
 
 
 def _message(turn: Turn) -> dict[str, Any]:
