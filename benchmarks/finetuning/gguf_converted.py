@@ -24,7 +24,7 @@ from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.finetuning.convertible_bases import BATCH_SIZE, CHANGES, RATE, write_inputs
 from benchmarks.harness.model_servers import Ask, llama_cpp, llama_cpp_version, ollama
 from benchmarks.harness.reporting import RESULTS, WHOLE, machine, table, write
-from p2pdiloco.export.architectures import ARCHITECTURES
+from p2pdiloco.export.gguf_types import ARCHITECTURES
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.workflows.doctor import sample_runs

@@ -19,8 +19,7 @@ from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS
 from p2pdiloco.data.records import DataReport, Example
 from p2pdiloco.data.tokenizing.preparation import Preparation
-from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.conventions import ChatConventions, conventions_of
+from p2pdiloco.export.conventions import ChatConventions, conventions_of, tokenizer_as_trained
 from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec

@@ -25,7 +25,7 @@ from transformers.pytorch_utils import Conv1D
 from p2pdiloco.data.records import Progress
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
-from p2pdiloco.export import architectures
+from p2pdiloco.export import gguf_types
 from p2pdiloco.export.gguf_tensors import EMBEDDING, HEAD, file_type, tensor_types, write_file
 from p2pdiloco.export.gguf_vocabulary import add_vocabulary, compare_with_llama_cpp
 from p2pdiloco.export.modelfile import adds_bos, end_tokens_of, rendered, write_modelfile
@@ -39,7 +39,7 @@ from p2pdiloco.models.run_model import BlocksOf, in_memory
 TEXT_ALONE = "the GGUF file has the text model alone, without towers for images or sound"
 
 ARCHITECTURES = {
-    model_type: gguf.MODEL_ARCH[name] for model_type, name in architectures.ARCHITECTURES.items()
+    model_type: gguf.MODEL_ARCH[name] for model_type, name in gguf_types.ARCHITECTURES.items()
 }
 _CONFIGS = ("config.json", "adapter_config.json")
 _TEST_CHAT_QUESTIONS = 2
@@ -85,7 +85,7 @@ def write_gguf(
     tokenizer = load_tokenizer(str(source))
     config = model.config.get_text_config()
     path = folder / f"{file_stem or name}-{kind}.gguf"
-    architectures.require_architecture(config.model_type)
+    gguf_types.require_architecture(config.model_type)
     settings = GenerationConfig.from_pretrained(source) if merged else model.generation_config
     ends = end_tokens_of(tokenizer, settings)
     # The header lists every tensor's shape before any data. The meta device gives them for free.

@@ -1,9 +1,32 @@
-"""Lists the types that `--gguf` takes, and estimates the size of a file.
+"""Says which runs can be exported as GGUF, in which types, and how large the file is.
 
-The command line reads this module, so it imports neither torch nor the package `gguf`.
+The command line reads this module, so it imports neither torch, the package `gguf`, nor the spec.
 """
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from p2pdiloco.errors import NotConvertibleError
+
+if TYPE_CHECKING:
+    from p2pdiloco.spec import RunSpec
+
+DEFAULT_GGUF_TYPE = "f16"
+
+
+ARCHITECTURES = {
+    "llama": "LLAMA",
+    "mistral": "LLAMA",
+    "qwen2": "QWEN2",
+    "qwen3": "QWEN3",
+    "qwen3_moe": "QWEN3MOE",
+    "gemma3_text": "GEMMA3",
+    "gpt2": "GPT2",
+}
+"""The name of each architecture in `gguf.MODEL_ARCH`, by the type of the text model.
+
+`gguf_file.py` writes these itself. llama.cpp's converter takes all others.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +53,6 @@ In `benchmarks.finetuning.gguf_accuracy`, q4_0 costs a model of 135 M parameters
 accuracy beside Q4_K_M, and q5_0 half a point.
 """
 
-DEFAULT_GGUF_TYPE = "f16"
-
 
 def estimated_bytes(kind: str, num_parameters: int, num_head_parameters: int) -> int:
     """Returns the approximate size of a GGUF file of the type `kind`.
@@ -46,3 +67,21 @@ def estimated_bytes(kind: str, num_parameters: int, num_head_parameters: int) ->
     head_bits = num_head_parameters * chosen.head_bits
     other_bits = (num_parameters - num_head_parameters) * chosen.bits
     return round((head_bits + other_bits) / 8)
+
+
+def why_no_gguf(spec: RunSpec) -> str | None:
+    """Returns why `--gguf` is refused for this kind of run, or None if it is accepted."""
+    if not spec.traits.has_sequences:
+        return "--gguf is for language models, but this run trains an image classifier"
+    if spec.traits.takes_pictures:
+        return (
+            "--gguf is not for a run with pictures, because the file would lack the model's "
+            "encoder of pictures; the export is for transformers, peft and `p2pdiloco sample`"
+        )
+    return None
+
+
+def require_architecture(model_type: str) -> None:
+    """Raises NotConvertibleError unless `gguf_file` can write this type of model."""
+    if model_type not in ARCHITECTURES:
+        raise NotConvertibleError(f"its architecture is {model_type}")

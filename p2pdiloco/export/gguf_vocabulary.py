@@ -1,4 +1,4 @@
-"""Writes a tokenizer into a GGUF file, and checks that llama.cpp will produce the same tokens.
+"""Writes a tokenizer and its chat template into a GGUF file, and checks llama.cpp's tokens.
 
 Only BPE tokenizers are supported. Other kinds are left to llama.cpp's converter. The check uses the
 run's examples.
@@ -13,8 +13,9 @@ from gguf import GGUFWriter, TokenType
 from tokenizers import Tokenizer, normalizers
 from transformers import PreTrainedTokenizerBase
 
+from p2pdiloco.data.chat.prompt_defaults import start_of_own_text
 from p2pdiloco.errors import NotConvertibleError
-from p2pdiloco.export.llama_cpp_template import template_for_llama_cpp
+from p2pdiloco.export.ollama.comparison import is_required_first, tools_in
 from p2pdiloco.export.same_tokens import difference
 
 _CONTRACTIONS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|"
@@ -30,6 +31,35 @@ them."""
 
 _IDLE_MERGE = "<none> <none>"
 """A dummy merge, since llama.cpp needs one. It never applies, since its halves are no tokens."""
+
+
+_UNASKED_VARIABLES = ("date_string", "datetime")
+"""llama.cpp sets these to today's date. Training leaves them undefined, so that Llama 3.1's
+template, for example, writes a fixed date."""
+
+_PROPERTIES_FIRST = """\
+{%- if tools -%}
+    {%- set reordered = namespace(tools=[]) -%}
+    {%- for tool in tools -%}
+        {%- set schema = (tool.function.parameters if tool.function else none) or {} -%}
+        {%- if schema.keys() | list | join(' ') == 'type required properties' -%}
+            {%- set schema = {
+                'type': schema.type, 'properties': schema.properties, 'required': schema.required
+            } -%}
+            {%- set name = tool.function.name -%}
+            {%- set text = tool.function.description -%}
+            {%- set tool = {'type': 'function', 'function':
+                {'name': name, 'description': text, 'parameters': schema} if text
+                else {'name': name, 'parameters': schema}
+            } -%}
+        {%- endif -%}
+        {%- set reordered.tools = reordered.tools + [tool] -%}
+    {%- endfor -%}
+    {%- set tools = reordered.tools -%}
+{%- endif %}
+"""
+"""Ollama puts a tool's `required` before its `properties`, whatever the request's order was. That
+matters from Ollama 0.30 on, which often takes this template instead of the Modelfile's."""
 
 
 def add_vocabulary(
@@ -100,6 +130,22 @@ def compare_with_llama_cpp(tokenizer: PreTrainedTokenizerBase, texts: Sequence[s
         theirs.normalizer = normalizers.Sequence([*prefix, normalizers.Replace(" ", "▁")])
         cause = "; it puts a space (▁) at the start and after each special token, or at neither"
     return [warning + cause for warning in difference(tokenizer, theirs, texts, "llama.cpp")]
+
+
+def template_for_llama_cpp(
+    tokenizer: PreTrainedTokenizerBase, examples: Sequence[str] = ()
+) -> str | dict[str, str] | None:
+    """Returns the tokenizer's template or templates, adapted to what llama.cpp and Ollama pass.
+
+    The variables that they set unasked are undefined again, and a tool's keys get back the order
+    that they have in `examples`, which are rendered chats.
+    """
+    reorders = tools_in(examples) and not is_required_first(examples)
+    lines = _PROPERTIES_FIRST if reorders else ""
+    templates = tokenizer.chat_template
+    if isinstance(templates, dict):
+        return {name: _adapted(each, lines) for name, each in templates.items()}
+    return _adapted(templates, lines) if templates else None
 
 
 def _adds_space(tokenizer: PreTrainedTokenizerBase) -> bool:
@@ -178,3 +224,10 @@ def _add_special_tokens(
         if token is not None and token < size:
             add(token)
     writer.add_array("tokenizer.ggml.eos_token_ids", list(end_tokens))
+
+
+def _adapted(template: str, further_lines: str) -> str:
+    used = (name for name in _UNASKED_VARIABLES if name in template)
+    lines = "".join(f"{{% set {name} = undefined_as_in_training %}}\n" for name in used)
+    start = start_of_own_text(template)
+    return template[:start] + lines + further_lines + template[start:]

@@ -12,13 +12,12 @@ from transformers import GenerationConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.chat.rendering import end_of_turn_ids, try_template
+from p2pdiloco.data.chat.thinking import GEMMA_EMPTY_BLOCK
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts, digest_of
-from p2pdiloco.export.ollama.built_in import built_in_lines
-from p2pdiloco.export.ollama.comparison import differences_of, expected_prompts
+from p2pdiloco.export.ollama.chats import Chat, Turn, prompt_of
+from p2pdiloco.export.ollama.comparison import differences_of, expected_prompts, is_required_first
 from p2pdiloco.export.ollama.go_template import go_template_of
-from p2pdiloco.export.ollama.probing import layout_of
-from p2pdiloco.export.ollama.replies import reply_format_of
-from p2pdiloco.export.ollama.run_tools import is_required_first
+from p2pdiloco.export.ollama.probing import layout_of, reply_format_of
 
 FOUR_BITS = "q4_k_m"
 """The quantization type of Ollama's own models, as llama-quantize names it."""
@@ -26,6 +25,10 @@ FOUR_BITS = "q4_k_m"
 # These placeholders stand for messages in test prompts. No template contains them by itself.
 _USER = "Uxq{}"
 _ANSWER = "Axq{}"
+
+
+_GEMMA_OPENING = "<|turn>model\n"
+_GEMMA_THINK_TOKEN = "<|think|>"
 
 
 def write_modelfile(
@@ -99,7 +102,7 @@ def adds_bos(tokenizer: PreTrainedTokenizerBase) -> bool:
         return False
     if not tokenizer.chat_template:
         return True
-    if built_in_lines(tokenizer):
+    if _built_in_lines(tokenizer):
         return False
     chat = rendered(tokenizer, None, 1)
     return chat is None or chat.startswith(tokenizer.bos_token)
@@ -119,7 +122,7 @@ def _template_lines(
     """Returns the Modelfile's lines for prompts and replies, and warnings about what they lack."""
     if not tokenizer.chat_template:
         return ['TEMPLATE """{{ .Prompt }}"""'], []
-    built_in = built_in_lines(tokenizer)
+    built_in = _built_in_lines(tokenizer)
     if built_in:
         return built_in, []
     bos = tokenizer.bos_token if adds_bos(tokenizer) else ""
@@ -143,3 +146,18 @@ def _turns(num_questions: int) -> list[str]:
     """Returns placeholder questions and answers in alternation, ending with a question."""
     pairs = ((_USER.format(index), _ANSWER.format(index)) for index in range(num_questions))
     return [turn for pair in pairs for turn in pair][:-1]
+
+
+def _built_in_lines(tokenizer: PreTrainedTokenizerBase) -> list[str]:
+    """Returns the Modelfile's lines for a template of Gemma 4, and none for any other.
+
+    Ollama gives every model of that architecture a built-in renderer, which overrides any template.
+    Left to itself, it guesses the renderer from the model's name or size, and turns thinking on.
+    """
+    chat = Chat([Turn("user", "Why?")])
+    without_thinking = prompt_of(replace(chat, is_thinking_off=True), tokenizer) or ""
+    if not without_thinking.removesuffix(GEMMA_EMPTY_BLOCK).endswith(_GEMMA_OPENING):
+        return []
+    renderer = "gemma4-large" if without_thinking.endswith(GEMMA_EMPTY_BLOCK) else "gemma4-small"
+    thinks = _GEMMA_THINK_TOKEN in (prompt_of(chat, tokenizer) or "")
+    return [f"RENDERER {renderer}", f"PARSER {'gemma4' if thinks else 'gemma4-no-thinking'}"]

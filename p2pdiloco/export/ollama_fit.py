@@ -1,12 +1,12 @@
-"""Chooses the GGUF type with which Ollama holds a run's model entirely on a graphics card.
+"""Chooses the context and the GGUF type with which Ollama holds a run's model on a graphics card.
 
 Ollama puts the layers that do not fit into the host's memory, where they are several times slower.
-The estimate needs only the signed spec, so it is known before the training.
+The choice needs only the spec, so it is known before the training.
 """
 
+import math
 from dataclasses import dataclass
 
-from p2pdiloco.export.context import context_tokens
 from p2pdiloco.export.gguf_types import GGUF_TYPES, estimated_bytes
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.spec import RunSpec
@@ -26,6 +26,17 @@ _CACHE_VALUE_BYTES = 2
 _ACTIVATION_BYTES = 4
 _LAYERS_WITHOUT_CACHE = ("linear_attention", "mamba", "conv")
 """The layer types whose state does not grow with the context."""
+
+
+CONTEXT_TOKENS_MIN = 4096
+"""Ollama's own default on a card of less than 23 GiB."""
+
+ANSWER_ROOM_TOKENS = 1024
+"""The room beyond the longest example. That example already includes an answer, so this room is for
+a longer one. It costs an 8B model about 150 MB of cache."""
+
+CONTEXT_STEP_TOKENS = 256
+"""llama.cpp allocates its cache in multiples of this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +91,20 @@ def num_parameters(spec: RunSpec) -> int:
     return num_frozen if spec.adapter else num_frozen + spec.genesis.num_parameters
 
 
+def context_tokens(spec: RunSpec, num_positions: int | None = None) -> int:
+    """Returns a context that holds the run's longest example, as far as the model's positions do.
+
+    The export's Modelfile fixes this context. Otherwise Ollama gives a model a short one on most
+    cards, and cuts a longer prompt without telling its user.
+
+    `num_positions` is for a caller that has the model's config, which a draft's spec lacks.
+    """
+    needed = _longest_example(spec) + ANSWER_ROOM_TOKENS
+    rounded = math.ceil(needed / CONTEXT_STEP_TOKENS) * CONTEXT_STEP_TOKENS
+    wanted = max(rounded, CONTEXT_TOKENS_MIN)
+    return min(wanted, num_positions or _num_positions(spec) or wanted)
+
+
 def _cached_tokens(spec: RunSpec, context: int) -> int:
     """Returns the number of tokens in the KV cache, summed over the layers."""
     sizes = config_sizes(spec)
@@ -88,3 +113,16 @@ def _cached_tokens(spec: RunSpec, context: int) -> int:
     if not sizes.layer_types:
         return sizes.num_layers * context
     return sum(by_type.get(layer, context) for layer in sizes.layer_types)
+
+
+def _longest_example(spec: RunSpec) -> int:
+    """Returns an upper bound on the tokens of a sequence that the run trains on."""
+    limit = spec.data.sequence_length
+    return min(limit, spec.footprint.example_tokens_max) if spec.footprint else limit
+
+
+def _num_positions(spec: RunSpec) -> int:
+    """Returns the number of the model's positions, or 0 if the spec does not state it."""
+    if spec.architecture.preset:  # A preset is built with as many positions as a sequence has.
+        return spec.data.sequence_length
+    return config_sizes(spec).num_positions

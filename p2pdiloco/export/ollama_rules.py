@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from itertools import chain, count
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.architectures import ARCHITECTURES
+from p2pdiloco.export.gguf_types import ARCHITECTURES
 
 _NAME = re.compile(
     r"""

@@ -11,7 +11,7 @@ an adapter.
 """
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile, ZipInfo
 
@@ -174,12 +174,10 @@ def keep_origin(
 
 def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
     """Returns the location and form of each tensor in a checkpoint."""
-    return _tensors_in(folder, (n for n in weight_files(folder) if n.endswith(".safetensors")))
-
-
-def _tensors_in(folder: Path, names: Iterable[str]) -> dict[str, StoredTensor]:
     tensors = {}
-    for name in names:
+    for name in weight_files(folder):
+        if not name.endswith(".safetensors"):
+            continue
         with safe_open(folder / name, "pt", backend="pread") as file:
             for key in file.offset_keys():
                 dtype = file.get_slice(key).get_dtype()

@@ -1,31 +1,45 @@
-"""Writes a model with its original checkpoint's names, shards and settings."""
+"""Writes a model with its original checkpoint's names, shards and settings.
+
+A frozen base is never loaded whole. In a run with an adapter, the model is a skeleton without the
+base's weights. Each matrix is read, merged with the adapter and written one block of rows at a
+time. A tensor that transformers fuses, or that is stored in 4 bits, is a single block.
+"""
 
 import json
 import os
 import shutil
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import torch
 from safetensors.torch import save
 from torch import Tensor
 from transformers import GenerationConfig, PreTrainedModel
+from transformers.pytorch_utils import Conv1D
 
 from p2pdiloco.data.records import Progress
 from p2pdiloco.export.origin import FLOATS, Origin
 from p2pdiloco.export.settings import add_older_keys, editing
 from p2pdiloco.export.tensor_names import TensorNames, Value, is_part_of
+from p2pdiloco.models.adapters import adapts_an_end
 from p2pdiloco.models.earlier import BASE_FOLDER
 from p2pdiloco.models.frozen_base.frozen_ends import lookup_tables
 from p2pdiloco.models.memory.fit import Precision
-from p2pdiloco.models.run_model import BlocksOf, RunModel, in_memory
+from p2pdiloco.models.run_model import BlocksOf, RunModel, in_memory, rebuild_model, set_weights
+from p2pdiloco.models.skeleton import load_skeleton
+from p2pdiloco.optim.merge import Vector
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, listed, sha256_of
 
 WEIGHTS_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
+
+
+BLOCK_ROWS = 512
+"""The rows in a block. At the widths of an 8B model, a block takes 8 to 29 MB in float32."""
 
 
 def dtype_of(precision: Precision) -> torch.dtype:
@@ -93,6 +107,16 @@ def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
         table.update({key: name for key in ("dtype", "torch_dtype") if table.get(key)})
     if not (config.get("dtype") or config.get("torch_dtype")):
         config["torch_dtype"] = name
+
+
+def trained_model(
+    spec: RunSpec, files: RunFiles, anchors: Sequence[Vector]
+) -> tuple[RunModel, BlocksOf]:
+    """Returns the model with these fragments, and a function that reads its unadapted tensors."""
+    base, blocks_of = _stored_base(spec, files) if spec.adapter else (None, in_memory)
+    built = rebuild_model(spec, files, base=base)
+    set_weights(built.model, spec, anchors)
+    return built, blocks_of
 
 
 def _original_base(spec: RunSpec, export: Path) -> Path | None:
@@ -231,3 +255,52 @@ def _says_tied(config: dict[str, object], model: PreTrainedModel) -> bool:
     if said:
         return any(said)
     return bool(getattr(type(model.config), "tie_word_embeddings", False))
+
+
+def _stored_base(spec: RunSpec, files: RunFiles) -> tuple[torch.nn.Module, BlocksOf]:
+    """Returns a skeleton of the base model, and a function that reads its tensors from the
+    files."""
+    assert spec.adapter
+    model = load_skeleton(str(files.base), lambda _: None, spec.genesis)
+    origin = Origin(spec, files)
+    names = TensorNames(model, origin.tensors)
+    head = model.get_output_embeddings()
+    transposed = {each.weight for each in model.modules() if isinstance(each, Conv1D)}
+    stored_head = head.weight
+    if adapts_an_end(model, spec.adapter):  # The adapter would untie the head by copying it.
+        head.weight = torch.nn.Parameter(stored_head.detach())
+
+    def read(tensor: Tensor, name: str) -> Iterator[Tensor]:
+        stored = origin.tensors[name]
+        if name in origin.packed:  # bitsandbytes keeps a Conv1D as a Linear
+            yield origin.tensor(name).T if tensor in transposed else origin.tensor(name)
+        elif tensor.ndim == 2 and len(tensor) > BLOCK_ROWS and stored.dtype in FLOATS:
+            yield from _read_rows(files.base / stored.file, name)
+        else:
+            yield origin.tensor(name)
+
+    def blocks_of(tensor: Tensor) -> Iterator[Tensor]:
+        loaded_into = stored_head if tensor is head.weight else tensor
+        return names.load(loaded_into, partial(read, tensor))
+
+    return model, blocks_of
+
+
+def _read_rows(path: Path, name: str) -> Iterator[Tensor]:
+    """Yields a tensor from a safetensors file in blocks of rows.
+
+    The file is read directly, because for a slice the library would read the whole tensor or map
+    the whole file.
+    """
+    with path.open("rb") as file:
+        header_bytes = int.from_bytes(file.read(8), "little")
+        entry = json.loads(file.read(header_bytes))[name]
+        file.seek(file.tell() + entry["data_offsets"][0])
+        num_rows, *rest = entry["shape"]
+        for start in range(0, num_rows, BLOCK_ROWS):
+            shape = (min(BLOCK_ROWS, num_rows - start), *rest)
+            block = torch.empty(shape, dtype=FLOATS[entry["dtype"]])
+            read_bytes = file.readinto(block.view(torch.uint8).numpy().data)
+            if read_bytes < block.nbytes:
+                raise OSError(f"{path} was cut short")
+            yield block

@@ -22,17 +22,21 @@ from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in
 from p2pdiloco.data.records import Example, Progress
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.export import settings
-from p2pdiloco.export.asking import tokenizer_as_trained
 from p2pdiloco.export.conventions import (
     CONVENTIONS_FILE,
     OWN_CONVENTIONS_FILE,
     ChatConventions,
     texts_of,
+    tokenizer_as_trained,
 )
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.same_tokens import differences, probes
-from p2pdiloco.export.streaming import trained_model
-from p2pdiloco.export.weights import write_beside_adapter, write_model, write_run_adapter
+from p2pdiloco.export.weights import (
+    trained_model,
+    write_beside_adapter,
+    write_model,
+    write_run_adapter,
+)
 from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.evaluation_cache import EvaluationCache
 from p2pdiloco.learn.local_model import LocalModel

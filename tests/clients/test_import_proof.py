@@ -18,7 +18,7 @@ from benchmarks.harness.model_servers import Ask, llama_cpp
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.ollama.chats import Chat, Tool, Turn, prompt_of
-from p2pdiloco.export.ollama.run_tools import invented_tool
+from p2pdiloco.export.ollama.comparison import invented_tool
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.workflows.train.ollama import OllamaRequest
 

@@ -18,7 +18,7 @@ from benchmarks.harness.families import FAMILIES
 from benchmarks.harness.finetuning.convertible_bases import write_tokenizer
 from benchmarks.harness.model_servers import Ask, llama_cpp
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.architectures import ARCHITECTURES
+from p2pdiloco.export.gguf_types import ARCHITECTURES
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.system.gguf_converter import require_tools
 

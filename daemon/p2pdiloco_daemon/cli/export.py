@@ -23,8 +23,7 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.architectures import why_no_gguf
-from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES
+from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES, why_no_gguf
 from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.optim.averaging import Average
 from p2pdiloco_daemon.cli.options.directory import directory_path

@@ -4,7 +4,7 @@ import shlex
 import shutil
 
 from p2pdiloco.display import printable
-from p2pdiloco.export.architectures import why_no_gguf
+from p2pdiloco.export.gguf_types import why_no_gguf
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.status.progress_line import losses_of

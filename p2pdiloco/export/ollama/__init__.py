@@ -2,7 +2,6 @@
 
 We do not read the Jinja. `probing.py` renders chats of placeholders with it, and notes which text
 surrounds each message under which conditions. The result is the `Layout` of `layout.py`, which
-`go_template.py` writes as a Go template. `replies.py` finds out how Ollama can recognize reasoning
-and tool calls in a reply, and `comparison.py` reports where a layout differs from the Jinja.
-`built_in.py` serves Gemma 4, for which Ollama takes no template.
+`go_template.py` writes as a Go template. `comparison.py` reports where a layout differs from the
+Jinja.
 """

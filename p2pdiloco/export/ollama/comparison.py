@@ -1,20 +1,31 @@
 """Compares the prompts that Ollama will write with those of the Jinja template.
 
 The chats here differ from those that the layout was derived from. `differences_of` predicts Ollama
-from the layout, with the run's own tools. `expected_prompts` is for asking Ollama itself.
+from the layout, with the tools that `tools_in` finds in the run's rendered examples.
+`expected_prompts` is for asking Ollama itself.
 """
 
+import json
+import re
 from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.export.expected_prompts import ExpectedPrompt, side_by_side
 from p2pdiloco.export.ollama.chats import Call, Chat, Tool, Turn, prompt_of, request_of
 from p2pdiloco.export.ollama.layout import Layout
-from p2pdiloco.export.ollama.run_tools import has_tools, invented_tool, tools_in
+from p2pdiloco.prefixes import shared_length
 
 _SYSTEM = "Be brief."
 _ARGUMENTS_BY_TYPE = {"integer": 1, "number": 1.5, "boolean": True, "array": [], "object": {}}
+
+
+TOOLS_MAX = 1000
+"""The most tools that are taken from the examples. Comparing that many takes about a second."""
+
+_INVENTED_TOOL_NAME = "weather"
 
 
 def differences_of(
@@ -63,6 +74,44 @@ def expected_prompts(
             yield ExpectedPrompt(kind=kind, request=request_of(chat), prompt=prompt)
 
 
+def tools_in(examples: Sequence[str]) -> list[Tool]:
+    """Returns the distinct tools whose definitions the examples have as JSON."""
+    return list(islice(_distinct_tools(examples), TOOLS_MAX))
+
+
+def has_tools(tokenizer: PreTrainedTokenizerBase, examples: Sequence[str]) -> bool:
+    """Returns whether an example offers tools, in JSON or in a notation of the template's own."""
+    lines = [_introduction(tokenizer, system) for system in (None, "Be brief.")]
+    is_introduced = any(line in text for line in lines if line for text in examples)
+    return is_introduced or bool(tools_in(examples))
+
+
+def is_required_first(examples: Sequence[str]) -> bool:
+    """Returns whether most of the examples' tools have `required` before `properties`."""
+    orders = [list(tool["function"]["parameters"]) for tool in tools_in(examples)]
+    votes = [
+        keys.index("required") < keys.index("properties") for keys in orders if "required" in keys
+    ]
+    return 2 * sum(votes) > len(votes)
+
+
+def invented_tool(examples: Sequence[str]) -> Tool:
+    """Returns a tool that has nothing of the examples but the order of those two keys."""
+    members = [
+        ("properties", {"city": {"type": "string", "description": "Its name."}}),
+        ("required", ["city"]),
+    ]
+    if is_required_first(examples):
+        members.reverse()
+    parameters = {"type": "object", **dict(members)}
+    function = {
+        "name": _INVENTED_TOOL_NAME,
+        "description": "Tells the weather.",
+        "parameters": parameters,
+    }
+    return {"type": "function", "function": function}
+
+
 def _shows_tools(tokenizer: PreTrainedTokenizerBase) -> bool:
     turns = [Turn("user", "Why?")]
     with_tools = prompt_of(Chat(turns, tools=[invented_tool(())]), tokenizer)
@@ -108,3 +157,44 @@ def _warning(kind: str, trained: str, asked: str) -> str:
         f"Ollama cannot write {kind} exactly as the model learnt it; llama.cpp uses the chat "
         f"template itself\n{side_by_side(trained, asked)}"
     )
+
+
+def _introduction(tokenizer: PreTrainedTokenizerBase, system: str | None) -> str:
+    """Returns the longest line that the template adds before a tool's name, or ""."""
+    turns = [Turn("user", "Why?")]
+    plain = prompt_of(Chat(turns, system), tokenizer) or ""
+    offering = prompt_of(Chat(turns, system, [invented_tool(())]), tokenizer) or ""
+    added = offering[shared_length(plain, offering) :]
+    before, name, _ = added.partition(_INVENTED_TOOL_NAME)
+    lines = [line for line in before.splitlines() if name and line not in plain]
+    return max(lines, key=len, default="")
+
+
+def _distinct_tools(examples: Sequence[str]) -> Iterator[Tool]:
+    seen = set()
+    for text in examples:
+        for found in _json_objects_in(text):
+            tool = found if "function" in found else {"type": "function", "function": found}
+            if _is_tool(tool) and json.dumps(tool) not in seen:
+                seen.add(json.dumps(tool))
+                yield tool
+
+
+def _is_tool(candidate: Tool) -> bool:
+    match candidate["function"]:
+        case {"name": str(), "parameters": {"properties": dict()} as schema}:
+            required = schema.get("required") or []
+            return isinstance(required, list) and all(isinstance(key, str) for key in required)
+    return False
+
+
+def _json_objects_in(text: str) -> Iterator[dict[str, Any]]:
+    decoder = json.JSONDecoder()
+    end = 0
+    for opening in re.finditer(r'\{\s*"', text):
+        if opening.start() >= end:
+            try:
+                found, end = decoder.raw_decode(text, opening.start())
+            except ValueError, RecursionError:
+                continue
+            yield found

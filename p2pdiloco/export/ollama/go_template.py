@@ -21,7 +21,7 @@ from p2pdiloco.export.ollama.layout import (
     ToolsSlot,
     Value,
 )
-from p2pdiloco.export.ollama.replies import ReplyFormat
+from p2pdiloco.export.ollama.probing import ReplyFormat
 
 _POSITIONS = {
     Fact.IS_FIRST: '"start"',
@@ -103,7 +103,7 @@ _RESPACE = r"""{{- define "NAME" }}{{ $rest := . }}{{ $is_quoted := false }}{{ $
   {{- end }}
 {{- end }}"""
 
-# Runs BODY for each $key and $value of MAP, in the order of `tool_json.py`.
+# Runs BODY for each $key and $value of MAP, the required ones first, as `layout.py` does.
 _IN_ORDER = """\
 {{- range $wanted := $required }}{{ range $key, $value := MAP }}{{ if eq $key $wanted }}
 BODY

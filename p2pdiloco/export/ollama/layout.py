@@ -11,11 +11,14 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
 
-from p2pdiloco.export.ollama.chats import Call, Chat, Turn
-from p2pdiloco.export.ollama.tool_json import arguments_in_ollama, tool_in_ollama
+from p2pdiloco.export.ollama.chats import Call, Chat, Tool, Turn
 
 BLANKS = " \t\r\n"
 """The characters that our Go template trims."""
+
+
+_PROPERTY_KEYS = ("anyOf", "type", "items", "description", "enum", "properties", "required")
+"""The keys that Ollama keeps of a parameter's schema, in the order in which it writes them."""
 
 
 class Part(Enum):
@@ -156,9 +159,18 @@ class Layout:
         )
 
 
+POSITION_AFTER = {
+    Part.QUESTION: Fact.FOLLOWS_QUESTION,
+    Part.ANSWER: Fact.FOLLOWS_ANSWER,
+    Part.FIRST_CALL: Fact.FOLLOWS_CALL,
+    Part.FURTHER_CALL: Fact.FOLLOWS_CALL,
+    Part.RESULT: Fact.FOLLOWS_RESULT,
+}
+
+
 def shared_values_of(chat: Chat, *, is_required_first: bool = False) -> dict[Value, Any]:
     """Returns the values that belong to no message, and that any step may show."""
-    tools = [tool_in_ollama(tool, is_required_first=is_required_first) for tool in chat.tools]
+    tools = [_tool_in_ollama(tool, is_required_first=is_required_first) for tool in chat.tools]
     return {Value.SYSTEM: chat.system or "", Value.TOOLS: tools}
 
 
@@ -181,15 +193,6 @@ def steps_of(chat: Chat) -> Iterator[Step]:
     yield Step(Part.END, of_chat | {position}, {})
 
 
-POSITION_AFTER = {
-    Part.QUESTION: Fact.FOLLOWS_QUESTION,
-    Part.ANSWER: Fact.FOLLOWS_ANSWER,
-    Part.FIRST_CALL: Fact.FOLLOWS_CALL,
-    Part.FURTHER_CALL: Fact.FOLLOWS_CALL,
-    Part.RESULT: Fact.FOLLOWS_RESULT,
-}
-
-
 def _facts_of(turn: Turn, later: Sequence[Turn]) -> frozenset[Fact]:
     return _true_of(
         {
@@ -207,7 +210,7 @@ def _true_of(conditions: Mapping[Fact, object]) -> frozenset[Fact]:
 
 def _parts_of(turn: Turn, chat: Chat) -> Iterator[tuple[Part, dict[Value, Any]]]:
     def of_call(call: Call) -> dict[Value, Any]:
-        arguments = arguments_in_ollama(call, chat.tools)
+        arguments = _arguments_in_ollama(call, chat.tools)
         return {Value.CALL_ID: call.id, Value.CALL_NAME: call.name, Value.ARGUMENTS: arguments}
 
     texts = {Value.CONTENT: turn.content, Value.THINKING: turn.thinking}
@@ -247,3 +250,66 @@ def _slots_in(pattern: Pattern) -> Iterator[Slot | ToolsSlot]:
 def _json(value: object, indent: int | None = None) -> str:
     """Writes JSON as the filter `tojson` does in chat templates."""
     return json.dumps(value, ensure_ascii=False, indent=indent)
+
+
+def _tool_in_ollama(tool: Tool, *, is_required_first: bool = False) -> Tool:
+    """Returns the tool as our Go template can write it.
+
+    Ollama keeps only the keys of a schema that it knows, and forgets the order of parameters. The
+    list `required` keeps its order, so we write those parameters first, and the others
+    alphabetically. `go_template.py` does the same in Go.
+    """
+    function = tool["function"]
+    given = function.get("parameters") or {}
+    properties = given.get("properties") or {}
+    parameters = {
+        "type": given.get("type") or "object",
+        "properties": {
+            key: _property(properties[key]) for key in _parameter_order(properties, tool)
+        },
+    }
+    for key in ("required", "$defs"):
+        if given.get(key) is not None:
+            parameters[key] = _as_go_writes(given[key])
+    if is_required_first and "required" in parameters:
+        parameters = {key: parameters[key] for key in ("type", "required")} | parameters
+    described = {"description": function["description"]} if function.get("description") else {}
+    kept = {"name": function["name"], **described, "parameters": parameters}
+    return {"type": "function", "function": kept}
+
+
+def _arguments_in_ollama(call: Call, tools: Sequence[Tool]) -> Mapping[str, Any]:
+    """Returns the call's arguments as our Go template can write them."""
+    tool = next((each for each in tools if each["function"]["name"] == call.name), None)
+    return {
+        key: _as_go_writes(call.arguments[key]) for key in _parameter_order(call.arguments, tool)
+    }
+
+
+def _parameter_order(values: Mapping[str, Any], tool: Tool | None) -> list[str]:
+    parameters = tool["function"].get("parameters") or {} if tool else {}
+    required = [key for key in parameters.get("required") or () if key in values]
+    return [*required, *sorted(values.keys() - required)]
+
+
+def _property(schema: Any) -> Any:
+    if not isinstance(schema, dict):
+        return schema
+    kept = {key: _as_go_writes(schema[key]) for key in _PROPERTY_KEYS if schema.get(key)}
+    if isinstance(kept.get("anyOf"), list):
+        kept["anyOf"] = [_property(each) for each in schema["anyOf"]]
+    if isinstance(kept.get("properties"), dict):
+        kept["properties"] = {key: _property(each) for key, each in schema["properties"].items()}
+    return kept
+
+
+def _as_go_writes(value: Any) -> Any:
+    """Returns a JSON value as Go writes it, with sorted keys and with 1.0 as 1."""
+    match value:
+        case dict():
+            return {key: _as_go_writes(value[key]) for key in sorted(value)}
+        case list():
+            return [_as_go_writes(each) for each in value]
+        case float() if value.is_integer():
+            return int(value)
+    return value

@@ -1,13 +1,14 @@
-"""Derives a layout from a Jinja template, by rendering chats of placeholders with it.
+"""Derives a layout and the format of replies from a Jinja template, by rendering test chats.
 
-Each prompt is cut into its steps at the placeholders. For each kind of step, a decision tree then
-chooses among the texts that were seen, by the facts under which they were seen.
+The chats consist of placeholders, at which each prompt is cut into its steps. For each kind of
+step, a decision tree then chooses among the texts that were seen, by the facts under which they
+were seen.
 """
 
 import itertools
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -17,6 +18,7 @@ from p2pdiloco.export.ollama.chats import (
     Chat,
     Tool,
     Turn,
+    finished_text_of,
     nearest_prompt_of,
     prompt_of,
     with_system_in_question,
@@ -35,6 +37,7 @@ from p2pdiloco.export.ollama.layout import (
     shared_values_of,
     steps_of,
 )
+from p2pdiloco.prefixes import shared_length
 
 _MARK = "xq7"
 """Each placeholder has these characters, and no template has them by itself."""
@@ -72,6 +75,29 @@ _Seen = dict[frozenset[Fact], Pattern]
 """The text of one kind of step, under each combination of facts that a probe had."""
 
 
+_QUESTION = Turn("user", "qu73059")
+_THOUGHT = "th73059"
+_ANSWER = "an73059"
+_CALL = Call("id7305900", "fn73059", {"key": "value"})
+
+_USUAL_TAGS = ("<think>", "</think>")
+"""The tags around reasoning that is part of an answer's text."""
+_TAG = r'[<\[][^\s{}"]+'
+"""A tag that can stand in a Modelfile's template without quotes."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyFormat:
+    """What Ollama must know to tell reasoning and tool calls from the text of a reply."""
+
+    think_tags: tuple[str, str] | None = None
+    """The tags around reasoning, or None if the model is not asked to reason."""
+    call_tag: str = ""
+    """The text with which a tool call begins. Without one, Ollama looks for bare JSON."""
+    parser: str | None = None
+    """The name of a parser that is built into Ollama. Its general one reads only JSON."""
+
+
 def layout_of(tokenizer: PreTrainedTokenizerBase, bos: str = "") -> Layout | None:
     """Returns the template's layout, or None if it does not show questions and answers in order.
 
@@ -85,6 +111,27 @@ def layout_of(tokenizer: PreTrainedTokenizerBase, bos: str = "") -> Layout | Non
         seen = _probe(tokenizer, bos, with_tools=False)
         layout = _layout(seen)
     return layout if Part.ANSWER in seen else None
+
+
+def reply_format_of(
+    tokenizer: PreTrainedTokenizerBase, layout: Layout, examples: Sequence[str]
+) -> ReplyFormat:
+    """Returns the format of the replies of a model that has learnt these rendered examples."""
+    prompt = prompt_of(Chat([_QUESTION]), tokenizer) or ""
+    prompt_end = prompt.partition(_QUESTION.content)[2]
+    tags = _printed_tags(tokenizer)
+    if tags is None and any(_USUAL_TAGS[0] in text for text in (prompt_end, *examples)):
+        tags = _USUAL_TAGS
+    if tags and tags[1] in prompt_end:
+        tags = None
+    if not layout.has_tools:
+        return ReplyFormat(tags)
+    forms = {getattr(slot, "form", None) for slot in layout.slots()}
+    if forms & {Form.XML, Form.XML_WITH_CAPITALS}:
+        # Both parsers read these calls. The first takes the start of each reply for reasoning.
+        opens_thinking = tags and prompt_end.rstrip().endswith(tags[0])
+        return ReplyFormat(tags, parser="qwen3.5" if opens_thinking else "qwen3-coder")
+    return ReplyFormat(tags, _call_tag(tokenizer))
 
 
 def _probe(tokenizer: PreTrainedTokenizerBase, bos: str, *, with_tools: bool) -> dict[Part, _Seen]:
@@ -254,3 +301,22 @@ def _common_start(patterns: Sequence[Pattern]) -> Pattern:
     columns = zip(*patterns, strict=False)
     equal = itertools.takewhile(lambda column: len(set(column)) == 1, columns)
     return tuple(column[0] for column in equal)
+
+
+def _printed_tags(tokenizer: PreTrainedTokenizerBase) -> tuple[str, str] | None:
+    """Returns the tags that the template itself puts around an answer's reasoning, if any."""
+    text = _answered(Turn("assistant", _ANSWER, _THOUGHT), tokenizer)
+    found = re.search(rf".*({_TAG})\s*{_THOUGHT}\s*({_TAG})\s*{_ANSWER}", text, re.DOTALL)
+    return (found[1], found[2]) if found else None
+
+
+def _call_tag(tokenizer: PreTrainedTokenizerBase) -> str:
+    """Returns the text between the place where an answer would begin and a call's name or JSON."""
+    with_text = _answered(Turn("assistant", _ANSWER), tokenizer)
+    with_call = _answered(Turn("assistant", calls=(_CALL,)), tokenizer)
+    call = with_call[shared_length(with_text, with_call) :]
+    return re.split(f'[{{"]|{_CALL.name}', call)[0].strip()
+
+
+def _answered(answer: Turn, tokenizer: PreTrainedTokenizerBase) -> str:
+    return finished_text_of(Chat([_QUESTION, answer]), tokenizer) or ""

@@ -18,8 +18,12 @@ from p2pdiloco.data.sharding.row_formats import RowFormat
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer, save_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.conventions import CONVENTIONS_FILE, OWN_CONVENTIONS_FILE, ChatConventions
+from p2pdiloco.export.conventions import (
+    CONVENTIONS_FILE,
+    OWN_CONVENTIONS_FILE,
+    ChatConventions,
+    tokenizer_as_trained,
+)
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.experts import stack_names

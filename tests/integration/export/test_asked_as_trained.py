@@ -14,8 +14,7 @@ from transformers import AutoTokenizer
 
 from benchmarks.harness.asked_as_trained import reasoning_chat
 from p2pdiloco.data.records import Message
-from p2pdiloco.export.asking import private_system_message
-from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, private_system_message
 from p2pdiloco.learn.loss import target_loss
 from p2pdiloco.models.memory.fit import CPU_MICRO_BATCH_TOKENS, Device, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit

@@ -16,9 +16,9 @@ from tiny_checkpoint import TEMPLATE, tiny_model, write_chats, write_checkpoint
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.export.gguf_file import write_gguf
-from p2pdiloco.export.gguf_requantizing import SOURCE_TYPE, requantize
+from p2pdiloco.export.gguf_tensors import SOURCE_TYPE, requantize
 from p2pdiloco.export.gguf_types import GGUF_TYPES, estimated_bytes
-from p2pdiloco.export.streaming import BLOCK_ROWS
+from p2pdiloco.export.weights import BLOCK_ROWS
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco_daemon.cli.demo import CHAT_MODEL

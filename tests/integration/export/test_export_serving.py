@@ -10,7 +10,7 @@ from exporting import Member, json_in
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 from transformers import GenerationConfig
 
-from p2pdiloco.export.context import context_tokens
+from p2pdiloco.export.ollama_fit import context_tokens
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, ModelSpec, RunSpec
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint

@@ -21,7 +21,7 @@ from benchmarks.harness.families import FAMILIES
 from p2pdiloco.export.card import title_of
 from p2pdiloco.export.gguf_file import write_gguf
 from p2pdiloco.export.origin import Origin
-from p2pdiloco.export.streaming import BLOCK_ROWS
+from p2pdiloco.export.weights import BLOCK_ROWS
 from p2pdiloco.models.checkpoint import load_checkpoint
 from p2pdiloco.models.run_model import rebuild_model, set_weights
 from p2pdiloco.recipes import fine_tuning, with_defaults

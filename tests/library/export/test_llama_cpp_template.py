@@ -6,7 +6,7 @@ from family_templates import LLAMA3_1, QWEN3
 from token_builders import turns
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, with_defaults
-from p2pdiloco.export.llama_cpp_template import template_for_llama_cpp
+from p2pdiloco.export.gguf_vocabulary import template_for_llama_cpp
 
 
 def test_a_prompt_has_the_date_of_the_training_although_a_program_passes_another() -> None:

@@ -20,8 +20,7 @@ from p2pdiloco.data.chat.thinking import thinking_off, thinking_on
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.ollama.chats import Call, Chat, Tool, Turn, prompt_of
-from p2pdiloco.export.ollama.probing import layout_of
-from p2pdiloco.export.ollama.replies import ReplyFormat, reply_format_of
+from p2pdiloco.export.ollama.probing import ReplyFormat, layout_of, reply_format_of
 
 THINK = ("<think>", "</think>")
 QUESTION = Turn("user", " Où est <b>?\n")

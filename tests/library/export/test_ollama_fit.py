@@ -3,9 +3,8 @@
 import pytest
 from transformers import AutoConfig
 
-from p2pdiloco.export.context import ANSWER_ROOM_TOKENS
 from p2pdiloco.export.gguf_types import GGUF_TYPES
-from p2pdiloco.export.ollama_fit import best_fit, needs_of
+from p2pdiloco.export.ollama_fit import ANSWER_ROOM_TOKENS, best_fit, needs_of
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, GenesisSpec, RunSpec, TensorLayout
 from p2pdiloco.spec.genesis import Footprint, Manifest

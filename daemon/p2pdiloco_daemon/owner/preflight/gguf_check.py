@@ -8,8 +8,8 @@ from tempfile import TemporaryDirectory
 from transformers import GenerationConfig, PretrainedConfig
 
 from p2pdiloco.errors import NotConvertibleError, UserError, one_line
-from p2pdiloco.export.architectures import require_architecture, why_no_gguf
 from p2pdiloco.export.gguf_file import require_writable
+from p2pdiloco.export.gguf_types import require_architecture, why_no_gguf
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing
 from p2pdiloco.models.presets import any_config

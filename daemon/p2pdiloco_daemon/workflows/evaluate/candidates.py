@@ -17,8 +17,8 @@ from transformers.utils import cached_file
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError, one_line
-from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import base_on_card
+from p2pdiloco.export.conventions import private_system_message
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.models import earlier
 from p2pdiloco.models.checkpoint import (

@@ -23,9 +23,8 @@ from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.thinking import thinking_off
 from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import P2PDilocoError, UserError, one_line
-from p2pdiloco.export.asking import private_system_message
 from p2pdiloco.export.card import CARD_FILE, GeneralChats, Outcome, write_card
-from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, SYSTEM_FILE
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, SYSTEM_FILE, private_system_message
 from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.weights import dtype_of

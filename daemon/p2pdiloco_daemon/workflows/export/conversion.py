@@ -16,16 +16,16 @@ from transformers import AutoConfig, GenerationConfig, PreTrainedModel
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.card import lineage_of, title_of
-from p2pdiloco.export.context import context_tokens
 from p2pdiloco.export.conventions import texts_of
 from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export, write_gguf
-from p2pdiloco.export.gguf_requantizing import SOURCE_TYPE, requantize
+from p2pdiloco.export.gguf_tensors import SOURCE_TYPE, requantize
 from p2pdiloco.export.gguf_types import estimated_bytes
-from p2pdiloco.export.llama_cpp_template import template_for_llama_cpp
+from p2pdiloco.export.gguf_vocabulary import template_for_llama_cpp
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
+from p2pdiloco.export.ollama_fit import context_tokens
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, replace_template
-from p2pdiloco.export.streaming import trained_model
+from p2pdiloco.export.weights import trained_model
 from p2pdiloco.files.model_files import is_licence
 from p2pdiloco.models.checkpoint import max_positions
 from p2pdiloco.models.earlier import ADAPTER_CONFIG

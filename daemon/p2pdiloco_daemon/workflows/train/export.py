@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError, UserError
-from p2pdiloco.export.architectures import why_no_gguf
+from p2pdiloco.export.gguf_types import why_no_gguf
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members

@@ -12,8 +12,7 @@ from p2pdiloco.data.chat.row_defaults import defaults_of_rows
 from p2pdiloco.data.records import Conversation, DataReport, Example, Message
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.tokenizer import byte_tokenizer
-from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.conventions import ChatConventions, conventions_of
+from p2pdiloco.export.conventions import ChatConventions, conventions_of, tokenizer_as_trained
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import DataSpec, RunSpec
 

@@ -7,8 +7,7 @@ from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults
 from p2pdiloco.data.records import Conversation, DataReport, Message
 from p2pdiloco.data.tokenizing.examples import TextEncoder
-from p2pdiloco.export.asking import tokenizer_as_trained
-from p2pdiloco.export.conventions import ChatConventions, conventions_of
+from p2pdiloco.export.conventions import ChatConventions, conventions_of, tokenizer_as_trained
 from p2pdiloco.rollout.prompting import Prompter
 from p2pdiloco.spec import DataSpec, RunSpec
 
