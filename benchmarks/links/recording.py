@@ -12,20 +12,24 @@ from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.replica import Replica
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco_daemon.member.workloads import serving
-from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.training import assembly
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
+from p2pdiloco_daemon.training.shell.strategies.quorum.rounds import Rounds
 
 
 @contextmanager
 def recording() -> Iterator[None]:
     """Applies to the daemons of a forkserver that is started inside the block."""
     put = Replica.put
+    commit = Rounds.commit
 
     def logged_put(self: Replica, state: FragmentState) -> None:
         put(self, state)
         probe = Probe.inherited()
         probe.log("state", fragment=state.fragment, version=state.version, digest=state.digest)
+
+    def logged_commit(self: Rounds, record: Record) -> None:
+        commit(self, record)
+        Probe.inherited().log("merge", fragment=record.fragment, version=record.version)
 
     trains = property(lambda _: Probe.inherited().trains)
     with (
@@ -34,12 +38,6 @@ def recording() -> Iterator[None]:
         # A learner that only adds noise has no base, so a rollout worker loads its own.
         patch.object(serving.ServingWorkload, "_shares_learners_process", trains),
         patch.object(Replica, "put", logged_put),
-        patch.object(assembly, "NodeStorage", _LoggedStorage),
+        patch.object(Rounds, "commit", logged_commit),
     ):
         yield
-
-
-class _LoggedStorage(NodeStorage):
-    def commit(self, record: Record) -> None:
-        super().commit(record)
-        Probe.inherited().log("merge", fragment=record.fragment, version=record.version)
