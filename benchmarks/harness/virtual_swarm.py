@@ -22,7 +22,7 @@ from benchmarks.harness.virtual_clock import VirtualExecutor, run_virtual
 from benchmarks.harness.virtual_learner import Trainer, VirtualLearner
 from benchmarks.harness.virtual_network import GOODPUT, Link, VirtualExchange, VirtualNetwork
 from benchmarks.harness.virtual_worker import VirtualWorker
-from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+from p2pdiloco.bandwidth.probe import CAPACITY_MAX
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState, genesis
 from p2pdiloco.optim.fragments import fragments_of

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+from p2pdiloco.bandwidth.probe import CAPACITY_MAX
 
 SHARE_MIN = 8e3
 """A member keeps at least 64 kbit/s, whatever peers' records claim about a relay and its users."""

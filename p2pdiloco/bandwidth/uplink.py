@@ -22,8 +22,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from math import inf
 
-from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
 from p2pdiloco.bandwidth.distance import Distances
+from p2pdiloco.bandwidth.probe import CAPACITY_MAX
 
 DELAY_S = 0.15
 """The queueing delay that counts as saturation.

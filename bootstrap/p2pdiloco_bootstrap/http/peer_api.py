@@ -35,7 +35,8 @@ from typing import Protocol, cast
 import msgpack
 from aiohttp import web
 
-from p2pdiloco.bandwidth.capacity import PROBES_MAX, UPLOAD_BYTES_MAX
+from p2pdiloco.bandwidth.capacity import PROBES_MAX
+from p2pdiloco.bandwidth.probe import UPLOAD_BYTES_MAX
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
 from p2pdiloco.protocol.signed.lineage import RECORD_BYTES_MAX, RECORDS_KEPT

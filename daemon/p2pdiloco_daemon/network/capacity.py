@@ -7,8 +7,9 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from math import inf
 
-from p2pdiloco.bandwidth.capacity import ROUND_TRIP_MAX_S, WIDTH_MAX, CapacityMeter, Probe
+from p2pdiloco.bandwidth.capacity import CapacityMeter
 from p2pdiloco.bandwidth.distance import Distance
+from p2pdiloco.bandwidth.probe import ROUND_TRIP_MAX_S, WIDTH_MAX, Probe
 from p2pdiloco.bandwidth.uplink import DELAY_S, Uplink
 from p2pdiloco.bandwidth.upload_cap import cost_of_writing
 from p2pdiloco.errors import PeerError

@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from p2pdiloco.bandwidth.capacity import UPLOAD_BYTES_MAX
 from p2pdiloco.bandwidth.distance import Distance
+from p2pdiloco.bandwidth.probe import UPLOAD_BYTES_MAX
 from p2pdiloco.bandwidth.uplink import Uplink
 from p2pdiloco.errors import PeerError
 from p2pdiloco_bootstrap.http import peer_api

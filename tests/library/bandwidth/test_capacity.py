@@ -3,14 +3,8 @@ from math import inf
 
 import pytest
 
-from p2pdiloco.bandwidth.capacity import (
-    BUDGET_PER_S,
-    CAPACITY_MAX,
-    CREDIT_S,
-    WIDTH_MAX,
-    CapacityMeter,
-    Probe,
-)
+from p2pdiloco.bandwidth.capacity import BUDGET_PER_S, CREDIT_S, CapacityMeter
+from p2pdiloco.bandwidth.probe import CAPACITY_MAX, WIDTH_MAX, Probe
 from p2pdiloco.protocol.membership import SUSPECT_MIN_S
 
 MBIT, HOUR = 125_000, 3600

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 import pytest
 
-from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+from p2pdiloco.bandwidth.probe import CAPACITY_MAX
 from p2pdiloco.bandwidth.relay_share import (
     FREE_RELAY_RATE,
     SHARE_MIN,

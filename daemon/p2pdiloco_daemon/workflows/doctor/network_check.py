@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping
 
-from p2pdiloco.bandwidth.capacity import CAPACITY_MAX
+from p2pdiloco.bandwidth.probe import CAPACITY_MAX
 from p2pdiloco.display import short_id
 from p2pdiloco.installation import advice_to_update
 from p2pdiloco_bootstrap.libp2p.nat.reach import (

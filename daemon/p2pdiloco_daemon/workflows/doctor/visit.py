@@ -21,7 +21,8 @@ from pathlib import Path
 
 import aiohttp
 
-from p2pdiloco.bandwidth.capacity import CAPACITY_MAX, PROBES_MAX, Probe
+from p2pdiloco.bandwidth.capacity import PROBES_MAX
+from p2pdiloco.bandwidth.probe import CAPACITY_MAX, Probe
 from p2pdiloco.errors import PeerError, UserError, one_line
 from p2pdiloco_bootstrap.libp2p.nat import paths
 from p2pdiloco_bootstrap.libp2p.nat.reachability import (
