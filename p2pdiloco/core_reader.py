@@ -11,6 +11,7 @@ from collections.abc import Collection
 from types import MappingProxyType
 
 from p2pdiloco import views
+from p2pdiloco.pacing.pacer import Latency, NextSync
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol.ending import Ending, lacks_model
 from p2pdiloco.protocol.ids import PeerId
@@ -233,10 +234,10 @@ class CoreReader:
             times_relearned=pacer.model.relearned,
         )
 
-    def _next_sync(self, register: FragmentProgress) -> views.NextSync:
+    def _next_sync(self, register: FragmentProgress) -> NextSync:
         opens, closes = self._state.window(register)
         decision = self._state.pacer.decisions.get(register.index)
-        return views.NextSync(
+        return NextSync(
             fragment=register.index,
             steps=self._state.local_steps(register),
             opens=opens,
@@ -245,12 +246,12 @@ class CoreReader:
             reason=decision.reason if decision else "nothing was measured yet",
         )
 
-    def _latency(self, is_syncing: bool) -> views.Latency | None:
+    def _latency(self, is_syncing: bool) -> Latency | None:
         pacer = self._state.pacer
         served = pacer.served
         if served is None:
             return None
-        return views.Latency(
+        return Latency(
             bound_s=pacer.model.bound_s(served.load, is_syncing),
             late=pacer.model.late(served.load, is_syncing, served.target_s),
             coverage=pacer.model.coverage[is_syncing].share,

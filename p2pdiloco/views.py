@@ -8,7 +8,7 @@ core's monotonic clock.
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from p2pdiloco.pacing.pacer import Served
+from p2pdiloco.pacing.pacer import Latency, NextSync, Served
 from p2pdiloco.pacing.policies import Pressure
 from p2pdiloco.planning.adaptive import RoundPlan
 from p2pdiloco.protocol.ids import PeerId
@@ -239,30 +239,6 @@ class DefencesView:
     """How often this node has refused something, by reason."""
     why_work_is_refused: str
     """Why the last trial of unwitnessed work has failed, if it has."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NextSync:
-    """A fragment's next sync, which may begin between the steps `opens` and `closes`."""
-
-    fragment: int
-    steps: int
-    opens: int
-    closes: int
-    asks_for_time: bool
-    reason: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Latency:
-    """The forecast for a local server's answers."""
-
-    bound_s: float | None
-    """The time within which 95 % of the answers should come."""
-    late: float | None
-    """The share of the answers that missed the target."""
-    coverage: float | None
-    """The share of the answers that kept to their bound."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

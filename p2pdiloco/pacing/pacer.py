@@ -51,6 +51,35 @@ class Served:
         return sum(answer.latency_s > self.target_s for answer in self.answers)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NextSync:
+    """When this node wants the next merge of one fragment."""
+
+    fragment: int
+    steps: int
+    """The inner steps since the fragment was last received."""
+    opens: int
+    """The number of steps after which the fragment may be merged."""
+    closes: int
+    """The number of steps after which the merge can no longer be deferred."""
+    asks_for_time: bool
+    """Whether this node asks the synchronizer to defer the merge."""
+    reason: str
+    """Why this node wants the merge now, or wants to wait."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Latency:
+    """A bound on the latency of answers at the current load."""
+
+    bound_s: float | None
+    """The time within which 95 % of the answers should come, or None if that is not known."""
+    late: float | None
+    """The share of answers that took longer than the target."""
+    coverage: float | None
+    """The share of recent answers that met their bound; the target is 0.95."""
+
+
 def policy_called(name: str, rng: random.Random, tokens: int = TOKENS_FULL) -> Policy:
     """Returns the policy that a run spec names. Only the policy "tokens" uses `tokens`."""
     match name:

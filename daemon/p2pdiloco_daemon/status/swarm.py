@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Self
 
+from p2pdiloco.pacing.pacer import Latency, NextSync
 from p2pdiloco.planning.adaptive import RoundPlan
 from p2pdiloco.planning.gossip import MixPlan
 from p2pdiloco_daemon.status.figures import Figure, Metric
@@ -92,35 +93,6 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NextSync:
-    """When this node wants the next merge of one fragment."""
-
-    fragment: int
-    steps: int
-    """The inner steps since the fragment was last received."""
-    opens: int
-    """The number of steps after which the fragment may be merged."""
-    closes: int
-    """The number of steps after which the merge can no longer be deferred."""
-    asks_for_time: bool
-    """Whether this node asks the synchronizer to defer the merge."""
-    reason: str
-    """Why this node wants the merge now, or wants to wait."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Bound:
-    """A bound on the latency of answers at the current load."""
-
-    bound_s: float | None
-    """The time within which 95 % of the answers should come, or None if that is not known."""
-    late: float | None
-    """The share of answers that took longer than the target."""
-    coverage: float | None
-    """The share of recent answers that met their bound; the target is 0.95."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Pacing:
     """When this node wants its merges in a paced run, and the measurements behind that."""
 
@@ -134,9 +106,9 @@ class Pacing:
     """The latency target of an answer served here; None while nothing is served here."""
     per_token: bool = False
     """Whether the target and the bounds are seconds per token of the node's own completions."""
-    quiet: Bound | None = None
+    quiet: Latency | None = None
     """The bound with no transfer or merge in flight."""
-    syncing: Bound | None = None
+    syncing: Latency | None = None
     """The bound during a transfer or merge."""
     answers_total: int = 0
     relearned: int = 0

@@ -27,11 +27,9 @@ from p2pdiloco_daemon.status.figures import JsonObject as JsonObject
 from p2pdiloco_daemon.status.findings import Finding
 from p2pdiloco_daemon.status.findings import NodeState as NodeState
 from p2pdiloco_daemon.status.findings import Remaining as Remaining
-from p2pdiloco_daemon.status.swarm import Bound as Bound
 from p2pdiloco_daemon.status.swarm import Fragment as Fragment
 from p2pdiloco_daemon.status.swarm import FragmentSync as FragmentSync
 from p2pdiloco_daemon.status.swarm import Member as Member
-from p2pdiloco_daemon.status.swarm import NextSync as NextSync
 from p2pdiloco_daemon.status.swarm import Pacing as Pacing
 from p2pdiloco_daemon.status.swarm import Plan as Plan
 from p2pdiloco_daemon.status.swarm import Round as Round

@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from p2pdiloco.pacing.pacer import Latency, NextSync
 from p2pdiloco_daemon.cli.status import summary
 from p2pdiloco_daemon.status import metrics, view, whole_run
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
@@ -334,13 +335,13 @@ def status(name: str = "birch") -> view.Status:
             sentence="sync of fragment 0 at step 9 of 12",
             pressure={"link": 0.5},
             fragments=[
-                view.NextSync(
+                NextSync(
                     fragment=0, steps=9, opens=12, closes=16, asks_for_time=False, reason="soon"
                 )
             ],
             target_s=0.2,
-            quiet=view.Bound(bound_s=0.1, late=0.01, coverage=0.95),
-            syncing=view.Bound(bound_s=float("inf"), late=0.2, coverage=0.94),
+            quiet=Latency(bound_s=0.1, late=0.01, coverage=0.95),
+            syncing=Latency(bound_s=float("inf"), late=0.2, coverage=0.94),
         ),
         fragments=[
             view.Fragment(

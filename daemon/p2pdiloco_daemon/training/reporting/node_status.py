@@ -4,8 +4,9 @@ from dataclasses import asdict, replace
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.replica import Replica
+from p2pdiloco.pacing.pacer import NextSync
 from p2pdiloco.planning.gain import GainEstimate
-from p2pdiloco.views import FragmentView, NextSync
+from p2pdiloco.views import FragmentView
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
@@ -64,11 +65,11 @@ def pacing(node: Node) -> view.Pacing | None:
         policy=node.config.pacing,
         sentence=_describe_sync(nearest),
         pressure=asdict(paced.pressure),
-        fragments=[view.snapshot(view.NextSync, sync) for sync in paced.syncs],
+        fragments=paced.syncs,
         target_s=paced.served.target_s if paced.served else None,
         per_token=bool(paced.served and paced.served.per_token),
-        quiet=view.snapshot(view.Bound, paced.quiet) if paced.quiet else None,
-        syncing=view.snapshot(view.Bound, paced.syncing) if paced.syncing else None,
+        quiet=paced.quiet,
+        syncing=paced.syncing,
         answers_total=paced.num_answers,
         relearned=paced.times_relearned,
     )
