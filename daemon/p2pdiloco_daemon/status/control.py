@@ -17,15 +17,12 @@ def request_headers(token: str) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
-    """Why the node is paused, and until when."""
-
     cause: str
     """One of "asked", "hours", "battery", "traffic" and "memory". While the node lacks a resource
     that it needs to start again, it is "disk", "free_memory" or "port"."""
     until: float | None
     """When the pause ends, in Unix seconds, or None if that is not known."""
     sentence: str
-    """The pause in words, such as "Paused until 18:00." for a pause with an end."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -126,8 +126,8 @@ class Finding:
     tone: Tone
     headline: str
     detail: Annotated[str, Private()]
-    """More about the cause. It is untrusted text, because it may quote peers and child processes,
-    which `headline` and `advice` never do. Like `advice`, it may be empty."""
+    """It is untrusted text, because it may quote peers and child processes, which `headline` and
+    `advice` never do. Like `advice`, it may be empty."""
     advice: str
 
     @classmethod

@@ -82,11 +82,11 @@ class Member:
     versions_behind: int | None = None
     step_s: float | None = None
     tokens_per_s: float | None = None
-    """The member's speed in the tokens that the run counts. In chats, only answers count."""
+    """It counts only target tokens."""
     processed_tokens_per_s: float | None = None
-    """The speed in all tokens, prompts included, or None if this peer cannot know their share."""
+    """It includes the prompts, and is None if this peer cannot know their share."""
     last_heard_s: float | None = None
-    """The seconds since the last news of the member, and 0 for this node."""
+    """It is 0 for this node."""
     is_synchronizer: bool = False
     invite_name: str | None = None
     """The owner's name for the invite that admitted the member, or else the start of its id."""

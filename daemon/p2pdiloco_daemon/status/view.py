@@ -79,7 +79,6 @@ class Run:
     is_script: bool = False
     """Whether the members train the model in scripts of their own."""
     generates_text: bool = False
-    """Whether nodes can generate text with the model."""
     unit: str = "token"
     """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
     scored_on: str = "held-out"
@@ -109,7 +108,6 @@ class Progress:
     left_s: float | None
     elapsed_s: float = 0.0
     words: str
-    """The numbers above, formatted for people."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -206,13 +204,11 @@ class Traffic:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Path:
-    """How the traffic to one peer is routed."""
-
     peer: str
     kind: str
     """One of "direct", "relayed", or "none" if the last dial has failed."""
     words: str
-    """A description for people, which names the relay, or the cause if there is no path."""
+    """It names the relay, or the cause if there is no path."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -226,7 +222,7 @@ class Network:
     """Why the process ended the last time."""
     reach: Annotated[str | None, Figure("Reached by others", "text")] = None
     tunnel: Annotated[str | None, Figure("Tunnel", "text", optional=True)] = None
-    """Where the tunnel meets others, or why it does not; null if the run names no relays."""
+    """Where the tunnel meets others, or why it does not; None if the run names no relays."""
     paths: Sequence[Path] = ()
     """The peers that are connected, and then those that could not be dialed."""
     num_dependents: Annotated[
@@ -284,7 +280,6 @@ class Checkpoint:
     ] = None
     """It grows while saves fail. None if every merge is written."""
     why_over_budget: Annotated[str | None, Figure("Budget not kept", "text")] = None
-    """Why the node cannot keep to the budget."""
     unsaved_merges: Annotated[
         int,
         Metric("unsaved_merges", "Merges that wait in memory for the write budget."),
@@ -319,8 +314,6 @@ class Disagreement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """A line of the page's log."""
-
     seconds_ago: float
     text: str
 
@@ -344,11 +337,9 @@ class Status:
     """What this peer still does after the training. Nothing is left to do once this is None and
     `state` is "finished"."""
     control: Control | None = None
-    """The pause and the limits."""
     own_control: Control | None = None
     """On the owner's node, the same as `control`."""
     deadline: whole_run.Deadline | None = None
-    """The deadline of `train --until`, which only the bootstrap peer knows."""
     directory: str | None = None
     page_url: str | None = None
     progress: Sequence[Progress] = ()
@@ -361,15 +352,14 @@ class Status:
     defences: whole_run.Defences | None = None
     """None unless the run is robust."""
     overview: whole_run.Overview | None = None
-    """The view of the whole run, which only the bootstrap peer has."""
     results: Sequence[ResultRow] = ()
     """At the end of a run on own data: this member's result, or on the bootstrap peer all."""
     general: whole_run.GeneralResult | None = None
-    """What the model has forgotten. Every node has it at the end of a run."""
+    """Every node has it at the end of a run."""
     result: whole_run.ResultSummary | None = None
-    """The run's result, once the owner has signed it and this node has it."""
+    """It is set once the owner has signed it and this node has it."""
     ollama: whole_run.OllamaStep | None = None
-    """A member's last step. It is None on the owner's node, and if Ollama cannot run the model."""
+    """None on the owner's node, and if Ollama cannot run the model."""
     follows: Annotated[str | None, Private()] = None
     """With `join --follow`: whom this machine follows, and which runs it has trained."""
     learning: Learning | None = None
@@ -421,7 +411,7 @@ class Status:
     """None in a run whose merges come as soon as they are due."""
     fragments: Sequence[Fragment] = ()
     members: Sequence[Member] = ()
-    """The nodes that train, this one included. A node without a learner is not listed."""
+    """The nodes that have a learner, which may include this one."""
     traffic: Traffic = field(default_factory=Traffic)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     refusals: Annotated[
@@ -430,7 +420,7 @@ class Status:
     checkpoint: Checkpoint = field(default_factory=Checkpoint)
     network: Network = field(default_factory=Network)
     events: Annotated[Sequence[Event], Private()] = ()
-    """Newest first."""
+    """The page's log, newest first."""
     counters: Totals = field(default_factory=dict)
     """The values of the Prometheus counters; see `metrics.py`. The JSON leaves them out."""
 

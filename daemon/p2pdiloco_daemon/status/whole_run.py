@@ -28,21 +28,21 @@ class Completion:
     """It is the sum of the members' speeds, and None until those are measured."""
     left_s: Annotated[float | None, Metric("run_left_seconds", "Time left at that speed.")]
     words: str
-    """The progress in words for people, with the reason if a number is unknown."""
+    """It gives the reason if a number is unknown."""
     export_command: str | None = None
-    """The command that exports the model, once the run is finished."""
+    """It is set once the run is finished."""
     is_final: bool = False
     """Whether the node has finished with a model that is saved, and confirmed by another node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Deadline:
-    """The time by which the model is to be exported."""
+    """The time of `train --until`, by which the model is to be exported. Only the owner has it."""
 
     due_at: float
-    """The deadline in Unix seconds."""
+    """Unix seconds."""
     words: str
-    """The deadline in words, with the part of the run that it leaves."""
+    """It includes the part of the run that the deadline leaves."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +54,7 @@ class Access:
     addresses: Sequence[str] = ()
     """This node's addresses, for a newcomer's `join --via`."""
     join_command: str | None = None
-    """The command with which a newcomer joins through this node, with their own invite."""
+    """With it, a newcomer who has an invite joins through this node."""
     join_audience: str | None = None
     """Who can reach this node with that command."""
     refusals: Annotated[
@@ -65,11 +65,9 @@ class Access:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Order:
-    """One of the owner's signed orders."""
-
     number: int
     issued_at: int
-    """Seconds since 1970, by the owner's clock."""
+    """Unix seconds, by the owner's clock."""
     kind: str
     words: str
 
@@ -115,8 +113,6 @@ class FlaggedMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Defences:
-    """The flagged members, and the outcomes of this node's audits."""
-
     named: Sequence[FlaggedMember] = ()
     audits: Annotated[
         Mapping[str, int], Metric("audits_total", "Merges audited by this node.", ["outcome"])
@@ -137,8 +133,6 @@ class LossJump:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A model's answer to the prompt of a `Sample`."""
-
     text: str
     is_cut: bool
     """Whether a limit on tokens or time has cut the answer short."""
@@ -164,7 +158,6 @@ class GeneralResult:
 
     sample: Annotated[Sample, Private()]
     words: str
-    """The losses as a line of text."""
     loss_before: float | None = None
     loss: float | None = None
     """The loss of each answer's first token, in nats."""
@@ -352,14 +345,13 @@ class Account:
     invite_name: str | None = None
     tokens_merged: int = 0
     last_seen_s: float | None = None
-    """The seconds since the member was last seen."""
     is_revoked: bool = False
     is_joining: bool = False
     """Whether the member is connected, but sends no heartbeats yet."""
     stage: str | None = None
     """What the member is doing, by its own report."""
     download: str | None = None
-    """The progress of its current download, in words."""
+    """Its progress, in words."""
     work: str | None = None
     """The progress of its load of the model, or of its result, in words."""
     obstacle: str | None = None
@@ -417,19 +409,18 @@ class Overview:
     """None in an RL run, and if the members bring their own chats."""
     tokens_per_s: Annotated[
         float | None,
-        Metric("run_tokens_per_second", "Sum of the speeds that the live members report."),
+        Metric("run_tokens_per_second", "Sum of the live members' speeds, in target tokens."),
         Figure("Tokens per second", "count", "headline", "of all members", unless=("result",)),
     ] = None
-    """It covers only the tokens that the run counts, which in chats are the answers."""
     speed_up: Annotated[
         float | None,
         Figure("Speed-up", "speed_up", "headline", "expected, over the fastest", optional=True),
     ] = None
     """The same forecast as a member's `plan.speed_up`."""
     accounts: Sequence[Account] = ()
-    """The members' contributions, sorted by tokens merged, the largest first."""
+    """Sorted by `tokens_merged`, the largest first."""
     num_accounts: int = 0
-    """The number of accounts, including those that are not listed."""
+    """It includes those that are not listed."""
     refused_newcomers: Sequence[str] = ()
     """A sentence for each expired or revoked invite with which somebody has tried to join."""
 
@@ -441,7 +432,7 @@ class ResultRow:
     member: str
     """It may hold a name that the member has chosen, which is untrusted text."""
     words: str
-    """The row as a line of text, without the member."""
+    """The row without `member`."""
     loss_before: float | None = None
     loss: float | None = None
     accuracy_before: float | None = None

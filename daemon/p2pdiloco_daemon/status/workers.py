@@ -52,8 +52,6 @@ class Fit:
 
 @dataclass(kw_only=True)
 class Learner:
-    """The learner's state, speed and losses."""
-
     state: Annotated[LearnerState, Figure("Learner", "text", note="on {device}")] = (
         LearnerState.STARTING
     )
@@ -95,7 +93,7 @@ class Learner:
     """It is estimated from `tokens_per_s`. An RL run has none."""
     tokens_per_s: Annotated[
         float | None,
-        Metric("tokens_per_second", "Tokens trained on per second."),
+        Metric("tokens_per_second", "Target tokens trained on per second."),
         Figure(
             "Tokens per second",
             "count",
@@ -104,7 +102,6 @@ class Learner:
             unless=("learning", "overview", "result"),
         ),
     ] = None
-    """It covers only the tokens that the run counts, which in chats are the answers."""
     step_s: Annotated[float | None, Metric("step_seconds", "Recent time per inner step.")] = None
     loss: Annotated[
         float | None,
@@ -244,7 +241,7 @@ class RolloutState(StrEnum):
 
 @dataclass(kw_only=True)
 class Rollouts:
-    """The state and the totals of the rollout worker, on a node that generates text."""
+    """The rollout worker of a node that generates text."""
 
     state: RolloutState = RolloutState.STARTING
     served: Annotated[
@@ -289,10 +286,8 @@ class Rollouts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Turn:
-    """One prompt and its answer within an `Episode`."""
-
     number: int
-    """The turn's number, from 0. The middle turns of a long episode are left out."""
+    """It counts from 0. The middle turns of a long episode are left out."""
     prompt: str
     """The text that the policy has read since its last answer. Long texts lose their middle."""
     answer: str
@@ -336,7 +331,7 @@ class Experts:
     step: int
     layers: Sequence[ExpertLayer]
     num_layers: int
-    """The number of layers, including those that are not listed in a model with many experts."""
+    """It includes those that are not listed in a model with many experts."""
 
     @classmethod
     def of(
