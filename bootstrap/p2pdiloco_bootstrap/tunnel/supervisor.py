@@ -26,9 +26,9 @@ from urllib.parse import urlsplit
 from yarl import URL
 
 from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco_bootstrap.children import Silence, stop_process
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, public_key_of
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
-from p2pdiloco_bootstrap.silence import Silence
 from p2pdiloco_bootstrap.tunnel import messages
 from p2pdiloco_bootstrap.tunnel.messages import NO_ANSWER, Message, Report
 from p2pdiloco_bootstrap.tunnel.retries import AbsentPeers, Renewal
@@ -268,7 +268,7 @@ class Tunnel:
     async def _run_child(self) -> str | None:
         """Runs one child. Returns why it failed, or None if it is to be renewed."""
         child = await _spawn()
-        assert child.stdout and child.stderr
+        assert child.stdin and child.stdout and child.stderr
         self.pid = child.pid
         self._input = child.stdin
         self._has_hung = False
@@ -290,7 +290,7 @@ class Tunnel:
                         return None
                 polling.cancel()
         finally:
-            await _stop(child)
+            await stop_process(child, STOP_TIMEOUT_S, ask=child.stdin.close)
         how = f"ended with code {child.returncode}"
         if self._has_hung:
             how = "hung"
@@ -476,21 +476,6 @@ async def _spawn(prefix: Sequence[str] = ()) -> asyncio.subprocess.Process:
         env=environment,
         process_group=0,  # A Ctrl-C in the terminal is for the host, which says goodbye first.
     )
-
-
-async def _stop(child: asyncio.subprocess.Process) -> None:
-    """Closes the child's input so that it says goodbye, and kills it if it does not exit."""
-    assert child.stdin
-    child.stdin.close()
-    try:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(STOP_TIMEOUT_S):
-                await child.communicate()
-    finally:
-        if child.returncode is None:
-            with suppress(ProcessLookupError):
-                child.kill()
-            await child.wait()
 
 
 def _mirror_named_by(url: str) -> Mirror | None:

@@ -7,9 +7,9 @@ with `train`, the request is remembered until the run's result is in Ollama.
 import asyncio
 import logging
 import shlex
-from contextlib import suppress
 from dataclasses import replace
 
+from p2pdiloco_bootstrap.children import stop_process
 from p2pdiloco_daemon.member.following.next_node import note_in_ollama
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.saved_progress import node_progress
@@ -59,12 +59,12 @@ async def put_into_ollama(options: JoinOptions) -> int:
         *command,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=2 if options.json else None,
-        start_new_session=True,  # Only `_end` signals it, since a second signal cuts its cleanup.
+        start_new_session=True,  # Only we signal it, since a second signal cuts its cleanup.
     )
     try:
         code = await child.wait()
     finally:
-        await _end(child)
+        await stop_process(child, STOP_S)
     if code == 0:
         print_event("ollama", name=name)
         await asyncio.to_thread(_note_delivery, options)
@@ -72,15 +72,6 @@ async def put_into_ollama(options: JoinOptions) -> int:
         again = await asyncio.to_thread(ollama_command, directory, run.run_id, name)
         logger.warning("the export to Ollama has failed; to try again: %s", shlex.join(again))
     return code
-
-
-async def _end(child: asyncio.subprocess.Process) -> None:
-    with suppress(ProcessLookupError):
-        child.terminate()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(child.wait(), STOP_S)
-        child.kill()
-    await child.wait()
 
 
 def _note_delivery(options: JoinOptions) -> None:

@@ -22,6 +22,7 @@ from typing import Any
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, body_rate
 from p2pdiloco.errors import NetworkError, UserError
 from p2pdiloco.installation import advice_to_update
+from p2pdiloco.protocol.backoff import backoff_s
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -83,7 +84,7 @@ class Deaths:
             )
         if self._in_a_row == 1:
             return 0.0
-        return min(2.0 ** (self._in_a_row - 2), RESTART_DELAY_MAX_S)
+        return backoff_s(1.0, self._in_a_row - 1, RESTART_DELAY_MAX_S)
 
 
 def reason_of(error: UserError | OSError) -> str:

@@ -9,15 +9,19 @@ import asyncio
 import logging
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Protocol
 
+from p2pdiloco_bootstrap.children import stop_process
 from p2pdiloco_daemon.system import sensors, wsl
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 
 POLL_S = 5.0
 GRANT_S = 30.0
 """The longest wait for the tool to take its lock. A call over D-Bus gives up after 25 s."""
+
+RELEASE_S = 1.0
+"""The time that the tool has to exit, once its input is closed."""
 
 _POWERSHELL = (
     "$ErrorActionPreference = 'Stop'; "
@@ -94,7 +98,7 @@ async def _sleep_lock(why: str) -> AsyncIterator[asyncio.subprocess.Process]:
     except TimeoutError:
         raise OSError(f"{tool[0]} did not answer in {GRANT_S:.0f} s") from None
     finally:
-        await _end(holder)
+        await stop_process(holder, RELEASE_S, ask=holder.stdin.close)
 
 
 def _command(why: str) -> list[str]:
@@ -104,13 +108,3 @@ def _command(why: str) -> list[str]:
         return ["caffeinate", "-i", "cat"]
     # Desktops suspend in spite of a lock on "idle".
     return ["systemd-inhibit", "--what=sleep", "--who=p2pdiloco", f"--why={why}", "cat"]
-
-
-async def _end(holder: asyncio.subprocess.Process) -> None:
-    assert holder.stdin
-    holder.stdin.close()
-    with suppress(TimeoutError):
-        await asyncio.wait_for(holder.wait(), 1.0)
-    if holder.returncode is None:
-        holder.kill()
-        await holder.wait()

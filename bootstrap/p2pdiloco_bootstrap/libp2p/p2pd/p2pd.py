@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.silence import Silence
+from p2pdiloco_bootstrap.children import Silence, stop_process
 
 logger = logging.getLogger(__name__)
 
@@ -106,7 +106,7 @@ class NetworkDaemon:
 
     async def _read_until_ready(self) -> None:
         """Reads the output until p2pd prints its peer id, and raises if it ends before that."""
-        while line := await self._read_line():
+        while (line := await self._read_line()) is not None:
             if line.startswith("Peer ID:"):
                 return
         if await self._process.wait() < 0:  # A signal killed it, so its output explains nothing.
@@ -115,37 +115,22 @@ class NetworkDaemon:
 
     async def _drain(self) -> None:
         """Reads the output to its end, since a child blocks on a full pipe."""
-        while await self._read_line():
+        while await self._read_line() is not None:
             pass
 
-    async def _read_line(self) -> str:
-        """Reads and logs one line of output. Returns "" only at the end, and " " for an empty
-        line."""
+    async def _read_line(self) -> str | None:
+        """Reads and logs one line of output. Returns None at its end."""
         assert self._process.stdout is not None
         try:
             line = await self._process.stdout.readline()
         except ValueError:  # longer than the reader's limit of 64 KiB
             return "(a line too long to keep)"
-        text = line.decode(errors="replace").rstrip("\n")
-        if line:
-            self._lines.append(text)
-            logger.debug("p2pd: %s", text)
         if not line:
-            return ""
-        return text or " "
-
-    async def _stop(self) -> None:
-        if self._process.returncode is None:
-            self._process.terminate()
-        try:
-            async with asyncio.timeout(STOP_TIMEOUT_S):
-                await self._process.wait()
-        except TimeoutError:  # stopped by SIGSTOP, or stuck
-            pass
-        finally:  # also if cancelled, as when the node stops while it replaces p2pd
-            if self._process.returncode is None:
-                self._process.kill()
-                await self._process.wait()
+            return None
+        text = line.decode(errors="replace").rstrip("\n")
+        self._lines.append(text)
+        logger.debug("p2pd: %s", text)
+        return text
 
 
 @asynccontextmanager
@@ -159,7 +144,8 @@ async def running_p2pd(
     with importlib.resources.as_file(
         importlib.resources.files("hivemind.hivemind_cli") / "p2pd"
     ) as binary:
-        daemon = NetworkDaemon(await _spawn(binary, arguments, one_thread))
+        process = await _spawn(binary, arguments, one_thread)
+        daemon = NetworkDaemon(process)
         drain: asyncio.Task[None] | None = None
         try:
             async with asyncio.timeout(START_TIMEOUT_S):
@@ -174,7 +160,7 @@ async def running_p2pd(
                 "is this machine out of memory or its disk stuck? Then try again"
             ) from error
         finally:
-            await daemon._stop()
+            await stop_process(process, STOP_TIMEOUT_S)
             if drain is not None:
                 await drain
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from p2pdiloco_bootstrap.children import exits_within
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
@@ -156,14 +157,13 @@ class Child[C: DataclassInstance](Connection[C]):
         return code == OUT_OF_MEMORY_CODE or any(map(_EXITED_FOR_MEMORY.match, last_lines))
 
     async def ends_within(self, timeout_s: float) -> bool:
-        try:
-            await asyncio.wait_for(self.process.wait(), timeout_s)
-        except TimeoutError:
-            return False
-        return True
+        return await exits_within(self.process, timeout_s)
 
     async def end(self, asked_s: float) -> None:
-        """Gives the process `asked_s` to exit, then terminates it, then kills it."""
+        """Gives the process `asked_s` to exit, then terminates it, then kills its group.
+
+        Unlike `stop_process`, it does not wait after that, as a GPU's driver may hold the process.
+        """
         if not await self.ends_within(asked_s):
             with suppress(ProcessLookupError):
                 self.process.terminate()

@@ -16,10 +16,10 @@ import socket
 import sys
 from asyncio.subprocess import Process
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import IO, Self
 
+from p2pdiloco_bootstrap.children import stop_process
 from p2pdiloco_daemon.system.processes.command import (
     EVENTS_FLAG,
     LINE_BYTES_MAX,
@@ -102,22 +102,12 @@ class ChildCommand:
         """Asks the command to leave. It is killed after `LEAVE_S`, or if this is cancelled."""
         with self._link:
             try:
-                await self._end_process()
+                # Unlike a closed socket, SIGTERM reaches a command that is still importing.
+                await stop_process(self._process, LEAVE_S)
                 await self.wait()
             finally:
                 self._reading.cancel()
                 await asyncio.wait((self._reading,))
-
-    async def _end_process(self) -> None:
-        try:
-            with suppress(ProcessLookupError, TimeoutError):
-                # Unlike a closed socket, this reaches a command that is still importing.
-                self._process.terminate()
-                async with asyncio.timeout(LEAVE_S):
-                    await self._process.wait()
-        finally:
-            with suppress(ProcessLookupError):
-                self._process.kill()
 
     async def _read(self, output: CommandOutput | None) -> None:
         if output is None:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import psutil
 
-from p2pdiloco_bootstrap.silence import status_of
+from p2pdiloco_bootstrap.children import BUSY_CORES, WORKING, status_of
 from p2pdiloco_daemon.system.sensors import process_tree
 
 POLL_S = 2.0
@@ -29,10 +29,8 @@ deadline that is too short would end a slow machine's work at each try."""
 BUSY_S_MAX = 3600.0
 """How long after a child's last message its use of the machine still counts as progress. A process
 that hangs may spin, but no compilation or save takes this long."""
-
-BUSY_CORES = 0.02
 BUSY_BYTES = 1 << 15
-"""A process that uses less CPU and disk than this in a poll is idle, but for background threads."""
+"""A process that uses less of the disk than this in a poll leaves it idle."""
 
 
 class Activity(Enum):
@@ -65,8 +63,6 @@ _WITHOUT_HEARTBEATS = (
     Activity.PLAYING,
 )
 """The activities with long parts that send no heartbeats, such as imports and compilations."""
-_WORKING = (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
-"""The states of a process that has a core, or waits for a core or a disk."""
 
 
 class Usage(NamedTuple):
@@ -119,7 +115,7 @@ class Watchdog:
         """Charges one poll of silence, given the usage at the previous poll and at this one."""
         cores = (usage.cpu_s - before.cpu_s) / POLL_S
         uses_disk = usage.disk_bytes - before.disk_bytes >= BUSY_BYTES
-        is_busy = cores >= BUSY_CORES or uses_disk or usage.status in _WORKING
+        is_busy = cores >= BUSY_CORES or uses_disk or usage.status in WORKING
         # Elsewhere a busy core shows nothing, since a process spins while it waits for a hung GPU.
         has_worked = is_busy if self.activity in _WITHOUT_HEARTBEATS else uses_disk
         has_progressed = has_worked and self._silent_s < BUSY_S_MAX

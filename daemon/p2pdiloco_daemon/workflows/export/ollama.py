@@ -19,6 +19,7 @@ from subprocess import DEVNULL, PIPE
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts, digest_of
 from p2pdiloco.export.ollama_rules import full_name, name_for_earlier
+from p2pdiloco_bootstrap.children import stop_process
 from p2pdiloco_daemon.storage.exports import Export, known_exports, note_export
 from p2pdiloco_daemon.storage.files import disk_access, read_json
 from p2pdiloco_daemon.system import wsl
@@ -240,9 +241,7 @@ async def _output_of(
     except TimeoutError:
         raise OllamaFailed(f"`{program} {arguments[0]}` took over {timeout_s:.0f} s") from None
     finally:
-        if child.returncode is None:
-            child.kill()
-            await child.wait()
+        await stop_process(child, grace_s=0)
     if child.returncode:
         lines = _TERMINAL_ESCAPE.sub("", errors.decode(errors="replace")).strip().splitlines()
         cause = lines[-1].removeprefix("Error: ") if lines else f"status {child.returncode}"

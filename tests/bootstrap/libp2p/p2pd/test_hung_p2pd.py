@@ -15,7 +15,7 @@ import pytest
 
 from benchmarks.harness.network.gates import member_gate
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_bootstrap import silence
+from p2pdiloco_bootstrap import children
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd import p2pd
@@ -75,7 +75,7 @@ def test_only_a_silence_that_the_machine_does_not_explain_counts(
         assert watching.cancel()
 
     process = Mock()
-    monkeypatch.setattr(silence, "usage_of", lambda _: (status, 0.0))
+    monkeypatch.setattr(children, "usage_of", lambda _: (status, 0.0))
     monkeypatch.setattr(asyncio, "to_thread", inline)
     run_virtual(main())
     assert process.kill.called is is_killed

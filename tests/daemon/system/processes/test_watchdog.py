@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_bootstrap import silence
+from p2pdiloco_bootstrap import children
 from p2pdiloco_daemon.system.processes import watchdog
 from p2pdiloco_daemon.system.processes.watchdog import Activity, Usage, Watchdog
 
@@ -98,4 +98,4 @@ def test_only_linux_is_believed_that_a_process_waits_for_a_core(
     monkeypatch.setattr(psutil, "LINUX", is_linux)
     monkeypatch.setattr(psutil.Process, "status", lambda _: reported)
     assert watchdog.usage_of(os.getpid()).status == believed
-    assert silence.usage_of(os.getpid())[0] == believed
+    assert children.usage_of(os.getpid())[0] == believed

@@ -1,6 +1,13 @@
-"""Distinguishes a helper process that hangs from one that is starved by an overloaded machine."""
+"""Watches and ends the child processes of an event loop, in this package and in the daemon.
+
+`Silence` distinguishes a child that hangs from one that is starved by an overloaded machine.
+`stop_process` asks a child to exit, and kills it if it does not.
+"""
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
 
 import psutil
 
@@ -10,7 +17,19 @@ BUSY_CORES = 0.02
 STARVED_SHARE = 0.1
 """While a process waits for a core or a disk, at least this share of its silence counts."""
 
-_WAITING = (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+
+WORKING = (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+"""The states of a process that has a core, or waits for a core or a disk."""
+
+
+class Process(Protocol):
+    """The part of `asyncio.subprocess.Process` that a child of the forkserver has too."""
+
+    @property
+    def returncode(self) -> int | None: ...
+    async def wait(self) -> int: ...
+    def terminate(self) -> None: ...
+    def kill(self) -> None: ...
 
 
 class Silence:
@@ -41,12 +60,38 @@ class Silence:
         status, cpu_s = await asyncio.to_thread(usage_of, self._pid)
         cores = 0.0 if self._cpu_s is None else (cpu_s - self._cpu_s) / seconds
         self._cpu_s = cpu_s
-        is_busy = cores >= BUSY_CORES or status in _WAITING
+        is_busy = cores >= BUSY_CORES or status in WORKING
         share = min(max(cores, STARVED_SHARE), 1.0) if is_busy else 1.0
         is_stopped = status == psutil.STATUS_STOPPED and not is_busy
         self.total_s += seconds
         self.charged_s += share * seconds
         self.stopped_s = self.stopped_s + seconds if is_stopped else 0.0
+
+
+async def stop_process(
+    process: Process, grace_s: float, ask: Callable[[], None] | None = None
+) -> None:
+    """Asks a child to exit, kills it after `grace_s` or on cancellation, and waits for its end.
+
+    `ask` replaces SIGTERM, for a child that exits when its input is closed.
+    """
+    try:
+        with suppress(ProcessLookupError):  # It has exited already.
+            (ask or process.terminate)()
+        await exits_within(process, grace_s)
+    finally:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+
+
+async def exits_within(process: Process, timeout_s: float) -> bool:
+    try:
+        await asyncio.wait_for(process.wait(), timeout_s)
+    except TimeoutError:
+        return False
+    return True
 
 
 def status_of(process: psutil.Process) -> str:
