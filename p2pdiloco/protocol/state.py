@@ -491,6 +491,10 @@ class CoreState:
     def is_alive(self, peer: PeerId) -> bool:
         return self.membership.is_alive(peer, self.now)
 
+    def uplink_of(self, peer: PeerId) -> float:
+        """Returns the peer's uplink in bytes per second; 0 if it is unknown."""
+        return 1e6 * (self.uplink_mb_s if peer == self.me else self.membership.candidate(peer) or 0)
+
     def with_capped_speeds(self, ready: Heard) -> Heard:
         """Returns the heartbeats to plan with. `QuorumState` caps the speeds that they claim."""
         return ready

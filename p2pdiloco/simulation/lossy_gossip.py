@@ -12,7 +12,7 @@ from p2pdiloco.simulation.runtime import Swarm, Trace
 from p2pdiloco.simulation.schedule import KINDS, draw_schedule, inflict
 from p2pdiloco.simulation.trial import FAULTS_BEGIN_S, MIXES, finish_gossip
 from p2pdiloco.simulation.world import World
-from p2pdiloco.strategies.gossip.link_history import IMBALANCE_MAX
+from p2pdiloco.strategies.gossip.pair_exchange import IMBALANCE_MAX
 
 LOSSY_S = 60.0
 """The time in which only vectors are lost. It is long enough to reach `IMBALANCE_MAX`."""

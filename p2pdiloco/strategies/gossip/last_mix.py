@@ -23,10 +23,10 @@ from p2pdiloco.protocol.learning.learner import hand_over
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Link, Mixing
+from p2pdiloco.strategies.gossip.adoption import LEAP_MAX
 from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.rounds import LAST_ROUND_S, PATIENCE_S, has_valid_state
 from p2pdiloco.strategies.gossip.topology import Groups
-from p2pdiloco.strategies.gossip.transfer import LEAP_MAX
 
 
 @dataclass(slots=True)

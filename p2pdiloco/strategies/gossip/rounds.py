@@ -16,7 +16,7 @@ members (`topology.py`), and both ends agree on whether an exchange counts (`pai
 In the paper, a learner waits for a late Mix1. Ours keeps training, which lengthens the round.
 
 A lost vector of Mix1 is fetched again only if the round has time for that. Otherwise the round ends
-without it, and the partner may still mix ours in (`link_history.py`). Nothing is lost for good,
+without it, and the partner may still mix ours in (`LinkHistory`). Nothing is lost for good,
 because the partner's next vector contains the same work.
 
 Mix2 waits for all of its partners, but for at most half a period, or a whole period for a vector in
@@ -46,9 +46,8 @@ from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import CoreState, RoundOutcome
 from p2pdiloco.protocol.wire import Heartbeat, Link, LinkStage, Mixing
-from p2pdiloco.strategies.gossip.link_history import LinkHistory
-from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
-from p2pdiloco.strategies.gossip.transfer import LEAP_MAX, GossipFetcher
+from p2pdiloco.strategies.gossip.adoption import LEAP_MAX, GossipFetcher
+from p2pdiloco.strategies.gossip.pair_exchange import LinkHistory, PairExchanges
 
 OWN_PACE = 2
 """A node ends a round without the others once it has taken this many times H steps, and the median

@@ -23,9 +23,9 @@ from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Heartbeat, Message, Mixing
 from p2pdiloco.strategies.base import Strategy
+from p2pdiloco.strategies.gossip.adoption import GossipFetcher
 from p2pdiloco.strategies.gossip.last_mix import LastMix
 from p2pdiloco.strategies.gossip.rounds import Gossiper, GossipStage
-from p2pdiloco.strategies.gossip.transfer import GossipFetcher
 
 UNSAVED = "in a round that was not on this node's disk when it ended"
 """The ledger's reason for tokens that a restart has lost."""

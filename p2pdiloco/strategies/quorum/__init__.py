@@ -7,9 +7,8 @@ roles that every node has:
 - `contributor.py` answers rounds with our learner's outer gradient.
 - `follower.py` fetches and applies the merges that others have made.
 
-`announcer.py` spreads merges, and `stragglers.py` decides how a slow learner takes part.
+`spreading.py` passes merges on, and `stragglers.py` decides how a slow learner takes part.
 `timing.py` has the waits of adaptive rounds, and those of the paper's fixed rounds.
-`shares_due.py` says when the round of an RL step opens.
 
 The other modules are mostly defences. `trust.py` decides what is signed and bounded, `auditor.py`
 recomputes merges, `offers.py` decides which lineage to follow, and `model_check.py` checks

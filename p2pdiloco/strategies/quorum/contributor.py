@@ -25,7 +25,7 @@ from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import targets_of
 from p2pdiloco.protocol.trust import witnesses
 from p2pdiloco.protocol.wire import ContributionReady, RoundDeclined, RoundOpened
-from p2pdiloco.strategies.quorum import election, turns
+from p2pdiloco.strategies.quorum import election
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 NOT_IN_TIME = "ready, but not before the round closed"
@@ -37,6 +37,9 @@ ATTEMPT_LEAP_MAX = 2**24
 A restarted node counts from 0, so it must accept large jumps. Timeouts would take years to count
 this far, and larger jumps could exhaust the range of the number.
 """
+
+TURNS_SEEN = 16
+"""A member that made over half of this many recent merges may lead only if we elect it too."""
 
 
 def round_opened(
@@ -134,9 +137,25 @@ def reason_not_to_join(
     if round_id.fence < register.fence:
         node.refuse(OLD_FENCE)
         return f"{OLD_FENCE}: {round_id.fence} is before {register.fence}"
-    if not turns.may_lead(node, register, message.upstream or sender):
+    if not _may_lead(node, register, message.upstream or sender):
         return "it keeps leading rounds out of turn"
     return None
+
+
+def _may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool:
+    """Returns whether to join a round that this peer leads.
+
+    Views of the membership differ while members come and go. We therefore also join a round whose
+    leader we have not elected, unless that leader keeps taking the others' turns.
+    """
+    if not node.config.is_robust or not register.chain:
+        return True
+    invite = node.invite_of(peer)
+    elected = node.next_term(register).synchronizer
+    if invite == node.invite_of(node.me) or not elected or invite == node.invite_of(elected):
+        return True
+    newest = register.chain.records[-max(TURNS_SEEN, 4 * node.config.term_merges) :]
+    return 2 * sum(record.invite == invite for record in newest) <= max(len(newest), TURNS_SEEN)
 
 
 def _reason_not_to_trust(node: QuorumState, register: QuorumRegister, sender: PeerId) -> str | None:

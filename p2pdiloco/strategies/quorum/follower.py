@@ -36,25 +36,15 @@ from p2pdiloco.protocol.signed.lineage import (
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX, StateFetcher
 from p2pdiloco.protocol.trust import verdicts
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum import (
-    contributor,
-    election,
-    offers,
-    stream_tree,
-    unchecked_work,
-    unwitnessed_work,
-)
-from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of
-from p2pdiloco.strategies.quorum.fallback import SharedFallback
-from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
+from p2pdiloco.strategies.quorum import contributor, election, offers, spreading, unwitnessed_work
+from p2pdiloco.strategies.quorum.auditor import Auditor, accusation_of, check_new
+from p2pdiloco.strategies.quorum.lineage_change import LineageChanges, SharedFallback
 from p2pdiloco.strategies.quorum.model_check import ModelCheck
-from p2pdiloco.strategies.quorum.owner_rollback import OwnerRollback
 from p2pdiloco.strategies.quorum.records import line_of, remember
-from p2pdiloco.strategies.quorum.reverts import Reverts
+from p2pdiloco.strategies.quorum.reverts import OwnerRollback, Reverts
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 from p2pdiloco.strategies.quorum.transfer import adopted_chain, plan_catch_up
-from p2pdiloco.strategies.quorum.validation import check_new
 
 NEWS_S = 1.0
 """A node waits this long for an announced record before it asks for it."""
@@ -151,7 +141,7 @@ class Follower(StateFetcher):
         The time is generous, because a download after a timeout would start from the beginning.
         """
         node = self.node
-        if stream_tree.has_failed_lately(node, parent):
+        if spreading.has_failed_lately(node, parent):
             return 0.0
         root_uplink = max(UPLINK_MIN, node.uplink_of(record.synchronizer) or UPLINK_ASSUMED)
         copies_s = STREAM_COPIES * record.payload_bytes / root_uplink
@@ -163,7 +153,7 @@ class Follower(StateFetcher):
         It is not banned, as its own parent may be at fault.
         """
         node = self.node
-        if not stream_tree.has_failed_lately(node, parent):
+        if not spreading.has_failed_lately(node, parent):
             node.failed_spreaders.begin(node.member_of(parent), node.now)
 
     def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
@@ -237,7 +227,9 @@ class Follower(StateFetcher):
         match offers.judge(self.node, offer, self.check.rivals):
             case offers.Follow(records, is_unchecked):
                 if is_unchecked:
-                    unchecked_work.add(self.node, records[-1], unchecked_work.num_merges(self.node))
+                    unwitnessed_work.remember_unchecked(
+                        self.node, records[-1], unwitnessed_work.num_merges(self.node)
+                    )
                 return records
             case offers.Try(records, work):
                 is_due = self.check.take(register, work, replace(offer, records=records))
@@ -416,7 +408,7 @@ class Follower(StateFetcher):
         register.pursuit = None
         node.note(_describe_catch_up(register, pursuit))
         node.unhelpful.forgive(pursuit.source)
-        if pursuit.catch_up.stream_s and not stream_tree.has_failed_lately(node, pursuit.source):
+        if pursuit.catch_up.stream_s and not spreading.has_failed_lately(node, pursuit.source):
             node.failed_spreaders.forgive(node.member_of(pursuit.source))
         register.due_since = None
         self.check.reached(register)

@@ -11,16 +11,65 @@ model.
 
 from collections.abc import Callable
 
+from p2pdiloco.protocol import events
+from p2pdiloco.protocol.actions import DropFallback, KeepFallback
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import PendingCatchUp, RevertCause
 from p2pdiloco.protocol.signed.lineage import Chain
+from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.state_parts import LineageChange
-from p2pdiloco.strategies.quorum.fallback import SharedFallback
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 DONOR_S = 60.0
 """A node at the run's end waits this long for somebody to offer the rest of the new lineage."""
 GIVEN_UP = "nobody offers the rest of the other model"
+
+
+class SharedFallback:
+    """Keeps one fallback for as long as a trial or a change of lineage holds it.
+
+    While a fallback exists, an export and a restart read that whole earlier model in place of the
+    current fragments. A second holder shares the first one's fallback, because the current
+    fragments may by then be unchecked, or a mix of two lineages.
+    """
+
+    def __init__(self, node: CoreState) -> None:
+        self._node = node
+        self._holders: set[object] = set()
+        self._num_unanswered = 0
+        self.digests: tuple[str, ...] = ()
+        """The digests of the heads of the model that is kept."""
+        self.failure = ""
+        """Why the model could not be kept, or "" if nothing has failed."""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the shell has yet to say if it could keep the model."""
+        return self._num_unanswered > 0
+
+    @property
+    def is_kept(self) -> bool:
+        return bool(self._holders) and not (self.is_pending or self.failure)
+
+    def hold(self, holder: object) -> None:
+        """Adds a holder. The current model is kept, unless there is a fallback already."""
+        if self.failure or not self._holders:
+            self.digests = tuple(head.digest for head in self._node.heads)
+            self.failure = ""
+            self._num_unanswered += 1
+            self._node.do(KeepFallback())
+        self._holders.add(holder)
+
+    def release(self, holder: object) -> None:
+        """Removes a holder, and drops the fallback if that was the last one."""
+        if self._holders == {holder}:
+            self._node.do(DropFallback())
+        self._holders.discard(holder)
+
+    def answered(self, event: events.FallbackKept) -> None:
+        self._num_unanswered -= 1
+        if not self.is_pending:
+            self.failure = event.failure
 
 
 class LineageChanges:

@@ -14,8 +14,8 @@ The learner keeps training between the two evaluations. But a fragment on trial 
 rounds, because our signature in a round would vouch for the unchecked work.
 
 `offers.judge` decides which work is worth a trial. A rival's lineage is tried in the same way, but
-is kept only if its loss is lower than ours (`rivals.py`). Work that cannot be evaluated is kept,
-and remembered for the export (`unchecked_work.py`).
+is kept only if its loss is lower than ours (see `Rivals`). Work that cannot be evaluated is kept,
+and remembered for the export.
 """
 
 import enum
@@ -29,11 +29,10 @@ from p2pdiloco.protocol.actions import EvaluateModel
 from p2pdiloco.protocol.ids import PeerId, sentence
 from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
-from p2pdiloco.strategies.quorum import unchecked_work, unwitnessed_work
-from p2pdiloco.strategies.quorum.fallback import SharedFallback
-from p2pdiloco.strategies.quorum.rivals import Rivals
+from p2pdiloco.strategies.quorum import unwitnessed_work
+from p2pdiloco.strategies.quorum.lineage_change import SharedFallback
 from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
-from p2pdiloco.strategies.quorum.unwitnessed_work import UnwitnessedWork
+from p2pdiloco.strategies.quorum.unwitnessed_work import Rivals, UnwitnessedWork
 
 RISE_MAX = 0.1
 """Unwitnessed work may raise the held-out loss by this share, in all trials together."""
@@ -260,7 +259,7 @@ class ModelCheck:
         """Advances the trial, and updates what the status and the heartbeats say about it."""
         if self.is_busy:
             self._advance(beats)
-        unchecked_work.review(self.node)
+        unwitnessed_work.review_unchecked(self.node)
         if self._trial.refusal and self._witnessed > self._refused_at:
             self._trial.refusal = ""
         is_due = self._progress.evaluate_at is not None
@@ -318,7 +317,7 @@ class ModelCheck:
         first_heads = (*digests, *self._fallback.digests)
         self._progress = _Progress(
             epoch=node.epoch,
-            num_merges=unchecked_work.num_merges(node),
+            num_merges=unwitnessed_work.num_merges(node),
             first_heads=first_heads,
             work_since=node.now,
         )
@@ -443,7 +442,9 @@ class ModelCheck:
     def _keep_unchecked(self) -> None:
         for register in self._on_trial:
             if register.chain and register.chain.head:
-                unchecked_work.add(self.node, register.chain.head, self._progress.num_merges)
+                unwitnessed_work.remember_unchecked(
+                    self.node, register.chain.head, self._progress.num_merges
+                )
         self._end()
 
     def _judge(self, after: float | None) -> None:

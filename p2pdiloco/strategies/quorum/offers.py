@@ -11,11 +11,9 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.register import RevertCause
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.strategies.quorum import unwitnessed_work
-from p2pdiloco.strategies.quorum.owner_rollback import ordered_part
-from p2pdiloco.strategies.quorum.reverts import sound_part
-from p2pdiloco.strategies.quorum.rivals import Rivals
+from p2pdiloco.strategies.quorum.reverts import ordered_part, sound_part
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
-from p2pdiloco.strategies.quorum.unwitnessed_work import UnwitnessedWork
+from p2pdiloco.strategies.quorum.unwitnessed_work import Rivals, UnwitnessedWork
 
 BRIEF_S = 30.0
 """Unwitnessed work must have taken this long, and at least two periods, to be worth a trial.

@@ -1,22 +1,30 @@
-"""Limits the tokens in unwitnessed work by the speed of the member that made it.
+"""Believes the members' speeds only as far as they show in merges that other members have timed.
 
-A member's speed is taken only from its tokens in merges that other members have timed. A machine
-that has become faster cannot be told apart from a false claim, so an honest member waits until its
-tokens are within the limit; see `speed_limit.py`. The owner's node has no limit, since the owner
-can end the run anyway.
+`SpeedCaps` caps the speeds that heartbeats claim, with which the rounds are planned. `Speeds`
+limits the tokens in unwitnessed work. Both serve only a robust run.
 """
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from statistics import median_high
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, TypedDict
 
+from p2pdiloco.planning.adaptive import STEP_MIN_S
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.lineage import Chain, Record
 from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
+
+FRAGMENTS_READ = 4
+"""A member's speed is read from the records of this many fragments."""
+RECORDS_READ = 16
+"""The number of newest records that are read of each, which spans several terms."""
+SPEED_SLACK = 1.1
+"""A claim may exceed the merged speed by this factor, since merges count only whole steps."""
 
 SPEED_HEADROOM = 2.0
 """Unwitnessed work counts up to this multiple of the witnessed speed.
@@ -41,6 +49,91 @@ FIRST_PERIOD_S = 10.0
 """Until two consecutive merges show a speed, the last merge is assumed to have taken this long."""
 
 
+class _MergedSpeed(TypedDict):
+    """A member's speed as merges show it."""
+
+    steps: float
+    tokens: float
+
+
+class SpeedCaps:
+    """Caps the highest claimed speed by that member's work per second in recent merges.
+
+    The plan depends on medians, which one member among several cannot move. It also depends on the
+    throughput, which one member can move, because a GPU among laptops should indeed set the pace.
+    The fastest member is therefore believed only as far as its speed shows in merges that other
+    synchronizers have made. The steps in those merges are screened.
+
+    This needs at least three members. With two, each believes the other, so that a slow member need
+    not lead merges to learn the pace.
+    """
+
+    def __init__(self, node: CoreState) -> None:
+        self.node = node
+        self.measured: dict[PeerId, _MergedSpeed] = {}
+
+    def forget(self) -> None:
+        """Clears the measured speeds, so that they are read from the newest merges again."""
+        self.measured.clear()
+
+    def apply(self, ready: Heard) -> Heard:
+        """Returns the heartbeat of each member's fastest key, with the highest speeds capped."""
+        node = self.node
+        slowest_first = sorted(ready, key=lambda each: _steps_per_s(each[1].step_s))
+        heard = {node.member_of(m.peer): (m, h) for m, h in slowest_first}
+        if len(heard) < 2:
+            return list(heard.values())
+
+        def cap(
+            unit: Literal["steps", "tokens"], own: float, claims: dict[PeerId, float]
+        ) -> dict[PeerId, float]:
+            """Returns the highest claim after capping, if it needs a cap."""
+            top = max(claims, key=claims.__getitem__, default=None)
+            second = max([own, *(claim for name, claim in claims.items() if name != top)])
+            if top is None or top == heard[top][0].peer or not 0 < second < claims[top]:
+                return {}  # A key that counts as a member by itself belongs to our own invite.
+            if top not in self.measured:
+                self.measured[top] = self._measure(top)
+            believed = max(second, SPEED_SLACK * self.measured[top][unit])
+            return {top: min(claims[top], believed)}
+
+        steps = {name: _steps_per_s(h.step_s) for name, (_, h) in heard.items()}
+        for name, most in cap("steps", _steps_per_s(node.step_s), steps).items():
+            heard[name] = heard[name][0], replace(heard[name][1], step_s=1 / most)
+        tokens = {name: h.tokens_per_s for name, (_, h) in heard.items()}
+        for name, most in cap("tokens", node.tokens_per_s, tokens).items():
+            heard[name] = heard[name][0], replace(heard[name][1], tokens_per_s=most)
+        return list(heard.values())
+
+    def _measure(self, member: PeerId) -> _MergedSpeed:
+        """Returns the work per second of the member's fastest key, in merges that others have led.
+
+        A merge is timed from its parent, but only if the same synchronizer has made both, so that
+        both times come from one clock.
+        """
+        node = self.node
+        pairs = (pair for records in self._newest_records() for pair in pairwise(records))
+        steps = tokens = 0
+        elapsed_s = 0.0
+        for parent, record in pairs:
+            is_its_own = member in (record.invite, node.member_of(record.synchronizer))
+            if is_its_own or parent.synchronizer != record.synchronizer:
+                continue
+            parts = [part for part in record.contributors if node.member_of(part.peer) == member]
+            if parts and record.made_at_ms > parent.made_at_ms:
+                steps += max(part.steps for part in parts)
+                tokens += max(part.tokens for part in parts)
+                elapsed_s += (record.made_at_ms - parent.made_at_ms) / 1000
+        if not elapsed_s:
+            return _MergedSpeed(steps=0.0, tokens=0.0)
+        return _MergedSpeed(steps=steps / elapsed_s, tokens=tokens / elapsed_s)
+
+    def _newest_records(self) -> list[Sequence[Record]]:
+        """Returns the newest records of each fragment that is read."""
+        registers = self.node.registers[:FRAGMENTS_READ]
+        return [each.chain.records[-RECORDS_READ:] for each in registers if each.chain]
+
+
 class Base(NamedTuple):
     """The counts of the last merge before some unwitnessed work."""
 
@@ -51,9 +144,11 @@ class Base(NamedTuple):
 
 @dataclass
 class Speeds:
-    """The members' speeds, as trusted merges have shown them.
+    """Limits the tokens in unwitnessed work by the speed that trusted merges show for its maker.
 
-    They are kept beyond those records.
+    The speeds are kept beyond those records. A machine that has become faster cannot be told apart
+    from a false claim, so an honest member waits until its tokens are within the limit; see
+    `token_limits.py`. The owner's node has no limit, since the owner can end the run anyway.
     """
 
     tokens_per_s: dict[str, float] = field(default_factory=dict)
@@ -197,6 +292,10 @@ class Speeds:
 def is_unbounded(maker: Credential | None) -> bool:
     """Returns whether this maker's tokens count at any speed, and vouch for those before them."""
     return maker is not None and maker.is_owners
+
+
+def _steps_per_s(step_s: float) -> float:
+    return 1 / max(step_s, STEP_MIN_S) if step_s else 0.0
 
 
 def _claimed(head: Record, base: Base) -> int:

@@ -32,12 +32,16 @@ from p2pdiloco.protocol.membership import Heard, Member, weight
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Term
 from p2pdiloco.protocol.wire import Committed, Heartbeat
-from p2pdiloco.strategies.quorum import election, shares_due, stream_tree
-from p2pdiloco.strategies.quorum.claims import SpeedCaps
+from p2pdiloco.strategies.quorum import election, spreading
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
-from p2pdiloco.strategies.quorum.speeds import Speeds
-from p2pdiloco.strategies.quorum.spreader import spreader_for
-from p2pdiloco.strategies.quorum.stragglers import StragglerPolicy, UnweightedPolicy
+from p2pdiloco.strategies.quorum.speeds import SpeedCaps, Speeds
+from p2pdiloco.strategies.quorum.spreading import spreader_for
+from p2pdiloco.strategies.quorum.stragglers import (
+    ShareProgress,
+    StragglerPolicy,
+    UnweightedPolicy,
+    is_step_due,
+)
 from p2pdiloco.strategies.quorum.trust import OpenTrust, trust_of
 
 AT_ONCE_MAX = 250
@@ -82,7 +86,7 @@ QuorumRegister = FragmentProgress[Round]
 
 @dataclass
 class Deferral:
-    """An unwitnessed merge that waits until all its tokens count; see `speed_limit.py`."""
+    """An unwitnessed merge that waits until all its tokens count; see `token_limits.py`."""
 
     parent: str
     tokens: int
@@ -173,7 +177,7 @@ class QuorumState(CoreState):
         heard = [heartbeat for _, heartbeat in ready]
         uplinks = [self.uplink_mb_s, *(h.uplink_mb_s for h in heard)]
         scale = self._scale(heard) if self.config.fills_links else None
-        has_tree = scale and not scale.has_spreader and stream_tree.uses_trees(self)
+        has_tree = scale and not scale.has_spreader and spreading.uses_trees(self)
         learners = [(self.step_s, self.learner.shares_cores)]
         learners += [(h.step_s, h.shares_cores) for h in heard]
         steps_s = [step_s for step_s, _ in learners if step_s]
@@ -216,11 +220,11 @@ class QuorumState(CoreState):
         self.cannot_help = cannot_help
 
     def _serving_uplinks(self) -> list[float]:
-        others = (stream_tree.serving_uplink(self, m) for m in self.membership.alive(self.now))
+        others = (spreading.serving_uplink(self, m) for m in self.membership.alive(self.now))
         return [self.uplink_of(self.me), *others]
 
     def with_capped_speeds(self, ready: Heard) -> Heard:
-        """Returns the heartbeats to plan with, in which unproven speeds are capped (`claims.py`).
+        """Returns the heartbeats to plan with, in which unproven speeds are capped (`speeds.py`).
 
         In a run with several invites, only the fastest key of each member is kept.
         """
@@ -306,10 +310,6 @@ class QuorumState(CoreState):
     def last_merge_s(self) -> float:
         is_dense = self.is_ending and any(map(self.ends_dense, self.registers))
         return DENSE_UPLOADS * self.plan.dense_s if self.plan and is_dense else 0.0
-
-    def uplink_of(self, peer: PeerId) -> float:
-        """Returns the peer's uplink in bytes per second; 0 if it is unknown."""
-        return 1e6 * (self.uplink_mb_s if peer == self.me else self.membership.candidate(peer) or 0)
 
     def pace_s(self) -> float:
         """Returns the step time in which H and tau are counted."""
@@ -548,7 +548,7 @@ class QuorumState(CoreState):
         if self._is_due_for_end(register, ready):
             return True
         if self.config.rolls_out:
-            return shares_due.is_due(register, self._share_progress(register, keys), self.now)
+            return is_step_due(register, self._share_progress(register, keys), self.now)
         if self.plan and not self.config.makes_up_delays:
             return self._is_due_by_plan(self.plan, register, ready)
         learners = self.learners(register, ready)
@@ -601,9 +601,7 @@ class QuorumState(CoreState):
         # The round opens once half the swarm's speed rests, or the others have done their steps.
         return any(steps) and (2 * idle >= sum(speeds) or are_done)
 
-    def _share_progress(
-        self, register: QuorumRegister, ready: Heard
-    ) -> list[shares_due.ShareProgress]:
+    def _share_progress(self, register: QuorumRegister, ready: Heard) -> list[ShareProgress]:
         """Returns how far each active RL learner is, leaving out those that are behind."""
         due = self.window(register).opens
         learners = []
@@ -611,16 +609,14 @@ class QuorumState(CoreState):
             is_done = self.local_steps(register) >= due
             speed = learning_speed(self)
             learners.append(
-                shares_due.ShareProgress(
-                    is_done, self.tokens_per_s > 0, due * self.step_s, speed, is_own=True
-                )
+                ShareProgress(is_done, self.tokens_per_s > 0, due * self.step_s, speed, is_own=True)
             )
         for member, beat in ready:
             is_here = beat.heads[register.index].version == register.version
             if beat.step_s > 0 and not beat.is_behind and (is_here or self.may_ask(member.peer)):
                 is_done = is_here and beat.local_steps[register.index] >= due
                 learners.append(
-                    shares_due.ShareProgress(
+                    ShareProgress(
                         is_done, beat.tokens_per_s > 0, due * beat.step_s, beat.learning_speed
                     )
                 )

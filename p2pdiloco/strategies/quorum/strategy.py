@@ -32,7 +32,7 @@ from p2pdiloco.protocol.wire import (
     RoundOpened,
 )
 from p2pdiloco.strategies.base import Strategy
-from p2pdiloco.strategies.quorum import aggregator, contributor, shares, spare_time, speed_limit
+from p2pdiloco.strategies.quorum import aggregator, contributor, spare_time, token_limits
 from p2pdiloco.strategies.quorum.follower import Follower
 from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES, QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
@@ -95,7 +95,7 @@ class QuorumStrategy(Strategy):
         )
 
     def share_left(self, tokens: float) -> float:
-        return min(shares.share_left(self.state, tokens), speed_limit.tokens_left(self.state))
+        return token_limits.share_left(self.state, tokens)
 
     def pause_allowance(self) -> PauseAllowance | None:
         if self._early_invitations:  # A round is waiting for us to apply the merge before it.
@@ -154,7 +154,7 @@ class QuorumStrategy(Strategy):
 
     def _beat(self) -> None:
         self.state.replan()
-        speed_limit.review(self.state)
+        token_limits.review_deferrals(self.state)
         self.synchronizer.check_timeout()
 
     def handle(self, event: events.Event) -> None:  # noqa: C901 (one case for each event)
@@ -291,7 +291,7 @@ class QuorumStrategy(Strategy):
                 "so nothing is merged until more are here."
             )
         if state.deferrals:
-            return f"Training with {peers}; {speed_limit.EXPLANATION}."
+            return f"Training with {peers}; {token_limits.DEFERRAL_EXPLANATION}."
         if state.trial.fragments:
             return f"Training with {peers}; this node is checking what one of them trained alone."
         partners = state.merge_partners()
@@ -304,7 +304,7 @@ class QuorumStrategy(Strategy):
 
     def describe_alone(self) -> str:
         if self.state.deferrals:
-            return speed_limit.EXPLANATION
+            return token_limits.DEFERRAL_EXPLANATION
         quorum = self.state.config.times.quorum
         return "merging only with itself" if quorum == 1 else f"{quorum} are needed for a merge"
 

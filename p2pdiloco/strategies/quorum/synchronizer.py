@@ -33,13 +33,13 @@ from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.trust.witnesses import bystander
 from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
-from p2pdiloco.strategies.quorum import contributor, election, speed_limit, turns
-from p2pdiloco.strategies.quorum.announcer import Announcer
+from p2pdiloco.strategies.quorum import contributor, election, token_limits
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
 from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
+from p2pdiloco.strategies.quorum.spreading import Announcer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
-from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, timing_of
+from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, needs_witness, timing_of
 
 TIMEOUT_SAMPLE_MAX = 16
 """The number of members whose steps start the timeout. A rough median will do, as that is long."""
@@ -248,8 +248,8 @@ class Synchronizer:
         if num < quorum:
             self.explanation = f"quorum {quorum} needed, {num} could contribute"
             return
-        needs_witness = not groups and turns.needs_witness(node, register)
-        invites = {peer: node.invite_of(peer) for peer in invited} if needs_witness else {}
+        needs_two_invites = not groups and needs_witness(node, register)
+        invites = {peer: node.invite_of(peer) for peer in invited} if needs_two_invites else {}
         # `invites` is empty unless the merge must be signed by members of two invites.
         if len(set(invites.values())) == 1:
             self.explanation = "waiting for a second member"
@@ -452,8 +452,8 @@ class Synchronizer:
                 self.node.add_sync_time(self.node.now - round_.opened)
             self._fail_round(register, round_, f"{num} of {quorum} needed were pulled")
             return
-        if speed_limit.defers(self.node, register, round_):
-            self._fail_round(register, round_, speed_limit.EXPLANATION)
+        if token_limits.defers_merge(self.node, register, round_):
+            self._fail_round(register, round_, token_limits.DEFERRAL_EXPLANATION)
             return
         round_.stage = RoundStage.MERGING
         round_.density = self.node.density(register.index, round_.num_members, round_.is_dense)

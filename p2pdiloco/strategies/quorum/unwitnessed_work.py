@@ -1,4 +1,4 @@
-"""Finds another member's unwitnessed work in a donor's records.
+"""Finds another member's unwitnessed work in a donor's records, and remembers what became of it.
 
 The module also checks that the work's tokens are possible at its maker's speed. Nothing here needs
 the model; `model_check.py` evaluates that.
@@ -8,14 +8,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
+from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.events import RecordsFetched, SnapshotInfo
+from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.names import name_and_id
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import targets_of
+from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState
 from p2pdiloco.protocol.trust.merge_limits import subject_of
 from p2pdiloco.protocol.trust.witnesses import has_witnessed
-from p2pdiloco.protocol.wire import Head
+from p2pdiloco.protocol.unchecked_work import UncheckedWork
+from p2pdiloco.protocol.wire import Head, Heartbeat, head_of
 from p2pdiloco.strategies.quorum.speeds import is_unbounded
-from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.state import REFUSED_S, QuorumRegister, QuorumState
 
 LISTEN_S = 10.0
 """A newcomer listens for others this long before it takes unwitnessed work from its maker."""
@@ -35,6 +40,66 @@ class UnwitnessedWork:
     """Why the work cannot have as many tokens as it claims, or None if it can."""
     has_lapsed_witness: bool
     """Whether the head does have witnesses, but one of them is revoked or has expired."""
+
+
+class Rivals:
+    """Tracks the rival that is on trial, and the work that we have given up for earlier ones.
+
+    A rival refuses our unwitnessed work, and we refuse its lineage, which is lighter. Neither node
+    would ever adopt the other's. So `ModelCheck` puts the rival's lineage on trial, and keeps it if
+    its held-out loss is lower than ours.
+    """
+
+    def __init__(self, node: QuorumState) -> None:
+        self._node = node
+        self.on_trial: PeerId | None = None
+        self.contested: list[QuorumRegister] = []
+        """The fragments in which the rival on trial has a lineage of its own."""
+        self._tried = Backoff(REFUSED_S, STRIKE_MAX_S)
+        self._given_up: dict[int, Head] = {}
+        """For each fragment, the head of our unwitnessed work that has given way to a rival's."""
+
+    def begin_trial(self, sender: PeerId, heartbeat: Heartbeat) -> bool:
+        """Puts the sender on trial if it is a rival whose turn has come. Returns whether it did."""
+        node = self._node
+        if not (node.config.has_held_out and heartbeat.refuses_work) or heartbeat.is_checking:
+            return False
+        invite = PeerId(node.invite_of(sender))
+        if node.is_ending or not node.ready or not self._tried.over(invite, node.now):
+            return False
+        heads = zip(node.registers, heartbeat.heads, strict=True)
+        self.contested = [r for r, head in heads if is_rival(node, r, head)]
+        if self.contested:
+            self._tried.begin(invite, node.now)
+            self.on_trial = sender
+        return bool(self.contested)
+
+    def concede(self) -> None:
+        """Remembers the work that we give up, so that its weight does not bring it back."""
+        self._given_up |= self._node.trial.heads
+
+    def end_trial(self) -> None:
+        self.on_trial = None
+        self.contested = []
+
+    def objection_to(self, offer: RecordsFetched) -> str:
+        """Returns why a rival's trial, or its outcome, rules out the offer; "" if neither does."""
+        node = self._node
+        if not offer.records:
+            return ""
+        register = node.registers[offer.fragment]
+        head = offer.records[-1]
+        if self.on_trial and register.revert:
+            is_from_rival = offer.peer == self.on_trial
+            work = find(node, register, offer.records) if is_from_rival else None
+            is_level = head.weight[:2] == head_of(register.chain).weight[:2]
+            return "" if work and is_level else "another member's unwitnessed work is on trial"
+        given_up = (node.trial.heads if self.on_trial else self._given_up).get(offer.fragment)
+        if given_up is None or offer.peer in (node.me, node.end.sealed_by):
+            return ""
+        if is_our_work(node, head) and head.weight[:2] == given_up.weight[:2]:
+            return "it holds unwitnessed work that this node has given up"
+        return ""
 
 
 def find(
@@ -139,6 +204,35 @@ def credible_snapshots(node: QuorumState, page: RecordsFetched) -> Sequence[Snap
     if _is_target(node, last) or _is_checked(node, last) or last.digest in node.trial.unchecked:
         return page.snapshots
     return tuple(each for each in page.snapshots if each.version != last.version)
+
+
+def num_merges(node: CoreState) -> int:
+    return sum(register.version for register in node.registers)
+
+
+def remember_unchecked(node: CoreState, head: Record, num_merges_before: int) -> None:
+    """Remembers the unwitnessed work that ends with this merge, and is kept without a check.
+
+    That happens if the node cannot evaluate, and if an observer follows a run's only member. An
+    export of such work compares the model with the base instead, or says that nothing has checked
+    it. The work of the owner's own node is not remembered.
+    """
+    if any(maker.is_owners for maker in head.credentials[:1]):
+        return
+    member = node.membership.members.get(head.synchronizer)
+    name = name_and_id(head.synchronizer, member.name if member else "")
+    work = UncheckedWork(head.synchronizer, name, num_merges_before, node.epoch)
+    node.trial.kept_unchecked.setdefault(head.invite, work)
+
+
+def review_unchecked(node: CoreState) -> None:
+    """Forgets the unchecked work that a rollback has undone."""
+    kept = node.trial.kept_unchecked
+    if not (kept and node.has_whole_model):
+        return
+    for invite, work in list(kept.items()):
+        if work.epoch != node.epoch and num_merges(node) <= work.num_merges_before:
+            del kept[invite]
 
 
 def _is_trusted(node: QuorumState, record: Record, lineage: Sequence[Record]) -> bool:

@@ -22,9 +22,9 @@ from p2pdiloco.simulation.network import HOME_LINKS, Quality
 from p2pdiloco.simulation.trial import run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.strategies.quorum import contributor, election, follower
-from p2pdiloco.strategies.quorum.announcer import Announcer
 from p2pdiloco.strategies.quorum.follower import Follower
 from p2pdiloco.strategies.quorum.round import Decision, Round
+from p2pdiloco.strategies.quorum.spreading import Announcer
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
 SEEDS = range(40)

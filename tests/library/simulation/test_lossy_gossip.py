@@ -8,8 +8,7 @@ from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.lossy_gossip import SIZES, simulate_lossy_gossip
 from p2pdiloco.simulation.mixing import VectorLoss
 from p2pdiloco.simulation.world import Swarm, World
-from p2pdiloco.strategies.gossip.link_history import IMBALANCE_MAX, LinkHistory
-from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
+from p2pdiloco.strategies.gossip.pair_exchange import IMBALANCE_MAX, LinkHistory, PairExchanges
 from p2pdiloco.strategies.gossip.topology import everybody
 
 

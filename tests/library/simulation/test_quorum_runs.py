@@ -36,7 +36,7 @@ from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish, run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.spec import RunSpec
-from p2pdiloco.strategies.quorum import turns
+from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.strategies.settings import config_from_spec
 
 ONCE_BROKEN = (27, 83, 216, 323)
@@ -127,7 +127,7 @@ def test_only_a_faulty_member_may_rest_after_the_faults(is_faulty: bool) -> None
 def test_members_agree_although_one_has_missed_the_last_witnessed_merge(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "OUTAGE_S", 0.0)  # or a short outage leaves no unwitnessed work
+    monkeypatch.setattr(timing, "OUTAGE_S", 0.0)  # or a short outage leaves no unwitnessed work
     assert simulate_defaults(seed).model_checks.num_trials
 
 

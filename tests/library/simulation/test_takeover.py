@@ -24,7 +24,7 @@ from p2pdiloco.simulation.machine import Conduct, Machine, credential_for
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.trial import finish
 from p2pdiloco.simulation.world import EPOCH_S, World
-from p2pdiloco.strategies.quorum import unwitnessed_work, validation
+from p2pdiloco.strategies.quorum import auditor, unwitnessed_work
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 from p2pdiloco.strategies.quorum.reverts import REVERT_S
 
@@ -341,7 +341,7 @@ def test_two_members_that_refuse_each_other_go_on_from_the_better_model(seed, mo
 
 def test_a_member_takes_the_witnessed_merge_before_the_work_that_it_refuses(monkeypatch) -> None:
     """It has not even heard of that merge, so its own unwitnessed work cannot rank with it."""
-    monkeypatch.setattr(validation, "_remember_successor", lambda *_: None)
+    monkeypatch.setattr(auditor, "_remember_successor", lambda *_: None)
     world, (heavy, light) = split_pair(WITHOUT, (1.9, 1.0), monkeypatch, misses_merge=True)
     merges = witnessed(world, heavy)
     assert merges > witnessed(world, light)

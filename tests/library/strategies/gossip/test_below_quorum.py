@@ -7,7 +7,7 @@ from p2pdiloco.protocol.actions import BlendValues, FetchMix, PrepareContributio
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.protocol.mixing_plan import Row
 from p2pdiloco.protocol.wire import Link, LinkStage, Mixing
-from p2pdiloco.strategies.gossip.below_quorum import LOST_S
+from p2pdiloco.strategies.hybrid import LOST_S
 
 H = 12
 LOCAL = MixId(0, 0, "local")

@@ -26,6 +26,7 @@ from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.protocol.mixing_plan import ALONE, GossipPlan, Row
 from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.wire import Head, Link, LinkStage, Mixing, pack, unpack
+from p2pdiloco.strategies.gossip.adoption import REPLACED
 from p2pdiloco.strategies.gossip.rounds import (
     BLOCKED_MIN_S,
     LAST_WORD_S,
@@ -35,7 +36,6 @@ from p2pdiloco.strategies.gossip.rounds import (
 )
 from p2pdiloco.strategies.gossip.strategy import UNSAVED
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody
-from p2pdiloco.strategies.gossip.transfer import REPLACED
 
 PLAN = GossipPlan(mix1=everybody, mix2=None, seed="seed")
 BLOCKING = GossipPlan(mix1=everybody, mix2=PAIRS, seed="seed")

@@ -8,7 +8,7 @@ from protocol_builders import GENESIS, issue, make_log, make_node, make_record, 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.signed.orders import Amendment, Rollback, Target
 from p2pdiloco.protocol.wire import Head
-from p2pdiloco.strategies.quorum.owner_rollback import check_epoch, ordered_part
+from p2pdiloco.strategies.quorum.reverts import check_epoch, ordered_part
 from p2pdiloco.strategies.quorum.state import QuorumState
 
 OLD = tuple(make_records(4))

@@ -8,9 +8,8 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action, Send
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import Committed, Descendant
-from p2pdiloco.strategies.quorum import stream_tree
-from p2pdiloco.strategies.quorum.announcer import SPREAD_S
-from p2pdiloco.strategies.quorum.spreader import spreader_for
+from p2pdiloco.strategies.quorum import spreading
+from p2pdiloco.strategies.quorum.spreading import SPREAD_S, spreader_for
 from p2pdiloco.strategies.quorum.strategy import QuorumStrategy
 
 SLOW_MB_S = 0.002
@@ -77,7 +76,7 @@ def test_only_the_synchronizer_can_ask_for_that() -> None:
 
 
 def test_those_whom_the_spreader_serves_tell_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream_tree, "TREE_NODES_MAX", 2)
+    monkeypatch.setattr(spreading, "TREE_NODES_MAX", 2)
     assert told(apply(slow_swarm(), BOOT, Committed(THEIRS))), "without a tree, holders gossip"
     assert not told(apply(slow_swarm(), BOOT, Committed(THEIRS, route="passed_on")))
 

@@ -18,7 +18,7 @@ from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import ALL_TO_ALL_MAX, FANOUT
 from p2pdiloco.protocol.state_fetcher import DONORS_MAX
 from p2pdiloco.protocol.wire import Committed
-from p2pdiloco.strategies.quorum import stream_tree
+from p2pdiloco.strategies.quorum import spreading
 from p2pdiloco.strategies.quorum.follower import MAKER_NEWS_S, NEWS_S
 
 CROWD = tuple(PeerId(f"peer{i:02d}") for i in range(ALL_TO_ALL_MAX + 6))
@@ -28,7 +28,7 @@ HEADS = (head_of(NEXT), head_of(None, 1))
 
 @pytest.fixture(autouse=True)
 def small_trees(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stream_tree, "TREE_NODES_MAX", ALL_TO_ALL_MAX)
+    monkeypatch.setattr(spreading, "TREE_NODES_MAX", ALL_TO_ALL_MAX)
 
 
 def crowd() -> Script:

@@ -5,7 +5,7 @@ from protocol_builders import B, issue, make_chain, make_record, training
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.signed.orders import Amendment, Finish
-from p2pdiloco.strategies.quorum.validation import check_new
+from p2pdiloco.strategies.quorum.auditor import check_new
 
 FIRST, SECOND, LATER, FINISH = issue(
     Amendment(0.1), Amendment(0.2), Amendment(0.3, from_version=9), Finish()
