@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
 from p2pdiloco.data.cells import Row
-from p2pdiloco.data.formats.arrow_rows import BATCH_ROWS
-from p2pdiloco.data.formats.arrow_values import RowValues
+from p2pdiloco.data.formats.arrow_rows import BATCH_ROWS, RowValues
 from p2pdiloco.data.paths import shown, skipped_lines, without_private
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.errors import UserError, one_line

@@ -30,7 +30,6 @@ from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.checks.split_doubts import FILE
 from p2pdiloco.data.export_files import RATINGS_FILE, conversion_advice, rejected_ids
 from p2pdiloco.data.formats import unpacking
-from p2pdiloco.data.formats.archives import Archive
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
 from p2pdiloco.data.formats.csv_rows import (
     CsvLayout,
@@ -45,7 +44,7 @@ from p2pdiloco.data.formats.header import positions
 from p2pdiloco.data.formats.json_rows import JsonRows, json_format
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.formats.sheets import sheets
-from p2pdiloco.data.formats.unpacking import UnpackedSize, metered
+from p2pdiloco.data.formats.unpacking import Archive, UnpackedSize, metered
 from p2pdiloco.data.hub import open_remote, selected_rows
 from p2pdiloco.data.limits import EmptyFileError, NotDataError
 from p2pdiloco.data.paths import first_bytes, shown, skipped_lines

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from itertools import dropwhile, islice
 
 from p2pdiloco.data.cells import Row
+from p2pdiloco.data.column_names import ANSWER_COLUMN
 from p2pdiloco.data.formats.decoding import split_lines
-from p2pdiloco.data.formats.formula_guard import is_guarded, unguarded
 from p2pdiloco.data.formats.header import (
     ABOVE_HEADER,
     HEAD_ROWS,
@@ -22,13 +22,7 @@ from p2pdiloco.data.formats.header import (
     named_rows,
     with_unnamed,
 )
-from p2pdiloco.data.limits import (
-    CHUNK_BYTES,
-    ROW_CHARACTERS_MAX,
-    TOO_LARGE,
-    NotDataError,
-    RowError,
-)
+from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, TOO_LARGE, NotDataError, RowError
 from p2pdiloco.data.records import DataReport, Omission
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.errors import UserError
@@ -55,6 +49,10 @@ _BEYOND_NAMES = Omission(
     "the cells after the header's last name (if they have slipped there, quote those that hold a "
     "separator)"
 )
+
+
+_FORMULA = re.compile(r"'*(?!-\d+(\.\d+)?\Z)(\s*[=+\-@]|[\t\r])")
+"""Matches the start of a formula, also behind apostrophes. A negative number is harmless."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +126,17 @@ def csv_rows(
             report.skip(ABOVE_HEADER, f"{place}, line {index + 1}")
     rows = _aligned(_parsed(lines, layout, place), layout.header.names, shapes, report)
     named = named_rows(rows, layout.header, shapes, report, place)
-    yield from map(unguarded, named) if is_guarded(layout.header.titles) else named
+    is_guarded = any(title.startswith(ANSWER_COLUMN) for title in layout.header.titles)
+    yield from map(_unguarded, named) if is_guarded else named
+
+
+def guarded(text: str) -> str:
+    """Returns a cell that `eval` writes, behind an apostrophe if it could be taken for a formula.
+
+    The reader removes the apostrophe again, but only in a table that has `ANSWER_COLUMN`, since in
+    any other it may be part of the text.
+    """
+    return f"'{text}" if _FORMULA.match(text) else text
 
 
 def _layout(lines: list[str], delimiter: str, shapes: Shapes) -> CsvLayout:
@@ -251,3 +259,13 @@ def _parsed(
             if reader.line_num > first_line:
                 raise UserError(f"{origin}: {_QUOTE_ADVICE}; correct the row") from error
             yield origin, RowError(_QUOTE_ADVICE)
+
+
+def _unguarded(row: Row) -> Row:
+    origin, cells = row
+    if not isinstance(cells, dict):
+        return row
+    return origin, {
+        name: cell.removeprefix("'") if isinstance(cell, str) and _FORMULA.match(cell) else cell
+        for name, cell in cells.items()
+    }

@@ -14,9 +14,13 @@ from openpyxl.utils.datetime import to_excel
 from openpyxl.worksheet._reader import FORMULA_TAG, WorkSheetParser
 
 from p2pdiloco.data.cells import Formatted, NoText, Unformatted
-from p2pdiloco.data.formats.format_codes import UnsupportedFormatError
 from p2pdiloco.data.formats.header import COVERED
-from p2pdiloco.data.formats.number_formats import formatted_number, formatted_text, general_number
+from p2pdiloco.data.formats.number_formats import (
+    UnsupportedFormatError,
+    formatted_number,
+    formatted_text,
+    general_number,
+)
 from p2pdiloco.data.formats.unpacking import LINE_BYTES, UnpackedSize
 from p2pdiloco.data.limits import CHUNK_BYTES
 

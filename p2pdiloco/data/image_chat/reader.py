@@ -7,10 +7,9 @@ from pathlib import Path
 from p2pdiloco.data.cells import Row
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.classification.folders import is_named_like_image
-from p2pdiloco.data.formats.archives import Archive
 from p2pdiloco.data.formats.excerpts import EXCERPT_ROWS
 from p2pdiloco.data.formats.reservoir import reservoir
-from p2pdiloco.data.formats.unpacking import UnpackedSize
+from p2pdiloco.data.formats.unpacking import Archive, UnpackedSize
 from p2pdiloco.data.image_chat.chat import PictureChat
 from p2pdiloco.data.image_chat.folders import PictureFolder, picture_folder
 from p2pdiloco.data.image_chat.references import PictureFiles

@@ -17,7 +17,7 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import Binary, column_name
 from p2pdiloco.data.chat.conversations import Cells
 from p2pdiloco.data.classification.folders import is_named_like_image
-from p2pdiloco.data.formats.arrow_values import BINARY
+from p2pdiloco.data.formats.arrow_rows import BINARY
 from p2pdiloco.data.formats.decoding import check_encoding
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.limits import TooManyError

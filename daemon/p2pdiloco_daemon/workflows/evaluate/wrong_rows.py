@@ -14,7 +14,7 @@ from pathlib import Path
 from pydantic import JsonValue
 
 from p2pdiloco.data.column_names import ANSWER_COLUMN, PLACE_COLUMN
-from p2pdiloco.data.formats.formula_guard import guarded
+from p2pdiloco.data.formats.csv_rows import guarded
 from p2pdiloco.data.records import Conversation
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec

@@ -6,8 +6,11 @@ from datetime import datetime
 
 import pytest
 
-from p2pdiloco.data.formats.format_codes import UnsupportedFormatError
-from p2pdiloco.data.formats.number_formats import formatted_number, formatted_text
+from p2pdiloco.data.formats.number_formats import (
+    UnsupportedFormatError,
+    formatted_number,
+    formatted_text,
+)
 
 EPOCH = datetime(1899, 12, 30)
 THURSDAY_AFTERNOON = 45323 + (13 * 3600 + 45 * 60 + 40) / 86_400
