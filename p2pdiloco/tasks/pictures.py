@@ -13,8 +13,7 @@ from pathlib import Path
 import torch
 from transformers import GenerationConfig, PreTrainedModel
 
-from p2pdiloco.data.image_chat.processor import PictureProcessor
-from p2pdiloco.data.image_chat.settings import SETTINGS_FILES
+from p2pdiloco.data.image_chat.processor import SETTINGS_FILES, PictureProcessor
 from p2pdiloco.data.records import Example, PictureExample
 from p2pdiloco.learn.evaluate import greedy_tokens
 from p2pdiloco.learn.exact_match import Graded, padded_loss_and_matches

@@ -6,7 +6,11 @@ these.
 
 import ast
 import base64
+import os
 import re
+import unicodedata
+from collections import defaultdict
+from functools import lru_cache
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -14,8 +18,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Binary, NoText, abridged, column_name, is_blank, structured
 from p2pdiloco.data.classification.folders import is_named_like_image
-from p2pdiloco.data.image_chat.lookup import FileLookup
-from p2pdiloco.data.image_chat.picture import Picture, load_picture
+from p2pdiloco.data.image_chat.chat import Picture, load_picture
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
 
@@ -49,6 +52,10 @@ _JSON_LIST = re.compile(r'\s*\[\s*["\]]')
 _PYTHON_LIST = re.compile(r"\s*\[\s*'")
 
 
+FOLDERS_REMEMBERED = 4096
+"""The number of folders whose listings are kept, so that no row has to list its folder again."""
+
+
 class PictureFiles:
     """Loads the pictures of one data file.
 
@@ -61,7 +68,7 @@ class PictureFiles:
         self._paths = paths
         self._folder = folder
         self._side_max = side_max
-        self._lookup = FileLookup()
+        self._lookup = _FileLookup()
 
     def load(self, reference: JsonValue) -> Picture:
         """Loads a picture.
@@ -192,3 +199,44 @@ def _from_python_list(text: str) -> list[JsonValue]:
         return [str(item) for item in ast.literal_eval(text.strip())]
     except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError) as error:
         raise RowError("the list of pictures cannot be parsed; write it as JSON") from error
+
+
+class _FileLookup:
+    """Finds files whose paths are spelt as on Windows or macOS.
+
+    Those systems ignore the case of letters, and macOS also whether an accent is a character of its
+    own. A table that was written there may therefore differ from the names on a Linux disk.
+    """
+
+    def __init__(self) -> None:
+        self._names_in = lru_cache(FOLDERS_REMEMBERED)(_names_by_folded_name)
+
+    def find(self, path: Path) -> Path | None:
+        """Returns the file that `path` means, or None if there is no such file, or several."""
+        if os.path.isfile(path):
+            return path
+        found = Path()
+        for part in path.parts:
+            if os.path.lexists(found / part):
+                found /= part
+                continue
+            names = self._names_in(found).get(_folded(part), [])
+            if len(names) != 1:
+                return None
+            found /= names[0]
+        return found if os.path.isfile(found) else None
+
+
+def _names_by_folded_name(folder: Path) -> dict[str, list[str]]:
+    try:
+        listing = os.listdir(folder)
+    except OSError:
+        return {}
+    names = defaultdict(list)
+    for name in listing:
+        names[_folded(name)].append(name)
+    return dict(names)
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFD", name).casefold()

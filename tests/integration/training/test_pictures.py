@@ -18,7 +18,7 @@ from tiny_checkpoint import write_checkpoint
 from tiny_vlm import write_labelled_pictures, write_picture, write_vlm
 from transformers import AutoModelForImageTextToText, AutoProcessor, AutoTokenizer
 
-from p2pdiloco.data.image_chat.picture import load_picture
+from p2pdiloco.data.image_chat.chat import load_picture
 from p2pdiloco.data.image_chat.processor import PictureProcessor, without_video_part
 from p2pdiloco.data.records import PictureExample
 from p2pdiloco.data.sharding.row_formats import PictureRowFormat

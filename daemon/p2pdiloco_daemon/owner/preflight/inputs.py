@@ -15,8 +15,7 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
 from p2pdiloco.data.classification.folders import look_like_images
 from p2pdiloco.data.image_chat.detection import find_pictures
-from p2pdiloco.data.image_chat.processor import PictureProcessor
-from p2pdiloco.data.image_chat.template import with_picture_template
+from p2pdiloco.data.image_chat.processor import PictureProcessor, with_picture_template
 from p2pdiloco.data.paths import locate
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tables.columns import unsettled_columns

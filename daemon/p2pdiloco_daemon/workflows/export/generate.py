@@ -21,10 +21,10 @@ from transformers import AutoConfig, GenerationConfig, PretrainedConfig, PreTrai
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.chat.rendering import RENDER_ERRORS
-from p2pdiloco.data.image_chat.picture import load_picture
+from p2pdiloco.data.image_chat.chat import load_picture
+from p2pdiloco.data.image_chat.encoder import for_template
 from p2pdiloco.data.image_chat.placement import with_marks
 from p2pdiloco.data.image_chat.processor import PictureProcessor
-from p2pdiloco.data.image_chat.rendering import for_template
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import Message
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer

@@ -15,7 +15,6 @@ from command_lines import train_options
 from PIL import Image
 from saved_runs import SavedRun
 
-from p2pdiloco.data.image_chat.reader import read_picture_chats
 from p2pdiloco.protocol.signed.orders import Start
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import Footprint, GenesisSpec, Manifest, RunFile, TensorLayout
@@ -33,6 +32,7 @@ from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.workflows.train import spec
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote
+from tests.support.picture_chats import read_picture_chats
 
 ROW = '{"question": "Why?", "answer": "Because."}\n'
 JOB = "--model base --data chats.jsonl"

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageCms, JpegImagePlugin
 
-from p2pdiloco.data.image_chat.picture import Picture, load_picture
+from p2pdiloco.data.image_chat.chat import Picture, load_picture
 from p2pdiloco.data.limits import PICTURE_BYTES_MAX, RowError
 
 RED = (255, 0, 0)

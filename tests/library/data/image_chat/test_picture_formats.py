@@ -18,13 +18,13 @@ from pyarrow import ipc, parquet
 from p2pdiloco.data.checks.dropped_data import dropped_data_warnings
 from p2pdiloco.data.image_chat.chat import PICTURE_MARK, PictureChat, with_parts
 from p2pdiloco.data.image_chat.detection import LABEL_QUESTION, find_pictures
-from p2pdiloco.data.image_chat.reader import read_picture_chats
 from p2pdiloco.data.image_chat.rows import DEFAULT_QUESTION
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
+from tests.support.picture_chats import read_picture_chats
 
 MANUAL = Path(__file__).parents[4] / "docs/reference/pictures.md"
 COLOURS = ("red", "green", "blue")

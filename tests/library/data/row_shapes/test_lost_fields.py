@@ -22,7 +22,6 @@ from p2pdiloco.data.chat.conversations import holds_messages
 from p2pdiloco.data.chat.template_marks import TemplateMarks
 from p2pdiloco.data.image_chat.reader import (
     list_picture_sources,
-    read_picture_chats,
     read_picture_sources,
 )
 from p2pdiloco.data.reader import read_records
@@ -30,6 +29,7 @@ from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.lost_fields import content_of
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
+from tests.support.picture_chats import read_picture_chats
 
 GALLERY = (Path(__file__).parents[4] / "docs/reference/data-examples.md").read_text("utf-8")
 ROWS = [json.loads(text) for text in re.findall(r"(?ms)^```json\n(.*?)^```", GALLERY)]

@@ -9,7 +9,6 @@ import pytest
 from PIL import Image
 
 from p2pdiloco.data.image_chat.detection import find_picture_folder, find_pictures
-from p2pdiloco.data.image_chat.reader import read_picture_chats
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.tables.columns import Keys, choose_columns, choose_other_tables, with_keys
@@ -17,6 +16,7 @@ from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.data.tokenizing.validation import Validation
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
+from tests.support.picture_chats import read_picture_chats
 
 DATA = DataSpec(source="files", paths=("data",))
 SPAN = {"text": "A", "answer_start": 3}
