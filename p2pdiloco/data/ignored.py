@@ -3,19 +3,29 @@
 This holds within a folder, a pattern or an archive, and what the user names is taken. People also
 ignore data for its size. So where the rules leave a folder no data, the broadest of the rules that
 hide its data do not count.
+
+Git itself is not needed: pathspec matches the patterns. This module finds the files that hold them,
+and applies git's order: a later line outranks an earlier one, and a folder's file outranks those
+above it. Unlike git, it also reads them outside a repository, as in a project that was copied or
+unpacked.
 """
 
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import cache
+from itertools import takewhile
 from pathlib import Path, PurePath
+
+from pathspec import GitIgnoreSpec, Pattern
 
 from p2pdiloco.data.records import Change, DataReport
 from p2pdiloco.display import escaped
+from p2pdiloco.errors import UserError
 from p2pdiloco.files.by_products import WORKBOOK, by_products
-from p2pdiloco.files.exclusions import IMAGE_ENDINGS, TABLE_ENDINGS
-from p2pdiloco.files.gitignore import IGNORE_FILE, Rule, RulesOnDisk, excluding, parse_rules
-from p2pdiloco.files.secret_names import is_named_like_secret
+from p2pdiloco.files.exclusions import IMAGE_ENDINGS, TABLE_ENDINGS, is_named_like_secret
 from p2pdiloco.files.splits import without_evaluation_files
 
 PRIVATE = "ignored by git or named like a secret, so it is read only if --data or a row names it"
@@ -29,6 +39,30 @@ _PROJECT_ENDINGS = {".toml", ".dvc"}
 _PACKAGES = ("venv", "node_modules")
 _MARKS_AN_ENVIRONMENT = ("pyvenv.cfg", "conda-meta")
 
+
+IGNORE_FILE = ".gitignore"
+
+_LAST_COMPONENT = "/\0"
+"""A last component that is added to both a pattern and a path. Without it, pathspec also matches
+all that is below a matching folder, so that `!keep/` would bring back `keep/secrets.yaml`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """One line of a file of ignore rules."""
+
+    text: str
+    prefix: str
+    """The path of the folder to which the rule applies, with a final slash."""
+    pattern: Pattern = field(compare=False)
+
+    def matches(self, path: PurePath, is_folder: bool) -> bool:
+        name = str(path)
+        if not name.startswith(self.prefix) or (self.text.endswith("/") and not is_folder):
+            return False
+        return self.pattern.match_file(name.removeprefix(self.prefix) + _LAST_COMPONENT) is not None
+
+
 _Waives = Callable[[PurePath, set[Rule]], bool]
 """Says whether an entry is taken although these rules exclude it."""
 
@@ -38,7 +72,7 @@ class PrivateFiles:
 
     def __init__(self, named: Collection[Path] = ()) -> None:
         self._named = named
-        self._rules = RulesOnDisk()
+        self._rules = _RulesOnDisk()
         self._waives: dict[Path, _Waives] = {}
 
     def add_root(self, root: Path, walk: Callable[[], Iterable[Path]]) -> None:
@@ -90,7 +124,7 @@ def private_in_archive(
 
     @cache
     def rules_of(folder: PurePath) -> list[Rule]:
-        return list(parse_rules(read(folder / IGNORE_FILE), "/" / folder))
+        return list(_parse_rules(read(folder / IGNORE_FILE), "/" / folder))
 
     def walk_with(waives: _Waives) -> list[PurePath]:
         @cache
@@ -113,6 +147,12 @@ def note_named(paths: Collection[Path], report: DataReport) -> None:
     if len(private) < len(paths):
         for path in private:
             report.note([_NAMED], escaped(str(path)))
+
+
+def excluding(path: PurePath, is_folder: bool, rules: Sequence[Rule]) -> set[Rule]:
+    """Returns the rules that match this very entry, after the last one that brings it back."""
+    matching = (rule for rule in reversed(rules) if rule.matches(path, is_folder))
+    return set(takewhile(lambda rule: not rule.text.startswith("!"), matching))
 
 
 def _waived_rules(root: PurePath, walk_with: Callable[[_Waives], list[PurePath]]) -> set[Rule]:
@@ -169,3 +209,87 @@ def _holds_packages(path: Path) -> bool:
 
 def _has_ending(file: PurePath, endings: Collection[str]) -> bool:
     return any(ending.lower() in endings for ending in file.suffixes)
+
+
+def _parse_rules(content: bytes, folder: PurePath) -> Iterator[Rule]:
+    """Yields the rules of a folder's file. Like git, it passes over an invalid pattern."""
+    for line in re.split("\r?\n", content.decode("utf-8-sig", "surrogateescape")):
+        text = line if line.endswith("\\ ") else line.rstrip(" ")
+        glob = text.removeprefix("!").removesuffix("/")
+        if not glob or text.startswith("#"):
+            continue
+        # The added slash would change where the pattern may begin, so that is spelt out.
+        glob = f"/{glob.removeprefix('/')}" if "/" in glob else f"**/{glob}"
+        if glob.endswith("/**"):
+            glob += "/*"
+        with suppress(ValueError, re.error):
+            [pattern] = GitIgnoreSpec.from_lines([glob + _LAST_COMPONENT]).patterns
+            yield Rule(text, os.path.join(folder, ""), pattern)
+
+
+class _RulesOnDisk:
+    """The rules for walks through folders. Each file of rules is read once."""
+
+    def __init__(self) -> None:
+        self._towards_roots: set[Path] = set()
+        self._rules: dict[Path, tuple[Rule, ...]] = {}
+        self._real_folder = cache(_real)
+
+    def add_root(self, folder: Path) -> None:
+        """Notes where a walk begins. That folder's own exclusion does not cover links into it."""
+        root = _real(folder)
+        self._towards_roots.update([root, *root.parents])
+
+    def excluding(self, path: Path) -> set[Rule]:
+        """Returns the rules that exclude this very entry or, for a link, cover its target."""
+        entries = [path]
+        if os.path.islink(path):
+            target = _real(path)
+            entries += [target, *takewhile(self._is_aside, target.parents)]
+        found: set[Rule] = set()
+        for entry in entries:
+            folder = self._real_folder(entry.parent)
+            if rules := self._rules_in(folder):
+                found |= excluding(folder / entry.name, os.path.isdir(entry), rules)
+        return found
+
+    def _is_aside(self, folder: Path) -> bool:
+        return folder not in self._towards_roots and not _is_repository(folder)
+
+    def _rules_in(self, folder: Path) -> tuple[Rule, ...]:
+        """Returns the rules for the entries of a folder, the weakest first."""
+        if folder not in self._rules:
+            outer: tuple[Rule, ...] = ()
+            if _is_repository(folder):
+                outer = _read_rules(_git_directory(folder) / "info" / "exclude", folder)
+            elif folder != folder.parent:
+                outer = self._rules_in(folder.parent)
+            self._rules[folder] = outer + _read_rules(folder / IGNORE_FILE, folder)
+        return self._rules[folder]
+
+
+def _read_rules(file: Path, folder: Path) -> tuple[Rule, ...]:
+    try:
+        return tuple(_parse_rules(file.read_bytes(), folder)) if os.path.isfile(file) else ()
+    except OSError as error:
+        raise UserError(
+            f"{file} cannot be read ({error.strerror}), so it is unknown which files are private; "
+            "make it readable"
+        ) from error
+
+
+def _is_repository(folder: Path) -> bool:
+    return os.path.exists(folder / ".git")
+
+
+def _git_directory(repository: Path) -> Path:
+    """Returns the folder of git's own files. In a worktree or submodule, `.git` points to it."""
+    directory = repository / ".git"
+    with suppress(OSError):  # Only a worktree has both files.
+        directory = repository / os.fsdecode(directory.read_bytes()).removeprefix("gitdir:").strip()
+        directory /= os.fsdecode((directory / "commondir").read_bytes()).strip()
+    return directory
+
+
+def _real(path: PurePath) -> Path:
+    return Path(os.path.realpath(path))

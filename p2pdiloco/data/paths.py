@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 from operator import attrgetter
 from pathlib import Path, PurePath
 
-from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
+from p2pdiloco.data.chat_exports import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, PrivateFiles, note_named
 from p2pdiloco.data.limits import FILES_MAX, TooManyError
 from p2pdiloco.data.records import DataReport, Omission

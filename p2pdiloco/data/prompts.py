@@ -1,25 +1,46 @@
-"""Reads the files of an RL task. `row_shapes/task_rows.py` turns their rows into tasks."""
+"""Reads the tasks of an RL run. Each is a row as SFT reads it, up to its answer.
 
+The task's code gets all columns, and a `prompt` as TRL would give it. If the model is asked more
+than that, such as a system message or a context, the row has it under keys of their own.
+"""
+
+import json
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from p2pdiloco.data.cells import Row
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import Row, column_name, is_blank
+from p2pdiloco.data.chat.conversations import Cells, holds_messages, read_question
+from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.checks.refusals import require_few_bad_rows
-from p2pdiloco.data.checks.split_doubts import (
+from p2pdiloco.data.column_names import CONTEXTS, UNNAMED
+from p2pdiloco.data.formats.decoding import check_encoding, split_lines
+from p2pdiloco.data.limits import RowError
+from p2pdiloco.data.paths import shown, skipped_lines
+from p2pdiloco.data.reader import FileReader
+from p2pdiloco.data.records import (
+    MODEL_PROMPT,
+    MODEL_TOOLS,
+    Conversation,
+    DataReport,
+    Omission,
+    PromptRow,
+)
+from p2pdiloco.data.row_shapes.choices import with_choices
+from p2pdiloco.data.row_shapes.converter import RowConverter
+from p2pdiloco.data.row_shapes.layout import Layout
+from p2pdiloco.data.row_shapes.nested_rows import flat_rows
+from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.row_shapes.values import checked_cells, gap_in
+from p2pdiloco.data.row_splits import (
     found_split_column,
     require_clear_splits,
     unsettled_column,
 )
-from p2pdiloco.data.column_names import CONTEXTS
-from p2pdiloco.data.formats.decoding import check_encoding, split_lines
-from p2pdiloco.data.paths import shown, skipped_lines
-from p2pdiloco.data.reader import FileReader
-from p2pdiloco.data.records import DataReport, PromptRow
-from p2pdiloco.data.row_shapes.rows import Shapes
-from p2pdiloco.data.row_shapes.task_rows import TaskConverter, TaskRecord, TaskUse, flat_tasks
 from p2pdiloco.data.sources import file_sources, of_split, training_sources
 from p2pdiloco.data.tables.columns import as_flags, names_under, unsettled_columns
 from p2pdiloco.data.tables.survey import DataSurvey
@@ -27,7 +48,38 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import TRAIN, preferred_first
 from p2pdiloco.spec import DataSpec
 
+ROW_BYTES_MAX = 1 << 19
+"""The largest row, as JSON. A row is read and sent to the task's code for each trajectory."""
+COLUMNS_MAX = 256
+"""The most columns of all rows. Every row gets all of them, and each becomes a keyword argument of
+the reward functions."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskUse:
+    """How a run uses its rows."""
+
+    needs_prompt: bool = True
+    """Whether no environment makes up prompts."""
+    takes_messages: bool = True
+    """Whether the run's format applies the chat template."""
+    template: TemplateMarks = NO_TEMPLATE
+
+
 _USUAL = TaskUse()
+
+
+@dataclass(frozen=True, slots=True)
+class _TaskRecord(Conversation):
+    """What the model is asked, with the row that the run stores."""
+
+    row: PromptRow = field(kw_only=True)
+
+
+class _Flattened(dict[str, JsonValue]):
+    """A flat row, which remembers the columns that it has been made from."""
+
+    original: Cells
 
 
 def read_prompts(
@@ -107,9 +159,114 @@ class _TaskReader(FileReader[PromptRow]):
         return self._from_rows(rows, place, f"text {how}, one prompt per line")
 
     def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[PromptRow]:
-        converter = TaskConverter(self._shapes, self._use, self._columns, self._report, place, how)
+        converter = _TaskConverter(self._shapes, self._use, self._columns, self._report, place, how)
         if self._use.needs_prompt:
-            rows = flat_tasks(rows, Shapes(self._data))
+            rows = _flat_tasks(rows, Shapes(self._data))
         for record in self._converted(rows, converter.records):
-            assert isinstance(record, TaskRecord)
+            assert isinstance(record, _TaskRecord)
             yield record.row
+
+
+def _flat_tasks(rows: Iterable[Row], shapes: Shapes) -> Iterator[Row]:
+    """Takes nested questions apart, as for SFT. A row with a `prompt` stays as it is, as in TRL."""
+    for origin, row in rows:
+        if not isinstance(row, dict) or "prompt" in map(column_name, row):
+            yield origin, row
+            continue
+        # The rewards get the fields that the flat row lacks, so none is reported as lost.
+        flat = list(flat_rows([(origin, row)], shapes, DataReport()))
+        match flat:
+            case [(_, dict(cells))] if cells is not row:
+                flattened = _Flattened(cells)
+                flattened.original = row
+                yield origin, flattened
+            case _:
+                yield from flat
+
+
+class _TaskConverter(RowConverter):
+    """Converts the rows of one file. No column marks a row, since it has no answer to learn."""
+
+    def __init__(
+        self,
+        shapes: Shapes,
+        use: TaskUse,
+        columns: set[str],
+        report: DataReport,
+        place: str,
+        how: str,
+    ) -> None:
+        super().__init__(shapes, report, place, how)
+        self._use = use
+        self._columns = columns
+        """The columns of all files so far."""
+
+    def _record(self, row: JsonValue | RowError, origin: str) -> _TaskRecord:
+        cells = self._cells(row, origin)
+        stored = _columns_of(row)
+        shapes = self._shapes.matching(cells)
+        has_prompt = any(not is_blank(cells[name]) for shape in shapes for name in shape)
+        chat = Conversation([], origin)
+        if has_prompt or self._use.needs_prompt:
+            layout = self._shapes.layout(cells)
+            chat = self._question(cells, layout, origin)
+            stored |= self._prompts(cells, layout, chat)
+        else:
+            self._describe(tuple(cells) or ("none",), ())
+        # Reward functions may take any value, but get an empty cell in place of an error.
+        gaps = (gap_in(cells[name], name, nan_is_text=True) for name in cells if cells[name] == "")
+        self._report.note([Omission(f"the cells in which {gap}") for gap in gaps if gap], origin)
+        if len(json.dumps(stored, ensure_ascii=False).encode()) > ROW_BYTES_MAX:
+            raise RowError(f"it has more than {ROW_BYTES_MAX:,} bytes")
+        if len(self._columns.union(stored)) > COLUMNS_MAX:
+            raise RowError(f"this row would give the file more than {COLUMNS_MAX} columns")
+        self._columns.update(stored)
+        return _TaskRecord(chat.messages, origin, chat.tools, row=stored)
+
+    def _question(self, cells: Cells, layout: Layout, origin: str) -> Conversation:
+        """Returns all that the model reads before its answer."""
+        choices = self._choices(cells, layout)
+        seen = tuple(dict.fromkeys(layout.used + (choices.columns if choices else ())))
+        self._describe(seen, ())
+        self._report.note_roles({name: "input" if name in seen else "reward" for name in cells})
+        cells, remarks = checked_cells(cells, layout, nan_is_text=self._shapes.nan_is_text)
+        lines = ""
+        if choices:
+            numbers = self._shapes.answer_numbers
+            _, lines = with_choices(cells, layout, choices, numbers, DataReport(), origin)
+        content, column, lines = self._question_cells(cells, layout, choices, lines)
+        chat, about_messages = read_question(content, column, origin, is_chat=layout.is_chat)
+        self._shapes.template.require_readable(chat.messages)
+        self._append_choices(chat, lines)
+        self._report.note(remarks + about_messages, origin)
+        return chat
+
+    def _prompts(self, cells: Cells, layout: Layout, chat: Conversation) -> PromptRow:
+        """Returns the prompt that the code gets, and what the model gets beyond that."""
+        column = layout.inputs[0]
+        value = self._input(cells, layout.inputs)
+        own, _ = read_question({column: value}, column, chat.origin, is_chat=layout.is_chat)
+        is_text = not holds_messages(value)
+        prompts: PromptRow = {"prompt": own.messages[0]["content"] if is_text else [*own.messages]}
+        if chat.messages != own.messages:
+            as_text = is_text and not self._use.takes_messages
+            texts = (str(message["content"]) for message in chat.messages)
+            prompts[MODEL_PROMPT] = "\n\n".join(texts) if as_text else [*chat.messages]
+        if chat.tools and self._use.takes_messages:
+            prompts[MODEL_TOOLS] = chat.tools
+        return prompts
+
+
+def _columns_of(row: JsonValue | RowError) -> PromptRow:
+    """Returns a row's columns under the names that they have in its file."""
+    if not isinstance(row, dict):
+        return {}
+    columns: PromptRow = {}
+    if isinstance(row, _Flattened):
+        own_names = set(map(column_name, row.original))
+        columns = {name: cell for name, cell in row.items() if name not in own_names}
+        row = row.original
+    for name, cell in row.items():
+        if not (UNNAMED.fullmatch(name) or name in (MODEL_PROMPT, MODEL_TOOLS)):
+            columns["prompt" if column_name(name) == "prompt" else name] = cell
+    return columns

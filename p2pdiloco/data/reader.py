@@ -25,10 +25,13 @@ from typing import IO
 
 from p2pdiloco.data.cells import Row, column_name, json_size
 from p2pdiloco.data.chat.conversations import holds_messages
-from p2pdiloco.data.chat.exports import with_exports_read
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
-from p2pdiloco.data.checks.split_doubts import FILE
-from p2pdiloco.data.export_files import RATINGS_FILE, conversion_advice, rejected_ids
+from p2pdiloco.data.chat_exports import (
+    RATINGS_FILE,
+    conversion_advice,
+    rejected_ids,
+    with_exports_read,
+)
 from p2pdiloco.data.formats import unpacking
 from p2pdiloco.data.formats.arrow_rows import arrow_rows
 from p2pdiloco.data.formats.csv_rows import (
@@ -53,7 +56,7 @@ from p2pdiloco.data.row_shapes.converter import RowConverter
 from p2pdiloco.data.row_shapes.lost_fields import content_of
 from p2pdiloco.data.row_shapes.nested_rows import flat_rows
 from p2pdiloco.data.row_shapes.rows import Shapes
-from p2pdiloco.data.row_splits import split_of_row, within
+from p2pdiloco.data.row_splits import FILE_KIND, split_of_row, within
 from p2pdiloco.data.sources import PACKED_ENDINGS, Source, list_sources, unreadable
 from p2pdiloco.errors import UserError
 from p2pdiloco.files import exclusions
@@ -318,7 +321,7 @@ class FileReader[R](ABC):
                     self._report.files.add_lost(content, num_bytes)
                 continue
             self._count_file(num_bytes)
-            self._report.note_part(FILE, member, split)
+            self._report.note_part(FILE_KIND, member, split)
             ratings = partial(archive.start, path.parent / RATINGS_FILE)
             self._rejected_ids = rejected_ids(path.name, ratings, member)
             with content:

@@ -1,6 +1,14 @@
-"""Finds the split to which a row belongs, by a column such as `split` or by its place."""
+"""Finds the split to which a row belongs, and refuses data that leaves a doubt about its splits.
 
-from collections.abc import Container, Iterator
+A row's split follows from a column such as `split`, or from its place.
+
+A word such as `dev` may also be a topic: in the name of a file, a sheet or a key, and as a value of
+the columns `set`, `subset` and `partition`. Such a name is a split if something beside it is just
+called `train`. It is also a split if only that word sets it apart, as with `gsm8k_test.jsonl`
+beside `gsm8k.jsonl` or `gsm8k_train.jsonl`, or `test.jsonl` beside `data.jsonl`.
+"""
+
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Self
 
 from pydantic import JsonValue
@@ -8,8 +16,22 @@ from pydantic import JsonValue
 from p2pdiloco.data.cells import ClassNumber, Row, column_name, is_blank
 from p2pdiloco.data.column_names import FLAG_PREFIX, METADATA, SPLIT_COLUMNS
 from p2pdiloco.data.marks import truth
+from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, split_in, split_named
+from p2pdiloco.errors import UserError
+from p2pdiloco.files.splits import (
+    EVALUATION_SPLITS,
+    TRAIN,
+    ambiguous_files,
+    ambiguous_names,
+    preferred_first,
+    split_in,
+    split_named,
+)
+from p2pdiloco.spec.data import DataSpec
+
+FILE_KIND = "file"
+"""The kind of name that files have, in `DataReport.part_names`."""
 
 
 class InSplit(str):
@@ -61,6 +83,57 @@ def flagged_split(column: str) -> str | None:
     return split if split in EVALUATION_SPLITS else None
 
 
+def within(outer: str | None, inner: str | None) -> str | None:
+    """Returns the split of a part of a whole. All that lies in test data is test data."""
+    return outer if outer in EVALUATION_SPLITS else inner or outer
+
+
+def require_clear_files(data: DataSpec, splits: Mapping[str, str | None]) -> None:
+    """Raises UserError if a file would be set aside for a name that is not evidently a split's."""
+    _refuse(data, FILE_KIND, ambiguous_files(splits), splits)
+
+
+def require_clear_splits(data: DataSpec, report: DataReport) -> None:
+    """Raises UserError if rows were set aside for a name that is not evidently a split's."""
+    for kind, names in report.part_names.items():
+        splits = {name: split or None for split in names for name in names[split]}
+        ambiguous = ambiguous_files(splits) if kind == FILE_KIND else ambiguous_names(splits)
+        set_aside = [name for name in ambiguous if splits[name] in report.other_splits]
+        _refuse(data, kind, set_aside, splits)
+
+
+def found_split_column(data: DataSpec, report: DataReport) -> str | None:
+    """Returns the column that holds only names of splits, among them train, if the spec lacks it.
+
+    Raises UserError if there are several, or if it is a flag such as `is_valid`.
+    """
+    if data.split_column and not report.names_splits:
+        raise UserError(f"data.split_column: no row has a split in {shown(data.split_column)}")
+    columns = [
+        column
+        for column, splits in report.column_splits.items()
+        if TRAIN in splits and len(splits) > 1 and report.may_name_splits(column)
+    ]
+    if not columns or data.split == "all":
+        return None
+    if data.split_column:
+        raise UserError(
+            f"column {shown(columns[0])} names splits in rows that have none in "
+            f"{shown(data.split_column)}; give both columns the same name"
+        )
+    if len(columns) > 1 or columns[0].rpartition(".")[2].startswith(FLAG_PREFIX):
+        raise unsettled_column(columns[0])
+    return columns[0]
+
+
+def unsettled_column(column: str) -> UserError:
+    return UserError(
+        f"column {shown(column)} may say which rows are for validation or testing; add --set "
+        f"data.split_column={shown(column)} to hold those out, or --set data.split=all to train on "
+        "all rows"
+    )
+
+
 def _cells(row: object, learnt_columns: Container[str]) -> Iterator[tuple[str, str, JsonValue]]:
     """Yields the column, its name without the prefix of metadata, and the value of each cell."""
     for key, cell in row.items() if isinstance(row, dict) else ():
@@ -88,6 +161,14 @@ def _text(cell: JsonValue) -> str:
     return name[:100] if isinstance(name, str) else ""
 
 
-def within(outer: str | None, inner: str | None) -> str | None:
-    """Returns the split of a part of a whole. All that lies in test data is test data."""
-    return outer if outer in EVALUATION_SPLITS else inner or outer
+def _refuse(
+    data: DataSpec, kind: str, names: Sequence[str], splits: Mapping[str, str | None]
+) -> None:
+    """Raises UserError for the first of `names`, unless the spec or a dataset defines the split."""
+    if names and data.split == TRAIN and not data.dataset:
+        others = "-".join(preferred_first({splits[name] for name in names}))
+        raise UserError(
+            f'the {kind} "{shown(names[0])}" may be the split "{splits[names[0]]}", or ordinary '
+            "data, as nothing beside it is just called train; add --set data.split=all to train on "
+            f"all rows, or --set data.split=all-{others} to hold it out"
+        )

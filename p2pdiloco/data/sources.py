@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
-from p2pdiloco.data.checks.split_doubts import require_clear_files
 from p2pdiloco.data.formats.excerpts import Quota
 from p2pdiloco.data.formats.reservoir import evenly_spaced
 from p2pdiloco.data.hub import (
@@ -21,6 +20,7 @@ from p2pdiloco.data.hub import (
 )
 from p2pdiloco.data.paths import find_files, locate, shown, without_private
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.row_splits import require_clear_files
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import EVALUATION_SPLITS, TRAIN, selected_splits, splits_of_files
 from p2pdiloco.spec import DataSpec

@@ -19,8 +19,7 @@ from pydantic import BaseModel
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, Thinking, defaults_in, with_defaults
-from p2pdiloco.data.chat.row_defaults import usual_system_message
-from p2pdiloco.data.chat.thinking import is_nearly_all, thinking_off
+from p2pdiloco.data.chat.row_defaults import is_nearly_all, thinking_off, usual_system_message
 from p2pdiloco.data.classes import classes_among
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.records import DataReport, Example

@@ -12,7 +12,7 @@ from transformers import GenerationConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in, with_defaults
 from p2pdiloco.data.chat.rendering import end_of_turn_ids, try_template
-from p2pdiloco.data.chat.thinking import GEMMA_EMPTY_BLOCK
+from p2pdiloco.data.chat.row_defaults import GEMMA_EMPTY_BLOCK
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts, digest_of
 from p2pdiloco.export.ollama.chats import Chat, Turn, prompt_of
 from p2pdiloco.export.ollama.comparison import differences_of, expected_prompts, is_required_first

@@ -1,6 +1,7 @@
 """Keeps secrets and metadata out of the data, which is sent to members."""
 
 import re
+import unicodedata
 from collections.abc import Iterable
 from pathlib import PurePath
 
@@ -28,6 +29,23 @@ IMAGE_ENDINGS = {
     *(".jpg", ".jpeg", ".jfif", ".png", ".webp", ".avif", ".tif", ".tiff", ".bmp", ".gif"),
     *(".ppm", ".pgm", ".jp2", ".heic", ".heif"),
 }
+
+
+_QUALIFIER = (
+    r"(my|our|all|new|old|copy|of|backup|bak|export|list|local|dev|prod|production|staging|app|db"
+    r"|admin|root|user|wifi|bot|aws|gcp|azure|google|github|hf|huggingface|openai|wandb|\d+)"
+)
+"""The words that say whose secret it is, or which copy."""
+
+_SECRET_WORDS = (
+    r"passwords|passwd|credentials|creds|logins|kubeconfig|service ?account( key)?"
+    r"|(api|access|secret|private|ssh|licen[cs]e) ?keys?|(api|access|auth|refresh) ?tokens?"
+    r"|(recovery|backup) codes|seed phrase|client secrets?( \d.*)?"
+    r"|passw(ö|oe)rter|contraseñas|mots de passe|senhas|wachtwoorden|пароли|密码|パスワード"
+)
+"""The words that mean a secret at the end of any name."""
+_SETTINGS_ENDINGS = ("", "txt", "json", "yaml", "yml", "toml", "ini", "cfg", "conf")
+_SECRET_ENDINGS = ("env", "kdbx", "jks", "keystore", "ovpn", "tfvars", "tfstate", "netrc", "pgpass")
 
 
 def is_hidden(name: str) -> bool:
@@ -67,3 +85,39 @@ def metadata_names(names: Iterable[str]) -> dict[str, str]:
     if ".md" in endings and not endings & TABLE_ENDINGS:
         found = {name for name in found if not name.lower().startswith("readme")}
     return dict.fromkeys(found, "a description of the data; name the file itself to train on it")
+
+
+def is_named_like_secret(name: str, *, is_folder: bool = False) -> bool:
+    """Returns whether the name of a file or folder says that it holds passwords, keys or tokens.
+
+    It must not merely mention one: `aws_credentials.json` and `secrets.prod.yaml` count, and
+    `secret_garden.txt`, `reset-password.md` and `tokens.jsonl` do not. No content is read.
+    """
+    if is_folder:
+        return bool(_SECRET_FOLDER.fullmatch(_words(name)))
+    stem, dot, ending = name.lower().rpartition(".")
+    if not dot:
+        stem, ending = ending, ""
+    if ending in _SECRET_ENDINGS or stem == ".env":
+        return True
+    pattern = _SECRET_SETTINGS_FILE if ending in _SETTINGS_ENDINGS else _SECRET_FILE
+    return bool(pattern.fullmatch(_words(stem)))
+
+
+def _secret_name(words: str) -> re.Pattern[str]:
+    """Matches a name that ends in `_SECRET_WORDS`, or has only `words` and qualifiers."""
+    ending = r"(txt|csv|jsonl?|ya?ml|tar)"
+    return re.compile(
+        rf"((.* )?({_SECRET_WORDS})|({_QUALIFIER} )*({words}))( {_QUALIFIER}| {ending})*"
+    )
+
+
+_SECRET_FOLDER = _secret_name("secrets")
+"""A class of pictures may well be called `keys`, `password` or `secret`."""
+_SECRET_FILE = _secret_name("secrets?|password|credential")
+_SECRET_SETTINGS_FILE = _secret_name("secrets?|password|pwd?s?|credential|token|keys?|cookies")
+
+
+def _words(name: str) -> str:
+    """Returns the words and numbers of a name, in lower case and with one blank between them."""
+    return " ".join(re.findall(r"[^\W\d_]+|\d+", unicodedata.normalize("NFC", name).lower()))

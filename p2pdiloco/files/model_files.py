@@ -8,7 +8,7 @@ import json
 import re
 from pathlib import Path
 
-from p2pdiloco.files.secret_names import is_named_like_secret
+from p2pdiloco.files.exclusions import is_named_like_secret
 
 TEMPLATES_FOLDER = "additional_chat_templates"
 

@@ -11,7 +11,7 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.general_chats import GeneralChat, general_chats
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
-from p2pdiloco.data.chat.thinking import thinking_off
+from p2pdiloco.data.chat.row_defaults import thinking_off
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard

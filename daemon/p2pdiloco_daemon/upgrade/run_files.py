@@ -29,7 +29,7 @@ from pydantic import BaseModel
 from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import Thinking, defaults_in
-from p2pdiloco.data.chat.thinking import (
+from p2pdiloco.data.chat.row_defaults import (
     around_question,
     is_nearly_all,
     thinking_on,

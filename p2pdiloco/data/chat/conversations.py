@@ -6,10 +6,10 @@ from dataclasses import replace
 from pydantic import JsonValue
 
 from p2pdiloco.data.cells import as_text, is_blank, structured
-from p2pdiloco.data.chat.parts import read_content
 from p2pdiloco.data.chat.turns import (
     Turn,
     is_message,
+    read_content,
     read_tools,
     read_turns,
     turn,

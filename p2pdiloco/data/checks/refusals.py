@@ -2,11 +2,11 @@
 
 from typing import get_args
 
-from p2pdiloco.data.checks.split_doubts import found_split_column, require_clear_splits
 from p2pdiloco.data.limits import ACCEPT_BAD_ROWS
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.row_marks import require_clear_labels
+from p2pdiloco.data.row_splits import found_split_column, require_clear_splits
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.data import AnswerNumbers, DataSpec
 

@@ -11,14 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pdiloco.data.cells import column_name
-from p2pdiloco.data.checks.split_doubts import unsettled_column
 from p2pdiloco.data.classification.folders import class_name
 from p2pdiloco.data.column_names import SPLIT_COLUMNS
 from p2pdiloco.data.hub import explained, is_selection, local_files
 from p2pdiloco.data.marks import mark_meaning, read_marks
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, ImageRecord, ImageSource
-from p2pdiloco.data.row_splits import flagged_split, split_of_row
+from p2pdiloco.data.row_splits import flagged_split, split_of_row, unsettled_column
 from p2pdiloco.errors import UserError
 from p2pdiloco.files.splits import (
     EVALUATION_SPLITS,

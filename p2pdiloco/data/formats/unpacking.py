@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import PurePath, PurePosixPath
 from typing import IO, Any, NamedTuple, cast
 
-from p2pdiloco.data.export_files import BESIDE_CONVERSATIONS, beside_conversations
+from p2pdiloco.data.chat_exports import BESIDE_CONVERSATIONS, beside_conversations
 from p2pdiloco.data.ignored import PRIVATE, private_in_archive
 from p2pdiloco.data.limits import CHUNK_BYTES, NotDataError
 from p2pdiloco.data.records import Omission

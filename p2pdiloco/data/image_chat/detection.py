@@ -35,8 +35,7 @@ from p2pdiloco.data.tables.columns import (
     names_in,
     names_under,
 )
-from p2pdiloco.data.tables.file_sample import FileSample
-from p2pdiloco.data.tables.survey import DataSurvey
+from p2pdiloco.data.tables.survey import DataSurvey, FileSample
 from p2pdiloco.data.tables.table import EXAMPLE_CHARACTERS_MAX, Table
 from p2pdiloco.spec import DataSpec
 

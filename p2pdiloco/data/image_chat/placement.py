@@ -13,7 +13,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import column_name, is_blank, structured
 from p2pdiloco.data.chat.conversations import holds_messages
-from p2pdiloco.data.chat.parts import PICTURE_TYPES
+from p2pdiloco.data.chat.turns import PICTURE_TYPES
 from p2pdiloco.data.image_chat.chat import PICTURE_MARK
 from p2pdiloco.data.image_chat.references import listed_references, looks_like_picture, unwrapped
 from p2pdiloco.data.limits import RowError

@@ -23,7 +23,6 @@ from p2pdiloco.data.chat.conversations import (
     read_conversation,
     with_other_answer,
 )
-from p2pdiloco.data.chat.null_fields import without_filled_nulls
 from p2pdiloco.data.limits import (
     ACCEPT_BAD_ROWS,
     EmptyFileError,
@@ -47,7 +46,12 @@ from p2pdiloco.data.row_shapes.lost_fields import content_of, lost_fields
 from p2pdiloco.data.row_shapes.pair_rows import missing_prompt
 from p2pdiloco.data.row_shapes.row_marks import marks_of_row, require_learnt
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, LAYOUTS_REMEMBERED, Shapes
-from p2pdiloco.data.row_shapes.values import checked_cells, require_answers, with_class_names
+from p2pdiloco.data.row_shapes.values import (
+    checked_cells,
+    require_answers,
+    with_class_names,
+    without_filled_nulls,
+)
 from p2pdiloco.errors import UserError
 
 EMPTY_TEXT = "the text is empty"

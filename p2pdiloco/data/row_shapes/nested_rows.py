@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from p2pdiloco.data.cells import Row, check_value, column_name, is_blank
 from p2pdiloco.data.chat.conversations import Cells, holds_messages
-from p2pdiloco.data.chat.exports import is_export
+from p2pdiloco.data.chat_exports import is_export
 from p2pdiloco.data.column_names import (
     ANSWER_NAME,
     ANSWERS,

@@ -35,8 +35,7 @@ from p2pdiloco.data.column_names import (
 )
 from p2pdiloco.data.row_shapes.choices import choices_in
 from p2pdiloco.data.row_shapes.pair_rows import is_a_note, share_a_prompt
-from p2pdiloco.data.tables.file_sample import FileSample, RowKind
-from p2pdiloco.data.tables.survey import DataSurvey, TableSample, as_table
+from p2pdiloco.data.tables.survey import DataSurvey, FileSample, RowKind, TableSample, as_table
 from p2pdiloco.data.tables.table import COMPARED_ROWS_MAX, Column, Table
 from p2pdiloco.display import escaped
 from p2pdiloco.spec.data import OTHER_TABLES_MAX, DataSpec

@@ -1,31 +1,38 @@
-"""Samples a spec's data, before the spec says what to learn of it.
+"""Samples a spec's data in bounded time and memory, before the spec says what to learn of it.
 
 `columns.py` and `image_chat/detection.py` choose the task and the columns from one `DataSurvey`.
 """
 
+import math
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from functools import cached_property
 from itertools import filterfalse, islice
+from operator import itemgetter
 from pathlib import Path
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Binary, column_name
-from p2pdiloco.data.chat.conversations import Cells
+from p2pdiloco.data.cells import Binary, Row, check_value, column_name, json_size
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
+from p2pdiloco.data.chat_exports import conversion_advice, is_export
 from p2pdiloco.data.classification.folders import is_named_like_image
+from p2pdiloco.data.column_names import CHOSEN
 from p2pdiloco.data.formats.arrow_rows import BINARY
 from p2pdiloco.data.formats.decoding import check_encoding
-from p2pdiloco.data.formats.reservoir import until_full
-from p2pdiloco.data.limits import TooManyError
-from p2pdiloco.data.reader import read_sources
+from p2pdiloco.data.formats.excerpts import Quota
+from p2pdiloco.data.formats.reservoir import reservoir, until_full
+from p2pdiloco.data.limits import NotDataError, NothingToLearnError, RowError, TooManyError
+from p2pdiloco.data.reader import FileReader, read_sources
 from p2pdiloco.data.records import DataReport
+from p2pdiloco.data.row_shapes.nested_rows import RowOfDocument, flat_rows
 from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, Shapes
 from p2pdiloco.data.sources import Source, as_sample, list_sources
-from p2pdiloco.data.tables.file_sample import CHARACTERS_MAX, FileSample, FileSampler, RowKind
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 
@@ -36,6 +43,72 @@ MAIN_FILES_MIN = 4
 MAIN_SHARE_MIN = 0.01
 """Beyond the few largest files, one below this share of the largest has no say in the task.
 It is more likely a file of settings than data."""
+
+
+ROWS_MAX = 10_000
+CHARACTERS_MAX = 1 << 22
+"""The most rows and characters that the samples of a set of files keep. They are enough to show
+whether labels repeat."""
+
+USUAL_ROWS_MAX = 1000
+"""The smaller number of rows that is enough if the reader recognizes them by itself, or if the data
+is not a table."""
+
+SCAN_FACTOR = 10
+"""A sample is drawn from at most this many times the rows and characters that it may keep. Parsing
+those takes a second or two."""
+
+
+@dataclass(frozen=True, slots=True)
+class TableSample:
+    """Some rows of a table, and what reading them has shown."""
+
+    rows: list[Cells] = field(default_factory=list)
+    """The rows. There are none for plain text, exports of chats, and data that cannot be read."""
+    recognized_columns: tuple[str, ...] = ()
+    """The columns of a conversation or a pair that the reader recognizes by their names."""
+    has_header_line: bool = False
+    """Whether the names of the columns come from a line that could also be a row of data."""
+    error: str = ""
+    """The first fault that ended the reading of a file, such as a column that it has twice."""
+    needs_names: bool = False
+    """Whether the reader would take these rows for documents unless their columns are named."""
+
+
+class RowKind(Enum):
+    """The kind of a sampled row: without columns, of a shape that the reader knows, or other."""
+
+    NO_TABLE = auto()
+    USUAL = auto()
+    OTHER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class SampledRow:
+    kind: RowKind
+    cells: Cells = field(default_factory=dict)
+    recognized_columns: tuple[str, ...] = ()
+    needs_names: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FileSample:
+    """Some rows of a file, in its order, and what reading them has shown."""
+
+    source: Source
+    rows: list[SampledRow]
+    has_header_line: bool
+    error: str
+
+    @property
+    def kind(self) -> RowKind | None:
+        """The kind of most rows, or None if there are none."""
+        counts = Counter(row.kind for row in self.rows)
+        return max(counts, key=counts.__getitem__, default=None)
+
+    @property
+    def columns(self) -> frozenset[str]:
+        return frozenset(name for row in self.rows for name in row.cells)
 
 
 class SampleCache:
@@ -54,22 +127,6 @@ class SampleCache:
             self._listings[key] = (list_sources(data, base, report), report)
         sources, report = self._listings[key]
         return sources, deepcopy(report)
-
-
-@dataclass(frozen=True, slots=True)
-class TableSample:
-    """Some rows of a table, and what reading them has shown."""
-
-    rows: list[Cells] = field(default_factory=list)
-    """The rows. There are none for plain text, exports of chats, and data that cannot be read."""
-    recognized_columns: tuple[str, ...] = ()
-    """The columns of a conversation or a pair that the reader recognizes by their names."""
-    has_header_line: bool = False
-    """Whether the names of the columns come from a line that could also be a row of data."""
-    error: str = ""
-    """The first fault that ended the reading of a file, such as a column that it has twice."""
-    needs_names: bool = False
-    """Whether the reader would take these rows for documents unless their columns are named."""
 
 
 class DataSurvey:
@@ -135,7 +192,7 @@ class DataSurvey:
         files = []
         num_found = 0
         for source in self._sources:
-            sampler = FileSampler(self.data, shapes, 1 / num_files, only_start=self._only_start)
+            sampler = _FileSampler(self.data, shapes, 1 / num_files, only_start=self._only_start)
             files.append(sampler.sample(source))
             num_found += bool(files[-1].rows)
             if num_found == num_files:
@@ -154,7 +211,7 @@ class DataSurvey:
         if key not in self._cache.samples:
             shapes = _AnyShapes(self._parsing)
             share = source.quota.share if source.quota else 1
-            sampler = FileSampler(self.data, shapes, share, only_start=self._only_start)
+            sampler = _FileSampler(self.data, shapes, share, only_start=self._only_start)
             self._cache.samples[key] = sampler.sample(source)
         return self._cache.samples[key]
 
@@ -268,3 +325,115 @@ def _largest_first(sources: Iterable[Source]) -> list[Source]:
 
 def _total_bytes(sources: Iterable[Source]) -> int:
     return sum(source.num_bytes for source in sources)
+
+
+class _FileSampler(FileReader[JsonValue]):
+    """Samples a file, within its `share` of the bounds.
+
+    The file is parsed as the run's reader does it, but each row keeps its cells instead of becoming
+    a record. Faults of the data raise no error here, since reading it for the run reports them.
+    Only a table with too many columns is refused at once.
+
+    If `shapes` names columns, only the rows that have them count. With `only_start`, reading ends
+    as soon as the sample is full.
+    """
+
+    def __init__(self, data: DataSpec, shapes: Shapes, share: float, *, only_start: bool) -> None:
+        super().__init__(data, shapes, DataReport(), None)
+        self._share = share
+        self._only_start = only_start
+        self._default_shapes = Shapes(DataSpec())
+        self._has_header_line = False
+        self._error = ""
+
+    def sample(self, source: Source) -> FileSample:
+        """Returns the first row and a uniform sample of the others, which is always the same."""
+        room = self._share * CHARACTERS_MAX
+        if self._only_start:
+            first = map(self._with_cost, self._scan(replace(source, quota=None)))
+            rows = [row for row, _ in until_full(first, itemgetter(1), room)]
+        else:
+            values = self._scan(replace(source, quota=Quota(self._share)))
+            rows = reservoir(values, self._with_cost, room)
+        return FileSample(source, rows, self._has_header_line, self._error)
+
+    def _with_cost(self, value: JsonValue) -> tuple[SampledRow, float]:
+        row = self._classified(value)
+        rows_max = ROWS_MAX if row.kind is RowKind.OTHER else USUAL_ROWS_MAX
+        return row, max(json_size(value), CHARACTERS_MAX // rows_max)
+
+    def _scan(self, source: Source) -> Iterator[JsonValue]:
+        """Yields rows until the file or its share of the time ends."""
+        factor = SCAN_FACTOR * self._share
+        try:
+            rows = islice(self._read(source), math.ceil(factor * ROWS_MAX))
+            yield from until_full(rows, json_size, factor * CHARACTERS_MAX)
+        except NotDataError:
+            return
+        except TooManyError:
+            raise
+        except UserError as error:
+            self._error = str(error)
+
+    def _parsed(
+        self, head: str, chunks: Iterable[str], place: str, how: str
+    ) -> Iterator[JsonValue]:
+        # A chat app's export that needs converting has no columns to choose from.
+        if conversion_advice(head) and not self._shapes.named:
+            return self._from_text(chunks, place, how)
+        return super()._parsed(head, chunks, place, how)
+
+    def _from_text(self, chunks: Iterable[str], place: str, how: str) -> Iterator[JsonValue]:
+        if not self._shapes.named:
+            yield None
+
+    def _from_rows(self, rows: Iterable[Row], place: str, how: str) -> Iterator[JsonValue]:
+        if self._data.header and how.startswith(("CSV", "TSV", "Excel")):
+            self._has_header_line = True
+        flat = flat_rows(rows, self._shapes, self._report)
+        values = (_valid(row) for _, row in flat if not isinstance(row, NothingToLearnError))
+        return self._with_named_columns(values) if self._shapes.named else values
+
+    def _with_named_columns(self, rows: Iterable[JsonValue]) -> Iterator[JsonValue]:
+        num_good = 0
+        num_bad = 0
+        for row in rows:
+            if isinstance(row, dict) and self._shapes.matching(row):
+                num_good += 1
+                yield row
+            else:
+                num_bad += 1
+            if num_bad >= BAD_ROWS_MAX and num_bad > num_good:  # The reader gives up here too.
+                return
+
+    def _classified(self, row: JsonValue) -> SampledRow:
+        if not (row and isinstance(row, dict)):
+            return SampledRow(RowKind.NO_TABLE, {"messages": row} if row else {})
+        cells = {column_name(name): value for name, value in row.items()}
+        if not self._shapes.named and _has_fixed_form(row):
+            return SampledRow(RowKind.NO_TABLE, cells)
+        with suppress(RowError):
+            shape = self._default_shapes.layout(cells).shape
+            # A lone column of text is no usual shape, since another column may hold its answer.
+            if len(shape) > 1 or shape[0] in CHOSEN or holds_messages(cells[shape[0]]):
+                return SampledRow(RowKind.USUAL, cells, shape, isinstance(row, RowOfDocument))
+        return SampledRow(RowKind.OTHER, cells)
+
+
+def _has_fixed_form(row: Cells) -> bool:
+    """Returns whether a row is one of OpenAI's pairs, or a chat program's export."""
+    request = row.get("input")
+    if isinstance(request, dict) and "messages" in request:
+        return True
+    return is_export(row)
+
+
+def _valid(row: JsonValue | RowError) -> JsonValue:
+    """Returns the row, or None if it is damaged."""
+    if isinstance(row, RowError):
+        return None
+    try:
+        check_value(row)
+    except RowError:
+        return None
+    return row

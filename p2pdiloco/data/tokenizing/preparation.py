@@ -22,9 +22,9 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from p2pdiloco.data.chat.long_chats import USUAL_CHARACTERS_PER_TOKEN
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.row_defaults import with_run_defaults
-from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
 from p2pdiloco.data.checks.refusals import require_few_bad_rows, settled
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.records import Conversation, DataReport, Example, Progress, Record

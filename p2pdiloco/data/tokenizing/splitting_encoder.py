@@ -10,6 +10,7 @@ from functools import cached_property
 
 import numpy as np
 
+from p2pdiloco.data.chat.long_chats import ChatSplitter, PlannedPiece
 from p2pdiloco.data.chat.rendering import (
     ChatTemplate,
     LeftOutChatError,
@@ -17,7 +18,6 @@ from p2pdiloco.data.chat.rendering import (
     UnusableChatError,
 )
 from p2pdiloco.data.chat.sequences import ChatSequencer
-from p2pdiloco.data.chat.splitting import ChatSplitter, PlannedPiece
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.records import ChatPiece, Conversation, DataReport, Example, Omission
 from p2pdiloco.data.tokenizing.caching_tokenizer import TokenizedText

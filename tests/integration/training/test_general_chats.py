@@ -11,7 +11,7 @@ from tiny_checkpoint import TEMPLATE
 from p2pdiloco.data.chat.general_chats import general_chats
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, with_defaults
 from p2pdiloco.data.chat.reasoning import open_think_block
-from p2pdiloco.data.chat.thinking import thinking_on
+from p2pdiloco.data.chat.row_defaults import thinking_on
 from p2pdiloco.tasks.base import Task
 from p2pdiloco_daemon.training.learner.answers import responses_of, sample_prompts
 from p2pdiloco_daemon.training.learner.comparison import StoredGeneral, compare, write_general

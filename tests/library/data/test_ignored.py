@@ -18,7 +18,7 @@ from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.sources import list_sources
 from p2pdiloco.errors import UserError
-from p2pdiloco.files.secret_names import is_named_like_secret
+from p2pdiloco.files.exclusions import is_named_like_secret
 from p2pdiloco.spec import DataSpec
 
 needs_git = pytest.mark.skipif(not shutil.which("git"), reason="needs git")

@@ -9,10 +9,9 @@ from pyarrow import parquet
 from token_builders import chatml, small_tokenizer, turns
 
 from p2pdiloco.data.chat.rendering import template_marks
-from p2pdiloco.data.prompts import read_prompts, require_whole_questions
+from p2pdiloco.data.prompts import ROW_BYTES_MAX, TaskUse, read_prompts, require_whole_questions
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import MODEL_PROMPT, MODEL_TOOLS, Conversation, DataReport, PromptRow
-from p2pdiloco.data.row_shapes.task_rows import ROW_BYTES_MAX, TaskUse
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 

@@ -16,7 +16,7 @@ from token_builders import chatml, each, small_tokenizer
 from transformers import GenerationConfig, PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, Thinking, with_defaults
-from p2pdiloco.data.chat.thinking import thinking_off, thinking_on
+from p2pdiloco.data.chat.row_defaults import thinking_off, thinking_on
 from p2pdiloco.export.expected_prompts import PROMPTS_FILE, ExpectedPrompts
 from p2pdiloco.export.modelfile import adds_bos, write_modelfile
 from p2pdiloco.export.ollama.chats import Call, Chat, Tool, Turn, prompt_of

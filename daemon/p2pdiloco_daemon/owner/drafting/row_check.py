@@ -8,8 +8,7 @@ from p2pdiloco.data.checks.refusals import settled
 from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.limits import EmptyFileError
 from p2pdiloco.data.reader import read_sources
-from p2pdiloco.data.tables.file_sample import CHARACTERS_MAX, ROWS_MAX
-from p2pdiloco.data.tables.survey import SampleCache
+from p2pdiloco.data.tables.survey import CHARACTERS_MAX, ROWS_MAX, SampleCache
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec

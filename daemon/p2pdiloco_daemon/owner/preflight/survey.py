@@ -10,10 +10,9 @@ from pathlib import Path
 
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedTokenizerBase
 
+from p2pdiloco.data.chat.long_chats import USUAL_CHARACTERS_PER_TOKEN
 from p2pdiloco.data.chat.rendering import end_of_turn_ids
-from p2pdiloco.data.chat.row_defaults import defaults_of_rows, with_run_defaults
-from p2pdiloco.data.chat.splitting import USUAL_CHARACTERS_PER_TOKEN
-from p2pdiloco.data.chat.thinking import thinks_by_default
+from p2pdiloco.data.chat.row_defaults import defaults_of_rows, thinks_by_default, with_run_defaults
 from p2pdiloco.data.checks.judgement import Judge
 from p2pdiloco.data.records import Conversation, DataReport, Example, Record
 from p2pdiloco.data.row_shapes.values import CLASS_NUMBERS

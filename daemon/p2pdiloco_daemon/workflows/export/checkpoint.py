@@ -20,7 +20,7 @@ from safetensors import SafetensorError
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
-from p2pdiloco.data.chat.thinking import thinking_off
+from p2pdiloco.data.chat.row_defaults import thinking_off
 from p2pdiloco.data.records import Progress
 from p2pdiloco.errors import P2PDilocoError, UserError, one_line
 from p2pdiloco.export.card import CARD_FILE, GeneralChats, Outcome, write_card

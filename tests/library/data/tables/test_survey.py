@@ -17,7 +17,7 @@ from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport
 from p2pdiloco.data.row_shapes.rows import Shapes
 from p2pdiloco.data.sources import as_sample
-from p2pdiloco.data.tables import file_sample
+from p2pdiloco.data.tables import survey as file_sample
 from p2pdiloco.data.tables.columns import choose_columns
 from p2pdiloco.data.tables.survey import DataSurvey
 from p2pdiloco.errors import UserError

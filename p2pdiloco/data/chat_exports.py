@@ -6,20 +6,25 @@ Each app's messages become `_Part`s, and one set of rules turns those into a cha
 - An answer that is unfinished or rated down stays as context, and is not learnt.
 - A message of which the export lacks something that the user saw ends the chat, since all that
   follows may refer to it.
+
+Exports of messengers and some others have no clear roles. They are only recognized, so that the
+user can be told to convert them.
 """
 
 import re
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import dropwhile, groupby
+from pathlib import PurePath
 from typing import Any
 
 from pydantic import JsonValue
 
-from p2pdiloco.data.cells import Row
-from p2pdiloco.data.export_files import is_rated_down
-from p2pdiloco.data.limits import RowError
-from p2pdiloco.data.records import ExportedAnswers
+from p2pdiloco.data.cells import Row, parse_json
+from p2pdiloco.data.limits import CHUNK_BYTES, ROW_CHARACTERS_MAX, RowError
+from p2pdiloco.data.marks import label_truth
+from p2pdiloco.data.records import ExportedAnswers, Omission
+from p2pdiloco.errors import UserError
 
 _CITATION = re.compile("\ue200[^\ue200\ue201]*\ue201")
 _ENTITY = re.compile('\ue200[a-z_]*entity\ue202\\["[^"]*", ?"([^"]*)"[^\ue200\ue201]*\ue201')
@@ -37,6 +42,33 @@ _CHATGPT_HIDDEN = ("user_editable_context", "model_editable_context", "reasoning
 _CHATGPT_SHOWING_TOOLS = ("canmore.", "dalle.")
 _CLAUDE_SHOWING_TOOLS = ("artifacts", "create_file", "present_files")
 """The tools whose work is shown as a part of the answer."""
+
+
+BESIDE_CONVERSATIONS = Omission(
+    "the files beside an export's conversations, such as uploads (name one to train on it)"
+)
+
+RATINGS_FILE = "message_feedback.json"
+"""The file beside ChatGPT's conversations that has the user's ratings of answers."""
+
+_CONVERSATIONS_NAME = re.compile(r"conversations(-\d+)?\.json")
+_CONVERSATIONS_KEY = re.compile(rb'"mapping":\s*\{|"chat_messages":\s*\[')
+
+_SIGNATURES = {
+    "Telegram": r'"from_id": ?"(user|channel)\d|"type": ?"personal_chat"|class="message default',
+    "Discord": r'\A\{\s*"guild":|\A"?AuthorID"?,|"Contents": ?".*\s*"Attachments"|\A=+\nGuild: '
+    r"|\AID,Timestamp,Contents",
+    "Slack": r'"ts": ?"\d{10}\.\d{6}"',
+    "WhatsApp": r"\A\W{0,2}\d+[./-]\d+[./-]\d+,? \d+[:.]\d\d[^\n\]-]{0,9}(\] |- ).*\n(.*\n){0,9}?"
+    r"\W{0,2}\d+[./-]\d+[./-]\d+,? \d+[:.]\d\d[^\n\]-]{0,9}(\] |- )[^:\n]{1,40}: ",
+    "Messenger or Instagram": r'"sender_name": ?"[^"]*",\s*"timestamp_ms"',
+    "Gemini": r'"header": ?"Gemini Apps"',
+    "SillyTavern": r'"is_user": ?(true|false)',
+}
+"""For each program whose roles are unclear, a pattern for the start of its exports."""
+
+_CHAT_MINER = ("Telegram", "WhatsApp", "Messenger or Instagram")
+_SIGNATURE_CHARACTERS = 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +99,7 @@ def with_exports_read(
     has_rows = False
     first_empty = ""
     for origin, row in rows:
-        parts = _parts(row, rejected_ids)
+        parts = _exported_parts(row, rejected_ids)
         try:
             chat: JsonValue | RowError = row if parts is None else _chat(parts, counts)
         except LookupError, TypeError, AttributeError:
@@ -82,10 +114,60 @@ def with_exports_read(
 
 
 def is_export(row: JsonValue) -> bool:
-    return _parts(row, ()) is not None
+    return _exported_parts(row, ()) is not None
 
 
-def _parts(row: Any, rejected_ids: Container[str]) -> Iterator[_Part] | None:
+def beside_conversations[Path: PurePath](
+    files: Collection[Path], read: Callable[[Path, int], bytes]
+) -> set[Path]:
+    """Returns the files in or below the folder of an export that are not its conversations.
+
+    `read` returns the first bytes of a file, up to the given number.
+    """
+    conversations = {
+        file
+        for file in files
+        if _CONVERSATIONS_NAME.fullmatch(file.name)
+        and _CONVERSATIONS_KEY.search(read(file, CHUNK_BYTES))
+    }
+    folders = {file.parent for file in conversations}
+    inside = (file for file in files if folders and not folders.isdisjoint(file.parents))
+    return set(inside) - conversations
+
+
+def rejected_ids(name: str, read: Callable[[int], bytes], place: str) -> frozenset[str]:
+    """Returns the ids of the answers that are rated down in the file of this name.
+
+    `read` returns the first bytes of the `RATINGS_FILE` beside it, or none if there is none.
+    """
+    if not _CONVERSATIONS_NAME.fullmatch(name):
+        return frozenset()
+    try:
+        text = read(ROW_CHARACTERS_MAX).decode("utf-8-sig", "replace")
+        ratings: Any = parse_json(text or "[]", "the file")
+        rejected = [each for each in ratings if _is_rated_down(each.get("rating"))]
+        return frozenset(each.get("message_id") or each["id"] for each in rejected)
+    except (RowError, KeyError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"{place}: the ratings in {RATINGS_FILE} beside it cannot be read; export the chats "
+            "again, or remove that file to learn answers whatever their rating"
+        ) from error
+
+
+def conversion_advice(head: str) -> str | None:
+    """Returns advice if a file that begins with `head` is an export whose roles are unclear."""
+    for program, signature in _SIGNATURES.items():
+        if re.search(signature, head[:_SIGNATURE_CHARACTERS]):
+            tool = "; the package chat-miner can parse it" if program in _CHAT_MINER else ""
+            return (
+                f"an export of {program}, which is not read as chats; choose whose messages the "
+                'model is to learn, and convert it to rows {"messages": [{"role": "user", '
+                '"content": "..."}, {"role": "assistant", "content": "..."}]}'
+            ) + tool
+    return None
+
+
+def _exported_parts(row: Any, rejected_ids: Container[str]) -> Iterator[_Part] | None:
     """Returns the parts of an exported chat, which are read lazily, or None for another row."""
     match row:
         case {"mapping": dict(), "title": _}:
@@ -212,7 +294,7 @@ def _of_claude(chat: Any) -> Iterator[_Part]:
             "\n\n".join(filter(None, attached + texts)),
             is_readable=not (lacks_files or shows_more or has_stand_in),
             is_stopped=not is_whole or bool(message.get("truncated")),
-            is_rejected=is_rated_down((message.get("chat_feedback") or {}).get("type")),
+            is_rejected=_is_rated_down((message.get("chat_feedback") or {}).get("type")),
             expects_more=blocks[-1] in steps,
         )
 
@@ -236,10 +318,14 @@ def _of_open_webui(chat: Any) -> Iterator[_Part]:
             "".join(texts),
             is_readable=not message.get("files"),
             is_stopped=not is_whole or message.get("done") is False or bool(message.get("error")),
-            is_rejected=is_rated_down((message.get("annotation") or message).get("rating")),
+            is_rejected=_is_rated_down((message.get("annotation") or message).get("rating")),
             expects_more=not texts[-1].strip() or output[-1:] != items[-1:],
         )
 
 
 def _output_text(item: Any) -> str:
     return "".join(part["text"] for part in item["content"] if part["type"] == "output_text")
+
+
+def _is_rated_down(rating: Any) -> bool:
+    return bool(rating) and label_truth(rating) is False
