@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from p2pdiloco.data.records import ImageExample
-from p2pdiloco.data.sharding.dealt_stream import DealtStream
+from p2pdiloco.data.sharding.stream import DealtStream
 from p2pdiloco.learn.evaluate import in_pieces
 from p2pdiloco.learn.inner_loop import MicroBatchLoop
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss

@@ -25,8 +25,8 @@ import torch
 from transformers import PreTrainedModel
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.sharding.dealt_stream import DealtStream
-from p2pdiloco.data.sharding.processed_tokens import count_processed
+from p2pdiloco.data.shard_sizes import count_processed
+from p2pdiloco.data.sharding.stream import DealtStream
 from p2pdiloco.errors import StoreError, TooLittleMemoryError, install_command
 from p2pdiloco.learn import branch_attention
 from p2pdiloco.learn.cross_entropy import head_of

@@ -37,8 +37,8 @@ class TaskTraits:
     """
 
     reader: str | None = None
-    """The "module:name" of a subclass of `data.task_reader.TaskReader`, if the task's records are
-    more than documents and conversations of text."""
+    """The "module:name" of a subclass of `data.tokenizing.task_reader.TaskReader`, if the task's
+    records are more than documents and conversations of text."""
     encoder: str | None = None
     """The "module:name" of the `data.tokenizing.examples.Encoder` that turns records into its
     examples."""

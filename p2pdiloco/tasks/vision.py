@@ -11,7 +11,7 @@ from transformers import PreTrainedModel
 
 from p2pdiloco.data.classification.shards import ImageShard, ImageStream
 from p2pdiloco.data.records import ImageExample
-from p2pdiloco.data.sharding.dealt_stream import DealtStream
+from p2pdiloco.data.sharding.stream import DealtStream
 from p2pdiloco.export.origin import Origin
 from p2pdiloco.export.settings import editing, set_classes
 from p2pdiloco.export.weights import INDEX_FILE, dtype_of, set_dtype, write_model, write_run_adapter

@@ -21,9 +21,8 @@ from benchmarks.harness.drifting_trainer import (
     drifting_swarm,
 )
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
-from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.shards import Shard
-from p2pdiloco.data.sharding.stream import ShardStream
+from p2pdiloco.data.sharding.stream import DealtStream, ShardStream
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.spec import InnerSpec, SecuritySpec

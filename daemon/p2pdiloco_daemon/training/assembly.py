@@ -10,8 +10,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from p2pdiloco.data.own_size import own_data_size
-from p2pdiloco.data.sharding.processed_tokens import processed_per_target
+from p2pdiloco.data.shard_sizes import own_data_size, processed_per_target
 from p2pdiloco.optim.averaging import is_averaged
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import replica_of

@@ -37,8 +37,7 @@ from p2pdiloco.data.chat.row_defaults import (
 )
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.held_out import HELD_OUT_MAX
-from p2pdiloco.data.sharding.packing import pack
-from p2pdiloco.data.sharding.row_formats import RowFormat
+from p2pdiloco.data.sharding.row_formats import RowFormat, pack
 from p2pdiloco.data.sharding.shards import Shard, write_shards
 from p2pdiloco.data.tokenizing.tokenizer import (
     auto_tokenizer,

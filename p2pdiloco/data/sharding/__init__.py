@@ -1,5 +1,5 @@
 """Stores examples as shards, and reads them back for training.
 
 `shards.py` has the format, and `held_out.py` chooses the rows for evaluation. A node trains on
-`stream.py`, or on `dealt_stream.py` if the members divide the data.
+`stream.py`.
 """

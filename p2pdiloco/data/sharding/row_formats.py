@@ -1,4 +1,4 @@
-"""The forms in which a shard stores one example.
+"""The forms in which a shard stores one example, or one window of documents without padding.
 
 A row of tokens is the tokens, then the mask if any: one bit per token, set for a target.
 A row that may be a prefix tree is little-endian:
@@ -19,12 +19,18 @@ So is a row with pictures:
 import hashlib
 import struct
 from collections import Counter
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pdiloco.data.records import Example, Fork, PictureExample
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 PICTURES_PER_ROW_MAX = 1024
 """A picture takes dozens of tokens at least, so no model has room for more in a chat."""
@@ -32,6 +38,9 @@ PICTURES_PER_ROW_MAX = 1024
 _NUM_FORKS = struct.Struct("<I")
 _FORK = struct.Struct("<II")
 _PICTURE_HEADER = struct.Struct("<II")
+
+RUN_TOKENS = 1 << 16
+"""The number of tokens that are collected before they are joined and converted to bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +110,12 @@ class RowFormat:
         return num_tokens, num_targets
 
 
+class Continued(Example):
+    """A piece of a document that continues in the next example."""
+
+    __slots__ = ()
+
+
 class TreeRowFormat(RowFormat):
     """Rows of tokens with a mask, and their forks."""
 
@@ -160,17 +175,6 @@ class TreeRowFormat(RowFormat):
         return forks, row[end:]
 
 
-def _forks_end(row: bytes) -> int:
-    (num_forks,) = _NUM_FORKS.unpack_from(row)
-    return int(_NUM_FORKS.size + num_forks * _FORK.size)
-
-
-def _branch_lengths(forks: tuple[Fork, ...], num_tokens: int) -> list[int]:
-    """Returns the length of each sequence in a tree of `num_tokens` tokens."""
-    places = [Fork(0, 0), *forks, Fork(num_tokens, 0)]
-    return [fork.num_shared + following.start - fork.start for fork, following in pairwise(places)]
-
-
 class PictureRowFormat(RowFormat):
     """Rows of tokens with a mask, and their pictures."""
 
@@ -226,3 +230,61 @@ class PictureRowFormat(RowFormat):
             raise ValueError("the pictures do not match the size of their row")
         token_row, *pictures = (row[begin:end] for begin, end in pairwise(bounds))
         return token_row, tuple(pictures)
+
+
+def end_of_document_id(tokenizer: PreTrainedTokenizerBase) -> int | None:
+    """Returns the token that ends a document, if there is one."""
+    ids = (tokenizer.eos_token_id, tokenizer.sep_token_id)
+    return next((int(token) for token in ids if token is not None), None)
+
+
+def pack(
+    examples: Iterable[Example], tokenizer: PreTrainedTokenizerBase, length: int, width: int
+) -> Iterator[bytes]:
+    """Yields windows of `length` + 1 tokens of `width` bytes each. The last may be shorter.
+
+    Each window begins with the last token of the previous one, so every token is a target once.
+    """
+    stride = length * width
+    rest = b""
+    for tokens in _joined_documents(examples, tokenizer):
+        text = rest + tokens.astype(f"<u{width}").tobytes()
+        starts = range(0, len(text) - stride - width, stride)
+        yield from [text[start : start + stride + width] for start in starts]
+        rest = text[len(starts) * stride :]
+    if len(rest) > width:
+        yield rest
+
+
+def _forks_end(row: bytes) -> int:
+    (num_forks,) = _NUM_FORKS.unpack_from(row)
+    return int(_NUM_FORKS.size + num_forks * _FORK.size)
+
+
+def _branch_lengths(forks: tuple[Fork, ...], num_tokens: int) -> list[int]:
+    """Returns the length of each sequence in a tree of `num_tokens` tokens."""
+    places = [Fork(0, 0), *forks, Fork(num_tokens, 0)]
+    return [fork.num_shared + following.start - fork.start for fork, following in pairwise(places)]
+
+
+def _joined_documents(
+    examples: Iterable[Example], tokenizer: PreTrainedTokenizerBase
+) -> Iterator[npt.NDArray[np.int64]]:
+    """Joins documents, with a blank line between them where they have no end token."""
+    needs_separator = end_of_document_id(tokenizer) is None
+    separator = np.array(tokenizer.encode("\n\n", add_special_tokens=False), np.int64)
+    parts: list[npt.NDArray[np.int64]] = []
+    num_tokens = 0
+    has_ended = False
+    for example in examples:
+        if has_ended and needs_separator:
+            parts.append(separator)
+        parts.append(example.tokens)
+        num_tokens += len(example.tokens)
+        has_ended = not isinstance(example, Continued)
+        if num_tokens >= RUN_TOKENS:
+            yield np.concatenate(parts)
+            parts = []
+            num_tokens = 0
+    if parts:
+        yield np.concatenate(parts)

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, overload
 import numpy as np
 
 from p2pdiloco.data.records import ChatPiece, Example
-from p2pdiloco.data.sharding.groups import Groups
+from p2pdiloco.data.sharding.groups import GroupedRows, Groups, Row
 from p2pdiloco.data.sharding.held_out import (
     ALL_TRAINED,
     ALL_TRAINED_FILE,
@@ -47,9 +47,7 @@ from p2pdiloco.data.sharding.held_out import (
     hold_out,
     spread,
 )
-from p2pdiloco.data.sharding.packing import pack
-from p2pdiloco.data.sharding.row_formats import PictureRowFormat, RowFormat, TreeRowFormat
-from p2pdiloco.data.sharding.split_chats import GroupedRows, Row
+from p2pdiloco.data.sharding.row_formats import PictureRowFormat, RowFormat, TreeRowFormat, pack
 from p2pdiloco.data.sharding.spool import row_offsets
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.registry import TaskName, load

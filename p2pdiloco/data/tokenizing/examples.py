@@ -46,7 +46,7 @@ from p2pdiloco.data.records import (
 )
 from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT
 from p2pdiloco.data.sharding.groups import group_keys
-from p2pdiloco.data.sharding.packing import Continued, end_of_document_id
+from p2pdiloco.data.sharding.row_formats import Continued, end_of_document_id
 from p2pdiloco.data.tokenizing.caching_tokenizer import CachingTokenizer, TokenizedText
 from p2pdiloco.data.tokenizing.tokenizer import (
     continuation_ids,
@@ -133,7 +133,7 @@ class Encoder[Piece](Protocol):
         """Tokenizes pieces into examples.
 
         The caller may divide the pieces in any way among calls, and among copies of this process.
-        A result may therefore depend on no earlier call. See `batches.py` for what may be reported.
+        A result may therefore depend on no earlier call. `preparation.py` adds up their reports.
         """
 
 

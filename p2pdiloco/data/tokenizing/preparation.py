@@ -1,7 +1,7 @@
 """Turns a spec's data into examples, and resumes after an interruption.
 
-An `Overview` of the rows first decides the template's defaults and finds the data's own test rows.
-If that takes all rows, they wait in a `RecordStore`, so the files are still read once.
+An `_Overview` of the rows first decides the template's defaults and finds the data's own test rows.
+If that takes all rows, they wait in a `_RecordStore`, so the files are still read once.
 
 The data is always tokenized in the same segments and batches, so the examples do not depend on the
 number of cores, or on where the work was interrupted. A later attempt loads the saved segments. It
@@ -11,26 +11,38 @@ passes over the files that they cover, and over the start of the file in which t
 import hashlib
 import json
 import math
+import pickle  # noqa: TID251  # Only this process writes the file, which has no name.
 from collections import deque
-from collections.abc import Iterator
-from copy import deepcopy
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from copy import copy, deepcopy
+from dataclasses import dataclass, fields
 from importlib.metadata import version
 from itertools import chain, dropwhile, groupby, islice
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryFile, gettempdir
+from typing import Any, Protocol, Self
+from weakref import finalize
 
 from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.long_chats import USUAL_CHARACTERS_PER_TOKEN
-from p2pdiloco.data.chat.prompt_defaults import defaults_in
-from p2pdiloco.data.chat.row_defaults import with_run_defaults
+from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in
+from p2pdiloco.data.chat.row_defaults import ChatTally, with_run_defaults
 from p2pdiloco.data.checks.refusals import require_few_bad_rows, settled
-from p2pdiloco.data.formats.reservoir import until_full
-from p2pdiloco.data.records import Conversation, DataReport, Example, Progress, Record
+from p2pdiloco.data.classes import add_answers
+from p2pdiloco.data.formats.reservoir import reservoir, until_full
+from p2pdiloco.data.records import (
+    Conversation,
+    DataReport,
+    Example,
+    LongChats,
+    Progress,
+    Record,
+    add_notes,
+)
 from p2pdiloco.data.sources import require_within_limit
-from p2pdiloco.data.task_reader import reader_for
-from p2pdiloco.data.tokenizing.batches import BatchEncoder, BatchMap, map_in_process
 from p2pdiloco.data.tokenizing.examples import (
     Encoder,
     checked,
@@ -40,12 +52,11 @@ from p2pdiloco.data.tokenizing.examples import (
     nonempty,
     num_characters,
 )
-from p2pdiloco.data.tokenizing.overview import Overview
-from p2pdiloco.data.tokenizing.progress_meter import ProgressMeter
-from p2pdiloco.data.tokenizing.record_store import RecordStore
 from p2pdiloco.data.tokenizing.segments import Position, SegmentLog
+from p2pdiloco.data.tokenizing.task_reader import reader_for
 from p2pdiloco.data.tokenizing.tokenizer import is_byte_tokenizer
 from p2pdiloco.data.tokenizing.validation import Validation, validation_in_data
+from p2pdiloco.errors import UserError
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import task_traits
@@ -64,6 +75,53 @@ rows that are trained on."""
 
 _Numbered = Iterator[tuple[int, Record]]
 """Records, each paired with the index of its source."""
+
+
+CHATS_KEPT = 32
+"""The chats on which the export's prompts are compared with the examples. They take less than a
+second."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Overview:
+    """What some or all of the rows have shown, for the decisions that precede the tokenizing."""
+
+    defaults: PromptDefaults
+    chats: list[Conversation]
+    """A uniform sample of the chats."""
+
+    @classmethod
+    def of(cls, records: Iterable[Record], tokenizer: PreTrainedTokenizerBase) -> Self:
+        """Goes through the records, in bounded memory."""
+        tally = ChatTally()
+        chats = tally.counted(record for record in records if isinstance(record, Conversation))
+        sample = reservoir(chats, lambda chat: (chat, 1), CHATS_KEPT)
+        return cls(tally.defaults(tokenizer), sample)
+
+    def needs_all_rows(self, data: DataSpec, report: DataReport) -> bool:
+        """Returns whether this start of the data leaves any decision to the other rows."""
+        if report.names_splits or report.labels or report.answer_numbers.column:
+            return True
+        if data.split_column or any(map(report.may_name_splits, report.column_splits)):
+            return True
+        # Waiting for a whole download is worth its time only if these defaults change later rows.
+        changes_rows = self.defaults.system or self.defaults.thinking.is_off
+        return bool(self.chats and (changes_rows or not data.dataset))
+
+
+class BatchMap(Protocol):
+    """Like `Executor.map`, this takes all items at once, and yields their results in order."""
+
+    def __call__[Item, Result](
+        self, function: Callable[[Item], Result], items: Iterable[Item], /
+    ) -> Iterator[Result]: ...
+
+
+def map_in_process[Item, Result](
+    function: Callable[[Item], Result], items: Iterable[Item]
+) -> Iterator[Result]:
+    """The `BatchMap` without any other process."""
+    return map(function, list(items))
 
 
 class Preparation:
@@ -98,7 +156,7 @@ class Preparation:
         self._log: SegmentLog | None = None
         self._position = Position()
         self._has_stored_records = False
-        self._meter = ProgressMeter(None, None)
+        self._meter = _ProgressMeter(None, None)
         self._chats_to_try: list[Conversation] = []
         self.defaults = defaults_in(tokenizer)
         """The defaults that the rows call for, once `examples` has been called."""
@@ -133,11 +191,11 @@ class Preparation:
         `map_batches` may share the tokenizing among several cores. The examples may go beyond
         `data.max_tokens`, which `write_shards` enforces.
         """
-        self._meter = ProgressMeter(progress, self._data.max_tokens)
+        self._meter = _ProgressMeter(progress, self._data.max_tokens)
         before = deepcopy(self._report)
         records = self._read()
         head = self._head(records)
-        overview = Overview.of(map(itemgetter(1), head), self._given_tokenizer)
+        overview = _Overview.of(map(itemgetter(1), head), self._given_tokenizer)
         following = list(islice(records, 1))
         records = chain(head, following, records)
         self._has_stored_records = bool(following) and overview.needs_all_rows(
@@ -185,15 +243,15 @@ class Preparation:
         rows = islice(records, self._reader.rows_surveyed)
         return list(until_full(rows, lambda item: _segment_share(item[1]), size))
 
-    def _overview_of_all(self, records: _Numbered) -> tuple[Overview, _Numbered]:
+    def _overview_of_all(self, records: _Numbered) -> tuple[_Overview, _Numbered]:
         """Returns the overview of all rows that are trained on, and the records once more."""
-        store = RecordStore(self._folder.parent if self._folder else None)
+        store = _RecordStore(self._folder.parent if self._folder else None)
         trained_on = records
         if self._data.max_tokens:
             room = CHARACTERS_PER_TOKEN_MAX * self._data.max_tokens
             trained_on = until_full(records, lambda item: num_characters(item[1]), room)
         stored = map(itemgetter(1), store.keeping(trained_on))
-        return Overview.of(stored, self._given_tokenizer), chain(store, records)
+        return _Overview.of(stored, self._given_tokenizer), chain(store, records)
 
     def _adopt(self, data: DataSpec) -> None:
         """Reads all data, also `data.eval_paths`, with what the overview has settled."""
@@ -252,7 +310,7 @@ class Preparation:
         self, encoder: Encoder[Any], pieces: Iterator[tuple[Any, int]], map_batches: BatchMap
     ) -> Iterator[Example]:
         """Tokenizes segment by segment. Only full ones are saved, so small data writes no file."""
-        encode = BatchEncoder(encoder, self._report)
+        encode = _BatchEncoder(encoder, self._report)
         # A whole segment is read ahead, which must not take much more than `max_tokens` needs.
         room = min(SEGMENT_CHARACTERS, self._data.max_tokens or SEGMENT_CHARACTERS)
         for first in pieces:
@@ -288,7 +346,7 @@ def _segment_share(record: Record) -> int:
 class _Segment:
     """Takes pieces until they fill the `room`, and groups them into batches meanwhile."""
 
-    def __init__(self, pieces: Iterator[tuple[Any, int]], room: int, meter: ProgressMeter) -> None:
+    def __init__(self, pieces: Iterator[tuple[Any, int]], room: int, meter: _ProgressMeter) -> None:
         self._pieces = pieces
         self._room = room
         self._meter = meter
@@ -307,3 +365,148 @@ class _Segment:
             yield piece, size
             if self.size >= self._room:
                 return
+
+
+class _RecordStore:
+    """Keeps numbered records in a file, so that data which is gone through twice is read once.
+
+    The file is in `folder`, or else in the system's temporary folder.
+    """
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder = folder or Path(gettempdir())
+        self._num_batches = 0
+        with self._writing():
+            self._folder.mkdir(parents=True, exist_ok=True)
+            self._file = TemporaryFile(dir=self._folder)  # noqa: SIM115
+        finalize(self, self._file.raw.close)  # What a full disk has refused is not tried again.
+
+    def keeping(self, records: Iterable[tuple[int, Record]]) -> Iterator[tuple[int, Record]]:
+        """Yields the records, and stores them."""
+        for batch in in_batches(records, lambda item: num_characters(item[1])):
+            with self._writing():
+                pickle.dump(batch, self._file)
+                self._file.flush()
+            self._num_batches += 1
+            yield from batch
+
+    def __iter__(self) -> Iterator[tuple[int, Record]]:
+        self._file.seek(0)
+        for _ in range(self._num_batches):
+            yield from pickle.load(self._file)
+
+    @contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise UserError(
+                f"the rows cannot be written to {self._folder} ({error.strerror}); make room for "
+                "their text, which is kept there until it is tokenized"
+            ) from error
+
+
+@dataclass(frozen=True, slots=True)
+class _EncodedBatch:
+    examples: list[Example]
+    report: DataReport
+    """What the encoder has noted about this batch alone."""
+
+    def add_to(self, total: DataReport) -> None:
+        """Adds everything that an encoder may have noted to the report on all data."""
+        own = self.report
+        add_notes(total.skipped, own.skipped)
+        add_notes(total.warnings, own.warnings)
+        add_notes(total.left_out, own.left_out)
+        add_notes(total.changed, own.changed)
+        add_answers(total.answers, own.answers)
+        total.bad_rows.count += own.bad_rows.count
+        total.bad_rows.places = total.bad_rows.places or own.bad_rows.places
+        total.num_characters += own.num_characters
+        total.num_characters_lost += own.num_characters_lost
+        total.num_text_tokens += own.num_text_tokens
+        total.num_unknown_tokens += own.num_unknown_tokens
+        for length, size in own.lengths.items():
+            total.note_long(length, size)
+        for name in (each.name for each in fields(LongChats)):
+            count = getattr(total.long_chats, name) + getattr(own.long_chats, name)
+            setattr(total.long_chats, name, count)
+
+
+@dataclass(frozen=True, slots=True)
+class _BatchEncoder:
+    """Encodes batches of pieces independently, so that several processes can share them.
+
+    A batch gives its examples, and a report of its own. The results are taken in the order of the
+    batches, so neither the examples nor the report depend on how many processes there are.
+    `report` is the one that `encoder` has.
+    """
+
+    encoder: Encoder[Any]
+    report: DataReport
+
+    def __call__(self, pieces: list[Any]) -> _EncodedBatch:
+        total = copy(self.report)
+        self.report.restore(DataReport())
+        try:
+            return _EncodedBatch(list(self.encoder.examples(pieces)), copy(self.report))
+        finally:
+            self.report.restore(total)
+
+
+class _ProgressMeter:
+    """Reports how far the reading and the tokenizing have come, as one number of bytes.
+
+    Half of a byte counts as done when it is read, and the other half when it is tokenized.
+    With `max_tokens`, the total is the number of bytes that those tokens need at the rate so far.
+    """
+
+    def __init__(self, progress: Progress | None, max_tokens: int | None) -> None:
+        self._progress = progress
+        self._max_tokens = max_tokens
+        self._bytes_read = 0
+        self._bytes_total: int | None = None
+        self._bytes_tokenized = 0
+        self._num_tokens = 0
+        self._num_read = 0
+        self.num_taken = 0
+        """The records that have been handed to the encoder."""
+
+    def reading[Item](self, records: Iterator[Item]) -> Iterator[Item]:
+        """Yields and counts the records of a new reading."""
+        self._num_read = 0
+        for record in records:
+            self._num_read += 1
+            yield record
+
+    def taking[Item](self, records: Iterator[Item]) -> Iterator[Item]:
+        """Yields and counts the records of that reading on their way to the encoder."""
+        self.num_taken = 0
+        for record in records:
+            self.num_taken += 1
+            yield record
+
+    def on_bytes(self, done: int, total: int | None) -> None:
+        self._bytes_read = done
+        self._bytes_total = total
+        self._report()
+
+    def on_examples(self, examples: Sequence[Example], num_records: int = 0) -> None:
+        """Counts further examples, with which the first `num_records` records are tokenized."""
+        self._num_tokens += sum(len(each.tokens) for each in examples)
+        estimate = self._bytes_read * num_records // max(1, self._num_read)
+        self._bytes_tokenized = max(self._bytes_tokenized, estimate)
+        self._report()
+
+    def _report(self) -> None:
+        if not self._progress:
+            return
+        done = (self._bytes_read + self._bytes_tokenized) // 2
+        if not (self._max_tokens and self._bytes_total):
+            self._progress(done, self._bytes_total)
+        elif self._num_tokens and self._bytes_tokenized:
+            needed = self._bytes_tokenized * self._max_tokens // self._num_tokens
+            total = min(self._bytes_total, needed)
+            self._progress(min(done, total), total)
+        else:
+            self._progress(done, None)

@@ -19,7 +19,7 @@ import numpy.typing as npt
 from pydantic import TypeAdapter
 
 from p2pdiloco.data.records import ChatPiece, DataReport, Example, Fork
-from p2pdiloco.data.sharding.packing import Continued
+from p2pdiloco.data.sharding.row_formats import Continued
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,8 +17,8 @@ from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import DataReport, Example, Omission, Record
 from p2pdiloco.data.sources import Source, evaluation_sources, file_sources, of_split
-from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizing.examples import num_characters, to_examples
+from p2pdiloco.data.tokenizing.task_reader import reader_for
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.files.splits import TRAIN, preferred_first, selected_splits
 from p2pdiloco.registry import TaskName

@@ -14,7 +14,7 @@ from tiny_checkpoint import END_OF_TURN, tiny_model, write_checkpoint
 from transformers import AutoConfig, AutoTokenizer
 
 from benchmarks.harness.devices.real_sizes import CHANGES, SHAPE
-from p2pdiloco.data.task_reader import TaskReader
+from p2pdiloco.data.tokenizing.task_reader import TaskReader
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.memory.capacity import with_length
 from p2pdiloco.recipes import fine_tuning, with_defaults

@@ -21,10 +21,9 @@ from two_ranks import on_two_ranks
 from benchmarks.harness.model_measures import held_out_loss, total_loss
 from benchmarks.harness.planned_step import plain_path
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.sharding.dealt_stream import DealtStream
 from p2pdiloco.data.sharding.row_formats import RowFormat
 from p2pdiloco.data.sharding.shards import Shard
-from p2pdiloco.data.sharding.stream import ShardStream
+from p2pdiloco.data.sharding.stream import DealtStream, ShardStream
 from p2pdiloco.learn import cross_entropy, muon
 from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.learn.parallel import Replicas, Shards

@@ -7,7 +7,7 @@ import pytest
 from cases import exhaustive
 from seeds import seeds
 
-from p2pdiloco.data.own_size import own_data_size
+from p2pdiloco.data.shard_sizes import own_data_size
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol import events, wire
 from p2pdiloco.protocol.learning.steering import decay_at

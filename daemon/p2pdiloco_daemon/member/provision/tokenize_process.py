@@ -15,8 +15,7 @@ from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED
 from p2pdiloco.data.sharding.shards import shard_writer_for
-from p2pdiloco.data.tokenizing.batches import BatchMap, map_in_process
-from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.data.tokenizing.preparation import BatchMap, Preparation, map_in_process
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, examples_in

@@ -16,9 +16,8 @@ from p2pdiloco.data.chat.row_defaults import defaults_of_rows, thinks_by_default
 from p2pdiloco.data.checks.judgement import Judge
 from p2pdiloco.data.records import Conversation, DataReport, Example, Record
 from p2pdiloco.data.row_shapes.values import CLASS_NUMBERS
-from p2pdiloco.data.task_reader import reader_for
 from p2pdiloco.data.tokenizing.examples import choose_encoder, nonempty, num_characters
-from p2pdiloco.data.tokenizing.record_sample import sampled_records
+from p2pdiloco.data.tokenizing.task_reader import reader_for, sampled_records
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.checkpoint import checkpoint_folder, load_config, loading, max_positions
 from p2pdiloco.models.frozen_base.four_bit import is_4bit

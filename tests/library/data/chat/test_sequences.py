@@ -21,9 +21,9 @@ from benchmarks.harness.asked_as_trained import (
 from p2pdiloco.data.chat.prompt_defaults import defaults_in
 from p2pdiloco.data.chat.rendering import NO_REASONING, THINKING_IS_OFF
 from p2pdiloco.data.records import Conversation, DataReport
-from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.data.tokenizing.task_reader import TaskReader
 from p2pdiloco.errors import UserError
 from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.spec import DataSpec

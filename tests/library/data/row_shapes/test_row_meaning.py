@@ -15,9 +15,9 @@ from token_builders import CALLS, PROMPT, chatml, small_tokenizer, turns
 
 from p2pdiloco.data.reader import read_records
 from p2pdiloco.data.records import Conversation, DataReport
-from p2pdiloco.data.task_reader import TaskReader
 from p2pdiloco.data.tokenizing.examples import to_examples
 from p2pdiloco.data.tokenizing.preparation import Preparation
+from p2pdiloco.data.tokenizing.task_reader import TaskReader
 from p2pdiloco.errors import UserError
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec

@@ -4,8 +4,7 @@ import pytest
 
 from benchmarks.harness.convergence.dealt_epochs import write_numbered_shards
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.sharding.dealt_stream import DealtStream
-from p2pdiloco.data.sharding.stream import ShardStream
+from p2pdiloco.data.sharding.stream import DealtStream, ShardStream
 from p2pdiloco.protocol.blocks import SHARD_BLOCKS
 from p2pdiloco.spec.files import shard_name
 

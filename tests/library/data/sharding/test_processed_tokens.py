@@ -7,7 +7,7 @@ import pytest
 from token_builders import small_tokenizer
 
 from p2pdiloco.data.records import Example
-from p2pdiloco.data.sharding.processed_tokens import processed_per_target
+from p2pdiloco.data.shard_sizes import processed_per_target
 from p2pdiloco.data.sharding.shards import write_shards
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, shard_name

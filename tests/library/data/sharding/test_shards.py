@@ -27,7 +27,7 @@ def small_shards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2pdiloco.data.sharding.shards.SHARD_TOKENS", 500)
     monkeypatch.setattr("p2pdiloco.data.sharding.shards.SHARDS_MAX", 4)
     monkeypatch.setattr("p2pdiloco.data.sharding.spool.BLOCK_BYTES", 999)
-    monkeypatch.setattr("p2pdiloco.data.sharding.packing.RUN_TOKENS", 20)
+    monkeypatch.setattr("p2pdiloco.data.sharding.row_formats.RUN_TOKENS", 20)
 
 
 def chat(number: int) -> Example:

@@ -47,7 +47,7 @@ def small_segments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(preparation, "SEGMENT_CHARACTERS", 25_000)
     monkeypatch.setattr(examples, "BATCH_CHARACTERS", 2_000)
     monkeypatch.setattr(examples, "CHUNK_CHARACTERS", 1_000)
-    monkeypatch.setattr("p2pdiloco.data.sharding.packing.RUN_TOKENS", 1_000)
+    monkeypatch.setattr("p2pdiloco.data.sharding.row_formats.RUN_TOKENS", 1_000)
     Path("template.jinja").write_text(TEMPLATE)
     Path("data").mkdir()
 

@@ -1,7 +1,9 @@
-"""Defines how a task finds and reads its files. `TaskTraits.reader` names a task's reader."""
+"""Defines how a task finds, reads and samples its files. `TaskTraits.reader` names its reader."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 
 from pydantic import JsonValue
@@ -9,12 +11,21 @@ from transformers import PreTrainedTokenizerBase
 
 from p2pdiloco.data.chat.rendering import template_marks
 from p2pdiloco.data.chat.template_marks import TemplateMarks
+from p2pdiloco.data.formats.reservoir import until_full
 from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.records import DataReport, Document, Progress, Record
-from p2pdiloco.data.sources import Source, list_sources
+from p2pdiloco.data.sources import Source, as_sample, list_sources
+from p2pdiloco.data.tokenizing.examples import num_characters
+from p2pdiloco.errors import UserError
 from p2pdiloco.registry import TaskName, load
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.task import task_traits
+
+CHARACTERS_READ = 1 << 24
+"""The characters of the data that a sample has, which take about a second to read."""
+
+SAMPLE_FACTOR_MAX = 10
+"""A sample may exceed its size by this factor, since even the smallest file gives some rows."""
 
 
 class TaskReader:
@@ -67,3 +78,25 @@ def reader_for(
     reader_class = load(path) if path else TaskReader
     reader: TaskReader = reader_class(data, tokenizer)
     return reader
+
+
+def sampled_records(
+    reader: TaskReader, sources: Sequence[Source], data: DataSpec, report: DataReport
+) -> list[Record]:
+    """Returns all records of small data, or else the first and some from all over it."""
+    records = _first_records(reader, sources, report, 1)
+    size = sum(map(num_characters, records))
+    has_more = len(records) == reader.rows_surveyed or size > CHARACTERS_READ
+    # Of a dataset, the rest would have to be downloaded, and beyond `max_tokens` it is not learnt.
+    if has_more and not (data.dataset or data.max_tokens):
+        with suppress(UserError):  # The check reports a later fault, with its true line.
+            records[1:] = _first_records(reader, as_sample(sources), report, SAMPLE_FACTOR_MAX)
+    return records
+
+
+def _first_records(
+    reader: TaskReader, sources: Sequence[Source], report: DataReport, factor: int
+) -> list[Record]:
+    numbered = islice(reader.records(sources, report), factor * reader.rows_surveyed)
+    records = (record for _, record in numbered)
+    return list(until_full(records, num_characters, factor * CHARACTERS_READ))
