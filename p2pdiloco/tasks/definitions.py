@@ -28,7 +28,7 @@ CHAT = TaskDefinition(
     task_class="tasks.chat:ChatTask",
     rows="chats",
     traits=TaskTraits(
-        encoder="data.tokenizing.splitting_encoder:SplittingEncoder",
+        encoder="data.tokenizing.chat_encoder:SplittingEncoder",
         marks_answers=True,
         splits_chats=True,
     ),

@@ -42,7 +42,8 @@ from p2pdiloco.data.records import (
 )
 from p2pdiloco.data.sharding.row_formats import PICTURES_PER_ROW_MAX
 from p2pdiloco.data.sources import Source
-from p2pdiloco.data.tokenizing.examples import ChatEncoder, Tokens
+from p2pdiloco.data.tokenizing.chat_encoder import ChatEncoder
+from p2pdiloco.data.tokenizing.examples import Tokens
 from p2pdiloco.data.tokenizing.task_reader import TaskReader
 from p2pdiloco.errors import one_line
 from p2pdiloco.spec import DataSpec

@@ -1,5 +1,5 @@
 """Turns documents and conversations into examples of tokens.
 
-`preparation.py` does the whole job, with an encoder from `examples.py`, `splitting_encoder.py` or
+`preparation.py` does the whole job, with an encoder from `examples.py`, `chat_encoder.py` or
 `pairs.py`. `tokenizer.py` loads the tokenizer.
 """

@@ -1,9 +1,7 @@
 """Tokenizes records (documents and conversations) into examples, lazily and in file order.
 
-Each task has an `Encoder`, and this module has two of them. `ChatEncoder` makes an example of each
-of a conversation's sequences, cut to the sequence length, whose targets are the answers.
-`TextEncoder` learns every token, and cuts a long document into several examples. The task `chat`
-uses the subclass in `splitting_encoder.py`, which can also join sequences and split a conversation.
+Each task has an `Encoder`. This module has what they share, and `TextEncoder`, which learns every
+token, and cuts a long document into several examples.
 
 An encoder first divides the records into pieces, which is cheap, and then tokenizes those in
 batches. What it skips or cuts off is noted in the `DataReport`.
@@ -11,31 +9,25 @@ batches. What it skips or cuts off is noted in the `DataReport`.
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import cached_property
-from itertools import accumulate, chain, pairwise, repeat
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from itertools import accumulate, chain, repeat
 from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
 from transformers import PreTrainedTokenizerBase
 
-from p2pdiloco.data.chat.long_chats import shortened
 from p2pdiloco.data.chat.reasoning import REASONING_KEYS, reasoning_of
 from p2pdiloco.data.chat.rendering import (
     NO_REASONING,
     ChatTemplate,
     LeftOutChatError,
-    RenderedChat,
     UnusableChatError,
-    from_first_question,
 )
-from p2pdiloco.data.chat.sequences import ChatSequence, ChatSequencer
 from p2pdiloco.data.classes import count_answer
 from p2pdiloco.data.records import (
     Change,
-    ChatPiece,
     ChatText,
     Conversation,
     DataReport,
@@ -47,7 +39,7 @@ from p2pdiloco.data.records import (
 from p2pdiloco.data.row_shapes.pair_rows import NO_PROMPT
 from p2pdiloco.data.sharding.groups import group_keys
 from p2pdiloco.data.sharding.row_formats import Continued, end_of_document_id
-from p2pdiloco.data.tokenizing.caching_tokenizer import CachingTokenizer, TokenizedText
+from p2pdiloco.data.tokenizing.caching_tokenizer import CachingTokenizer
 from p2pdiloco.data.tokenizing.tokenizer import (
     continuation_ids,
     is_byte_tokenizer,
@@ -77,17 +69,13 @@ CHARACTERS_PER_TOKEN = (8, 16, 32, 64)
 """Increasing limits on how much of a long conversation is tokenized, in characters for each token
 that is needed. The first limit that yields a full sequence is used."""
 
-SPARE_TOKENS = 64
-"""The extra tokens that are made before a cut and then discarded, because the last tokens may
-differ from those of the whole text."""
-
 UNKNOWN_SAMPLE_TOKENS = 100_000
 """The number of tokens after which mostly unknown data is refused without reading the rest."""
 
 _WORD_ENDS = (re.compile(r"(?s).*\w(?= \w)"), re.compile(r"(?s).*[^\W_](?=[\n,.;\u3002\uff0c])"))
 """Patterns that match up to the last end of a word, best first: one before a blank and another
 word, or one before a line break or punctuation (also Chinese), for text without blanks."""
-_CHOSEN_ONLY = Omission(
+CHOSEN_ONLY = Omission(
     'the rejected answers of preference pairs (--task dpo, or task = "dpo", learns from both)'
 )
 _MARKED_EXCHANGES = Omission(
@@ -203,223 +191,6 @@ def with_group_keys(example: Example, record: Record) -> Example:
     """Returns the example with its record's group keys, so that groups are held out whole."""
     keys = group_keys(record) if isinstance(record, Conversation) else b""
     return replace(example, group_keys=keys) if keys else example
-
-
-@dataclass(frozen=True, slots=True)
-class TokenizedSequence:
-    """A sequence with its tokens. Of a long one, only somewhat more than the length are made."""
-
-    sequence: ChatSequence
-    encoding: TokenizedText
-
-
-class ChatEncoder:
-    """Makes examples of conversations, with the assistant's turns as targets."""
-
-    def __init__(
-        self, data: DataSpec, tokenizer: PreTrainedTokenizerBase, report: DataReport
-    ) -> None:
-        self._template = ChatTemplate(tokenizer, report)
-        if not tokenizer.is_fast:
-            raise UserError(
-                "this tokenizer does not tell where its tokens lie in the text, so answers cannot "
-                'be found; set data.tokenizer to one with a tokenizer.json, or set task = "text"'
-            )
-        self._data = data
-        self._tokenizer = tokenizer
-        self._cache = CachingTokenizer(tokenizer, self._template.ending())
-        self._report = report
-        self._unknown_id = unknown_id(tokenizer)
-        self._space_stripping_ids = {
-            i for i, token in tokenizer.added_tokens_decoder.items() if token.rstrip
-        }
-        """The added tokens that absorb the white space after them."""
-        self._limit = f"data.sequence_length = {data.sequence_length} tokens"
-        self._num_tokens_needed = data.sequence_length + SPARE_TOKENS
-        self._character_limits = [self._num_tokens_needed * size for size in CHARACTERS_PER_TOKEN]
-
-    def pieces(self, records: Iterable[Record]) -> Iterator[Record]:
-        return iter(records)
-
-    def num_characters(self, piece: Record) -> int:
-        return num_characters(piece)
-
-    def examples(self, pieces: Iterable[Record]) -> Iterator[Example]:
-        for batch in in_batches(self._rendered(pieces), lambda pair: len(pair[1].text)):
-            encodings = self._long_enough([chat.text for _, chat in batch])
-            for (whole, chat), encoding in zip(batch, encodings, strict=True):
-                try:
-                    examples = self._examples_of(whole, chat, encoding)
-                except UnusableChatError as error:
-                    self._skip(error, whole)
-                    continue
-                for example in examples:
-                    # The later pieces of a chat follow its first one in any case.
-                    follows = isinstance(example, ChatPiece) and example.opening is None
-                    yield example if follows else with_group_keys(example, whole)
-
-    def _long_enough(self, texts: list[str]) -> list[TokenizedText]:
-        """Tokenizes the start of each text, and more of it if that fills no sequence."""
-        encodings = self._cache.encode([text[: self._character_limits[0]] for text in texts])
-        for index, text in enumerate(texts):
-            for cut, longer in pairwise(self._character_limits):
-                if len(text) > cut and len(encodings[index]) < self._num_tokens_needed:
-                    [encodings[index]] = self._cache.encode([text[:longer]])
-        return encodings
-
-    def _rendered(self, records: Iterable[Record]) -> Iterator[tuple[Conversation, RenderedChat]]:
-        """Yields each conversation with its rendering, and reports the unusable records."""
-        for record in records:
-            self._report.num_characters += num_characters(record)
-            if record.rejected:
-                self._report.note([_CHOSEN_ONLY], record.origin)
-            if isinstance(record, Conversation):
-                try:
-                    yield self._with_rendering(record)
-                except UnusableChatError as error:
-                    self._skip(error, record)
-            else:
-                cause = 'plain text in a chat task (task = "text" learns text and conversations)'
-                self._skip(LeftOutChatError(cause), record)
-
-    def _with_rendering(self, whole: Conversation) -> tuple[Conversation, RenderedChat]:
-        """Returns the chat without an opening that the template refuses, and its rendering."""
-        start = self._shortened(whole)
-        chat = self._template.render(start)
-        lacks_opening = len(chat.conversation.messages) < len(start.messages)
-        return from_first_question(whole) if lacks_opening else whole, chat
-
-    def _shortened(self, whole: Conversation) -> Conversation:
-        return shortened(whole, self._num_tokens_needed, self._character_limits[-1])
-
-    def _is_long(self, text: str, encoding: TokenizedText) -> bool:
-        has_more_tokens = len(encoding) > self._data.sequence_length
-        return has_more_tokens or len(text) > self._character_limits[-1]
-
-    def _skip(self, error: UnusableChatError, record: Record) -> None:
-        self._report.num_characters_lost += num_characters(record)
-        # A long document arrives in several records, but is reported once.
-        if isinstance(record, Conversation) or record.is_first:
-            report_unusable(error, record, self._report)
-
-    def _examples_of(
-        self, whole: Conversation, chat: RenderedChat, encoding: TokenizedText
-    ) -> Sequence[Example]:
-        """Returns a chat's examples, cut to the sequence length, or raises UnusableChatError.
-
-        `chat` and `encoding` may cover only the start of the `whole` conversation.
-        """
-        return self._truncated(chat, encoding, self._sequences_within_length(chat, encoding))
-
-    def _sequences_within_length(
-        self, chat: RenderedChat, encoding: TokenizedText
-    ) -> list[TokenizedSequence]:
-        """Returns the chat's sequences, perhaps without the answers that begin too late."""
-        length = self._data.sequence_length
-        end = encoding.end_of(length) if len(encoding) > length else None
-        return self._sequences(chat, encoding, end)
-
-    def _sequences(
-        self, chat: RenderedChat, encoding: TokenizedText | None = None, end: int | None = None
-    ) -> list[TokenizedSequence]:
-        """Returns the chat's sequences with their tokens. `encoding` is that of its text."""
-        written = self._sequencer.sequences(chat, end)
-        sequences = [self._as_read(each, chat.conversation) for each in written]
-        texts = [each.text for each in sequences]
-        if encoding is not None and texts == [chat.text]:
-            return [TokenizedSequence(sequences[0], encoding)]
-        return list(map(TokenizedSequence, sequences, self._long_enough(texts), strict=False))
-
-    def _truncated(
-        self, chat: RenderedChat, encoding: TokenizedText, sequences: list[TokenizedSequence]
-    ) -> list[Example]:
-        """Cuts each sequence to the length, and returns those that keep a target.
-
-        It also adds the chat's warnings, lost characters and answer to the report.
-        """
-        texts = [
-            (chat.text, encoding),
-            *((each.sequence.text, each.encoding) for each in sequences),
-        ]
-        too_long = [pair for pair in texts if self._is_long(*pair)]
-        longest = max(too_long, key=lambda pair: len(pair[0]), default=None)
-        if longest:
-            size = num_characters(chat.conversation)
-            self._report.note_long(_estimated_tokens(*longest), size)
-        if longest and self._data.long_rows == "skip":
-            raise LeftOutChatError(f"longer than {self._limit}")
-        length = self._data.sequence_length
-        examples = []
-        for each in sequences:
-            tokens = each.encoding.ids[:length].astype(np.int64)
-            example = self._new_example(each.sequence, tokens, self._mask(each, length))
-            if example.num_targets:
-                self._count_unknown(example, chat.conversation.origin)
-                examples.append(example)
-        if not examples:
-            raise LeftOutChatError(
-                f"no answer within {self._limit}" if longest else "no answer to learn"
-            )
-        if longest:
-            self._note_truncation(*longest, size, chat.conversation.origin)
-        count_answer(chat.conversation, self._report.answers)
-        return examples
-
-    def _note_truncation(self, text: str, encoding: TokenizedText, size: int, origin: str) -> None:
-        """Notes that a text is cut, and counts that share of `size` characters as lost."""
-        self._report.note([Omission(f"the ends of rows beyond {self._limit}")], origin)
-        num_kept = encoding.end_of(min(len(encoding), self._data.sequence_length) - 1)
-        share_lost = 1 - num_kept / len(text)
-        self._report.num_characters_lost += round(share_lost * size)
-
-    def _count_unknown(self, example: Example, origin: str) -> None:
-        # The template's own tokens would dilute the share of unknown ones.
-        learnt = example.tokens[example.is_target][:-1]
-        count_unknown(self._unknown_id, example.tokens, learnt, origin, self._report)
-
-    @cached_property
-    def _sequencer(self) -> ChatSequencer:
-        return ChatSequencer(self._template, self._report)
-
-    def _as_read(self, sequence: ChatSequence, conversation: Conversation) -> ChatSequence:
-        """Returns the sequence as the model reads it. An override may raise UnusableChatError."""
-        return sequence
-
-    def _new_example(
-        self, sequence: ChatSequence, tokens: Tokens, is_target: npt.NDArray[np.bool_]
-    ) -> Example:
-        """Builds the example from a sequence's first tokens.
-
-        An override may raise UnusableChatError.
-        """
-        return Example(tokens, is_target)
-
-    def _mask(
-        self, tokenized: TokenizedSequence, length: int | None = None
-    ) -> npt.NDArray[np.bool_]:
-        """Returns which of the first `length` tokens are targets: all that overlap an answer.
-
-        The very first token is never a target, since nothing precedes it.
-        """
-        ids = tokenized.encoding.ids
-        starts, ends = tokenized.encoding.offsets[:length].T
-        is_target = np.zeros(len(starts), np.bool_)
-        for start, end in tokenized.sequence.spans:
-            first = int(ends.searchsorted(start, "right"))
-            if first == len(starts):
-                break
-            overlap = tokenized.sequence.text[start : ends[first]]
-            if ids[first] in self._space_stripping_ids and not overlap.strip():
-                first += 1  # This role token has absorbed the white space that follows it.
-            stop = starts.searchsorted(end)
-            is_target[max(first, 1) : stop] = True
-        return is_target
-
-
-def _estimated_tokens(text: str, encoding: TokenizedText) -> int:
-    """Returns about how many tokens a text has, of which only the start may be tokenized."""
-    num_tokenized = encoding.end_of(-1) if len(encoding) else 0
-    return len(encoding) * len(text) // max(1, num_tokenized)
 
 
 class TextEncoder:
@@ -578,7 +349,7 @@ def _as_documents(
     """
     for record in records:
         if record.rejected:
-            report.note([_CHOSEN_ONLY], record.origin)
+            report.note([CHOSEN_ONLY], record.origin)
         if isinstance(record, Document):
             yield record
             continue
