@@ -32,9 +32,8 @@ from p2pdiloco.data.records import (
 )
 from p2pdiloco.data.row_shapes.choices import with_choices
 from p2pdiloco.data.row_shapes.converter import RowConverter
-from p2pdiloco.data.row_shapes.layout import Layout
 from p2pdiloco.data.row_shapes.nested_rows import flat_rows
-from p2pdiloco.data.row_shapes.rows import Shapes
+from p2pdiloco.data.row_shapes.rows import Layout, Shapes
 from p2pdiloco.data.row_shapes.values import checked_cells, gap_in
 from p2pdiloco.data.row_splits import (
     found_split_column,
@@ -233,7 +232,7 @@ class _TaskConverter(RowConverter):
         lines = ""
         if choices:
             numbers = self._shapes.answer_numbers
-            _, lines = with_choices(cells, layout, choices, numbers, DataReport(), origin)
+            _, lines = with_choices(cells, layout.inputs, choices, numbers, DataReport(), origin)
         content, column, lines = self._question_cells(cells, layout, choices, lines)
         chat, about_messages = read_question(content, column, origin, is_chat=layout.is_chat)
         self._shapes.template.require_readable(chat.messages)

@@ -12,7 +12,7 @@ therefore notes which readings it rules out, and `checks/refusals.py` decides on
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from string import ascii_uppercase
@@ -24,7 +24,6 @@ from p2pdiloco.data.chat.conversations import Cells
 from p2pdiloco.data.column_names import CHOSEN, COMPLETIONS, OPTIONS
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.records import DataReport
-from p2pdiloco.data.row_shapes.layout import Layout
 from p2pdiloco.data.row_shapes.nested_values import marked_options, option_lines
 from p2pdiloco.spec.data import AnswerNumbers
 
@@ -48,6 +47,7 @@ class Choices:
 
     columns: tuple[str, ...]
     by_mark: Mapping[str, str]
+    answer_column: str | None
 
 
 def may_hold_choices(name: str, *, is_pair: bool = False) -> bool:
@@ -69,7 +69,7 @@ def choices_in(cells: Cells, answer_column: str | None) -> Choices | None:
     if _AMOUNT.fullmatch(answer_column or ""):
         return None
     answer = _answer_in(cells, answer_column)
-    choices = _candidates({name: cells[name] for name in cells if name != answer_column}, answer)
+    choices = _candidates(cells, answer_column, answer)
     if choices is None:
         return None
     first = choices.columns[0]
@@ -85,7 +85,7 @@ def choices_in(cells: Cells, answer_column: str | None) -> Choices | None:
 
 def with_choices(
     cells: Cells,
-    layout: Layout,
+    inputs: Sequence[str],
     choices: Choices,
     numbers: AnswerNumbers | None,
     report: DataReport,
@@ -93,15 +93,16 @@ def with_choices(
 ) -> tuple[Cells, str]:
     """Returns the cells with the answer as it is learnt, and the lines that the prompt lacks.
 
-    Raises RowError if the answer is a number that points to no choice.
+    `inputs` are the columns of the prompt. Raises RowError if the answer is a number that points
+    to no choice.
     """
-    prompt = "\n".join(str(cells[name]) for name in layout.inputs if name not in choices.columns)
+    prompt = "\n".join(str(cells[name]) for name in inputs if name not in choices.columns)
     # A question that lists its choices below its first line has marks of its own, or none.
     below = prompt.partition("\n")[2] + "\n"
     endings = (f" {text}\n" for text in choices.by_mark.values())
     is_listed = all(ending in below for ending in endings)
     lines = "" if is_listed else option_lines(choices.by_mark)
-    column = layout.answer
+    column = choices.answer_column
     if column is None:
         return cells, lines
     answer = _answer_in(cells, column)
@@ -168,12 +169,13 @@ def _is_other(mark: str | None, answer: str, choices: Choices) -> bool:
     return mark is not None and choices.by_mark[mark] != answer
 
 
-def _candidates(cells: Cells, answer: str) -> Choices | None:
+def _candidates(row: Cells, answer_column: str | None, answer: str) -> Choices | None:
     """Finds choices in a column that lists them, or in one column each."""
+    cells = {name: cell for name, cell in row.items() if name != answer_column}
     for name, cell in cells.items():
         options = marked_options(_as_list(cell), answer) if _ALL_CHOICES.fullmatch(name) else None
         if options:
-            return Choices((name,), options)
+            return Choices((name,), options, answer_column)
     names = [name for name in cells if _ONE_CHOICE.fullmatch(name)]
     # Beside a number, the columns a, b and c are as likely to be the terms of a calculation.
     if cells.keys() >= set("abcd" if _NUMBER.fullmatch(answer) else "abc"):
@@ -184,7 +186,7 @@ def _candidates(cells: Cells, answer: str) -> Choices | None:
     names.sort(key=lambda name: (len(name), name))
     marked = zip(ascii_uppercase, (cells[name] for name in names), strict=False)
     texts = {mark: as_text(cell, "a choice").strip() for mark, cell in marked if not is_blank(cell)}
-    return Choices(tuple(names), texts)
+    return Choices(tuple(names), texts, answer_column)
 
 
 def _as_list(cell: JsonValue) -> JsonValue:

@@ -41,11 +41,10 @@ from p2pdiloco.data.records import (
     Record,
 )
 from p2pdiloco.data.row_shapes.choices import Choices, choices_in, with_choices
-from p2pdiloco.data.row_shapes.layout import Layout
 from p2pdiloco.data.row_shapes.lost_fields import content_of, lost_fields
 from p2pdiloco.data.row_shapes.pair_rows import missing_prompt
 from p2pdiloco.data.row_shapes.row_marks import marks_of_row, require_learnt
-from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, LAYOUTS_REMEMBERED, Shapes
+from p2pdiloco.data.row_shapes.rows import BAD_ROWS_MAX, LAYOUTS_REMEMBERED, Layout, Shapes
 from p2pdiloco.data.row_shapes.values import (
     checked_cells,
     require_answers,
@@ -205,7 +204,9 @@ class RowConverter:
         lines = ""
         if choices:
             numbers = self._shapes.answer_numbers
-            cells, lines = with_choices(cells, layout, choices, numbers, self._report, origin)
+            cells, lines = with_choices(
+                cells, layout.inputs, choices, numbers, self._report, origin
+            )
             remarks.append(_MARKED)
         content, column, lines = self._question_cells(cells, layout, choices, lines)
         shape: tuple[str, ...] = (column,)

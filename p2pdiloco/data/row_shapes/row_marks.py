@@ -22,7 +22,7 @@ from p2pdiloco.data.limits import NothingToLearnError, RowError
 from p2pdiloco.data.marks import NUMBER, VERDICTS, label_truth, read_marks
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import NOTES_MAX, DataReport, LabelUse
-from p2pdiloco.data.row_shapes.layout import Layout
+from p2pdiloco.data.row_shapes.rows import Layout
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.data import LabelMeaning
 

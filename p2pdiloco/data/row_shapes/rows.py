@@ -10,10 +10,14 @@ The other columns get their use from their names: `system` or `tools` joins the 
 """
 
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from enum import IntFlag, auto
 from functools import lru_cache
 
-from p2pdiloco.data.cells import column_name
-from p2pdiloco.data.chat.conversations import Cells
+from pydantic import JsonValue
+
+from p2pdiloco.data.cells import column_name, is_blank
+from p2pdiloco.data.chat.conversations import Cells, holds_messages
 from p2pdiloco.data.chat.template_marks import NO_TEMPLATE, TemplateMarks
 from p2pdiloco.data.column_names import (
     CHOSEN,
@@ -34,10 +38,10 @@ from p2pdiloco.data.column_names import (
     is_media,
 )
 from p2pdiloco.data.limits import RowError
-from p2pdiloco.data.marks import may_mark
+from p2pdiloco.data.marks import may_mark, truth
 from p2pdiloco.data.paths import shown
+from p2pdiloco.data.records import Role
 from p2pdiloco.data.row_shapes.choices import may_hold_choices
-from p2pdiloco.data.row_shapes.layout import Kind, Layout, kind_of
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec.data import DataSpec
 
@@ -58,6 +62,78 @@ _KEYS_OF_ALL_FILES = {
     "image_size",
 }
 """The keys of [data] that also apply to a file without the named columns."""
+
+
+class Kind(IntFlag):
+    """All that a cell's value contributes to the layout of its row."""
+
+    EMPTY = auto()
+    TEXT = auto()
+    MESSAGES = auto()
+    NESTED = auto()
+    """Any other list or object."""
+    BRACKETED = auto()
+    """A text that begins with a bracket, and so may be a list or an object written as JSON."""
+    RENDERED = auto()
+    """Its text, or its first message, is already in the chat template."""
+    YES_OR_NO = auto()
+    """It is in a column `rejected`, which may be a mere flag."""
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class Layout:
+    """The columns of a row by their use. A column that has none is left out.
+
+    It depends only on the names of the columns, and on the `Kind` of value in the known ones, so
+    `Shapes` makes it once for all rows of a kind.
+    """
+
+    names: tuple[str, ...]
+    """All columns."""
+    shape: tuple[str, ...]
+    """The columns that a row must have: its `inputs`, and its `answer` if that is learnt."""
+    inputs: tuple[str, ...]
+    """The columns of the prompt, or the one column of a whole chat or a text."""
+    answer: str | None
+    is_text: bool
+    is_chat: bool
+    """Whether one column holds the whole chat."""
+    optional: tuple[str, ...]
+    """The further columns that the model reads, such as `system`."""
+    rejected: str | None
+    """The column of a pair's rejected side, which the row may lack. It is None for other rows."""
+    used: tuple[str, ...]
+    """The columns of the shape, the optional ones, and that of the rejected side."""
+    nested: tuple[str, ...]
+    """The used columns that may have fields of their own."""
+    choices: tuple[str, ...]
+    """The columns that may hold the choices of a multiple choice."""
+    marks: tuple[str, ...]
+    """The columns that may say whether the row is learnt."""
+    media: tuple[str, ...]
+    """The columns of pictures or recordings that the model does not get."""
+    passages: tuple[str, ...]
+    ids: tuple[str, ...]
+    """Rows that agree in a column of `passages` or `ids` are held out together."""
+
+    @property
+    def required(self) -> tuple[str, ...]:
+        """The columns that may not be empty. One of several inputs may be."""
+        return self.shape[len(self.inputs) :] if len(self.inputs) > 1 else self.shape
+
+    def roles(self, choices: tuple[str, ...], marks: tuple[str, ...]) -> dict[str, Role]:
+        """Returns the role of each column, in a row that has these choices and marks."""
+        roles: dict[str, Role] = dict.fromkeys(self.names, "left out")
+        roles.update(dict.fromkeys((*self.used, *choices), "input"))
+        roles.update(dict.fromkeys(marks, "mark"))
+        if self.rejected and self.rejected in self.used:
+            roles.update({self.shape[-1]: "chosen", self.rejected: "rejected"})
+        elif self.answer:
+            roles[self.answer] = "answer"
+        elif self.is_text or self.is_chat:
+            roles[self.inputs[0]] = "text" if self.is_text else "chat"
+        return roles
+
 
 _Kinds = dict[str, Kind]
 """The kind of value in each known column of a row."""
@@ -165,7 +241,7 @@ class Shapes:
     def layout(self, cells: Cells) -> Layout:
         """Returns the use of each of a row's columns. Raises RowError if it has no shape."""
         known = (name for name in cells if name in self.columns)
-        kinds = tuple(kind_of(name, cells[name], self.template) for name in known)
+        kinds = tuple(_kind_of(name, cells[name], self.template) for name in known)
         return self._layout(tuple(cells), kinds)
 
     def mismatch(self, names: Collection[str]) -> str:
@@ -312,6 +388,23 @@ class Shapes:
         others = [self.split_column, "label" if has_class or self.label_means == "class" else ""]
         marks = (name for name in unused if may_mark(name) or name in METADATA)
         return tuple(name for name in marks if name not in others)
+
+
+def _kind_of(name: str, value: JsonValue, template: TemplateMarks) -> Kind:
+    if is_blank(value):
+        return Kind.EMPTY
+    if holds_messages(value):
+        match value:
+            case [{"content": opening}, *_] if template.is_rendered(opening):
+                return Kind.MESSAGES | Kind.RENDERED
+        return Kind.MESSAGES
+    if isinstance(value, list | dict):
+        return Kind.NESTED
+    if name == "rejected" and truth(value) is not None:
+        return Kind.YES_OR_NO
+    if template.is_rendered(value):
+        return Kind.RENDERED
+    return Kind.BRACKETED if str(value).lstrip().startswith(("[", "{")) else Kind.TEXT
 
 
 def _fits(shape: tuple[str, ...], kinds: _Kinds) -> bool:

@@ -12,7 +12,7 @@ from p2pdiloco.data.column_names import TOOLS
 from p2pdiloco.data.limits import RowError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Change, Conversation, Omission
-from p2pdiloco.data.row_shapes.layout import Layout
+from p2pdiloco.data.row_shapes.rows import Layout
 
 CLASS_NUMBERS = Omission("the names of the classes (data.class_names = true learns those)")
 
