@@ -52,8 +52,7 @@ from p2pdiloco_daemon.storage.node_directory import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.system.disk import free_disk_bytes
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.signals import interruptible
-from p2pdiloco_daemon.training.result.files import saved_result
-from p2pdiloco_daemon.training.result.signed import NO_RESULT, Result
+from p2pdiloco_daemon.training.run_result import NO_RESULT, Result, saved_result
 from p2pdiloco_daemon.workflows.export import ollama
 from p2pdiloco_daemon.workflows.export.freshness import (
     is_beaten,

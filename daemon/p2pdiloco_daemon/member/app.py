@@ -40,6 +40,7 @@ from p2pdiloco_daemon.member.provision.donors import Donors
 from p2pdiloco_daemon.member.provision.joining import find_members, prepare_while_serving
 from p2pdiloco_daemon.member.provision.provisioner import Provisioner
 from p2pdiloco_daemon.member.provision.states import show_fetches
+from p2pdiloco_daemon.member.result_fetch import ResultFetch
 from p2pdiloco_daemon.member.stage_reports import reporting_stages
 from p2pdiloco_daemon.member.workloads.interface import Workload
 from p2pdiloco_daemon.status.events import print_progress, print_result
@@ -55,7 +56,6 @@ from p2pdiloco_daemon.training.learner.supervision.attached import require_attac
 from p2pdiloco_daemon.training.learner.supervision.learner import LearnerEvent
 from p2pdiloco_daemon.training.preview import what_is_trained
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
-from p2pdiloco_daemon.training.result.fetch import ResultFetch
 from p2pdiloco_daemon.training.shell.finish import leave_when_finished, mark_undelivered
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
 from p2pdiloco_daemon.training.shell.node_content import NodeContent

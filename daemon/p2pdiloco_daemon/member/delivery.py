@@ -15,6 +15,7 @@ from p2pdiloco_daemon.member.last_words import ollama_step
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import stored_result
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
+from p2pdiloco_daemon.member.result_fetch import ResultFetch
 from p2pdiloco_daemon.member.stage_reports import reporting_result
 from p2pdiloco_daemon.status.events import print_result
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
@@ -22,7 +23,6 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of
 from p2pdiloco_daemon.training.assembly import OpenNode, open_node, open_storage
 from p2pdiloco_daemon.training.memory.resources import write_cache_to_follow
-from p2pdiloco_daemon.training.result.fetch import ResultFetch
 from p2pdiloco_daemon.training.shell.finish import deliver
 from p2pdiloco_daemon.training.shell.node_content import NodeContent
 

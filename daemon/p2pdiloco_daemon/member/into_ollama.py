@@ -21,7 +21,7 @@ from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, print_event
 from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.training.result.files import has_result
+from p2pdiloco_daemon.training.run_result import has_result
 
 STOP_S = 5.0
 """How long an export that is stopped gets to remove its files. The next one would remove them."""

@@ -12,7 +12,7 @@ from p2pdiloco_daemon.status.results import general_lines, result_lines, sample_
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.status.whole_run import OllamaStep
 from p2pdiloco_daemon.storage.exports import ollama_command
-from p2pdiloco_daemon.training.result.signed import NO_RESULT
+from p2pdiloco_daemon.training.run_result import NO_RESULT
 
 
 def last_words(ending: str, status: Status, options: JoinOptions, is_final: bool) -> str:

@@ -49,6 +49,7 @@ from p2pdiloco_daemon.training.shell.periodic import (
     LEARNER_ROLE,
     OBSERVER_ROLE,
     discover,
+    outlast_twins,
     save_periodically,
     tell_of_sleep,
 )
@@ -59,7 +60,6 @@ from p2pdiloco_daemon.training.shell.strategies.gossip.handlers import GossipHan
 from p2pdiloco_daemon.training.shell.strategies.gossip.vectors import MixSettings
 from p2pdiloco_daemon.training.shell.strategies.hybrid import HybridHandlers
 from p2pdiloco_daemon.training.shell.strategies.quorum.handlers import QuorumHandlers
-from p2pdiloco_daemon.training.shell.twins import outlast_twins
 
 GOODBYE_S = 2.0
 """How long a leaving node waits for its goodbye messages to be sent."""

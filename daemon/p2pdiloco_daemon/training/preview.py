@@ -1,4 +1,7 @@
-"""Says what a run trains, and what the model reads and learns, with the first example's text."""
+"""Says what a run trains, and shows by the first example what the model reads and learns.
+
+`new`, `train` and `join` print that.
+"""
 
 import re
 from collections.abc import Callable
@@ -21,6 +24,10 @@ PROMPT_CHARACTERS_MAX = 140
 takes half a line."""
 
 _REPEATED_TOKEN = re.compile(r"(<[^<>]+>|\[[A-Z_]+])\1{3,}")
+START_CHARACTERS = 140
+END_CHARACTERS = 340
+"""The parts of a long example that are shown, which fill six lines together. More is shown of its
+end, because it may begin with a long system message and a list of tools."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +89,28 @@ def what_is_trained(spec: RunSpec) -> str:
     return f"{escaped(name)}, {method}"
 
 
+def reading_rows(preview: Preview, files: DataReport) -> dict[str, str]:
+    """Returns by label what the model reads and learns, and what it does not see.
+
+    Where the reader has interpreted the rows, they also say how, and show the whole example.
+    """
+    rows = {
+        "reads": preview.what_is_read(files),
+        "learns": preview.what_is_learnt(files),
+        "left out": files.left_out_line(),
+    }
+    if is_interpreted(files):
+        rows["changed"] = "; ".join(files.changed)
+        if not _is_shown_whole(preview, rows["reads"], rows["learns"]):
+            rows["example"] = f'"{_shortened(escaped(preview.whole))}"'
+    return {label: text for label, text in rows.items() if text}
+
+
+def is_interpreted(files: DataReport) -> bool:
+    """Returns whether the reader has changed rows, or has left out some of their nested fields."""
+    return bool(files.changed or files.unused_fields)
+
+
 def _with_counted_slots(text: str) -> str:
     """Shows a picture's repeated slots as `token*count`."""
     return _REPEATED_TOKEN.sub(lambda match: f"{match[1]}*{match[0].count(match[1])}", text)
@@ -98,3 +127,16 @@ def _columns(names: list[str]) -> str:
 def _start_of(text: str) -> str:
     text = escaped(text)
     return f"{text[:EXAMPLE_CHARACTERS_MAX]}..." if len(text) > EXAMPLE_CHARACTERS_MAX else text
+
+
+def _is_shown_whole(preview: Preview, reads: str, learns: str) -> bool:
+    has_one_answer = preview.whole == preview.prompt + preview.targets
+    return (
+        has_one_answer and escaped(preview.prompt) in reads and escaped(preview.targets) in learns
+    )
+
+
+def _shortened(text: str) -> str:
+    if len(text) <= START_CHARACTERS + END_CHARACTERS:
+        return text
+    return f"{text[:START_CHARACTERS]} ... {text[-END_CHARACTERS:]}"

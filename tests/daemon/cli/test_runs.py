@@ -19,8 +19,7 @@ from p2pdiloco_daemon.status.whole_run import ResultSummary
 from p2pdiloco_daemon.storage.exports import EXPORTED_FILE, EXPORTS_FILE, export_command
 from p2pdiloco_daemon.storage.files import lock_directory, write_json
 from p2pdiloco_daemon.storage.local_runs import Need, named_run, take_directory
-from p2pdiloco_daemon.training.result.files import write_result
-from p2pdiloco_daemon.training.result.signed import Result, SignedResult
+from p2pdiloco_daemon.training.run_result import Result, SignedResult, write_result
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote
 
 Output = pytest.CaptureFixture[str]

@@ -35,8 +35,7 @@ from p2pdiloco_daemon.storage.removal import remove_run
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.sensors import this_machine
-from p2pdiloco_daemon.training.result.files import write_result
-from p2pdiloco_daemon.training.result.signed import Result, SignedResult
+from p2pdiloco_daemon.training.run_result import Result, SignedResult, write_result
 
 RENDEZVOUS = Rendezvous(Identity.generate().peer_id, 8620)
 FIRST, SECOND, THIRD = (digit * 32 for digit in "123")

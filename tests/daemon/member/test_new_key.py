@@ -17,7 +17,7 @@ from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.member.new_key import discard_key, new_key_advice
 from p2pdiloco_daemon.storage.admission import open_gate
 from p2pdiloco_daemon.storage.node_directory import open_directory
-from p2pdiloco_daemon.training.shell.twins import outlast_twins
+from p2pdiloco_daemon.training.shell.periodic import outlast_twins
 from tests.daemon.storage.test_admission import OWNER, invite
 
 

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess, wait_until
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.training.result.files import RESULT_FILE
+from p2pdiloco_daemon.training.run_result import RESULT_FILE
 from tests.integration.commands.test_train import command, started
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]

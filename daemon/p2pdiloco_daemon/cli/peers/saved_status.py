@@ -13,8 +13,7 @@ from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import how_to_confirm
 from p2pdiloco_daemon.storage.succession import is_changing_run
-from p2pdiloco_daemon.training.result.files import saved_result
-from p2pdiloco_daemon.training.result.signed import Result
+from p2pdiloco_daemon.training.run_result import Result, saved_result
 from p2pdiloco_daemon.workflows.export.freshness import newest_peer, saved_progress, signed_spec_of
 
 

@@ -6,7 +6,7 @@ from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
 from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.training.result.files import saved_result
+from p2pdiloco_daemon.training.run_result import saved_result
 
 
 def drop_leftovers(directory: Path) -> None:

@@ -21,7 +21,7 @@ from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FILE, FollowedRuns
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_revocations
-from p2pdiloco_daemon.training.result.files import has_result
+from p2pdiloco_daemon.training.run_result import has_result
 
 
 class NextNode(NamedTuple):

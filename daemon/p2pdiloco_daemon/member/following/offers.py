@@ -15,7 +15,7 @@ from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
-from p2pdiloco_daemon.training.result.files import has_result
+from p2pdiloco_daemon.training.run_result import has_result
 
 logger = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_director
 from p2pdiloco_daemon.system.disk import advice_for_space
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, say
 from p2pdiloco_daemon.system.waiting import first_of
-from p2pdiloco_daemon.training.result.files import saved_result
+from p2pdiloco_daemon.training.run_result import saved_result
 
 POLL_S = 10.0
 """The pause between two questions, which adds up to this much to the start of a run."""

@@ -36,8 +36,7 @@ from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
 from p2pdiloco_daemon.system.kernel import work_in_background
 from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool
-from p2pdiloco_daemon.training.preview import Preview
-from p2pdiloco_daemon.training.reading import reading_rows
+from p2pdiloco_daemon.training.preview import Preview, reading_rows
 
 RECEIPT_FILE = "own-shards.json"
 """Records which files the shards were made from. It is written after the shards."""

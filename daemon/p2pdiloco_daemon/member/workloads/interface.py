@@ -14,7 +14,7 @@ from p2pdiloco_daemon.member.provision.provisioner import Fetch
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
-from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LoadedModel
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 from p2pdiloco_daemon.training.reporting.reporter import WorkloadReport

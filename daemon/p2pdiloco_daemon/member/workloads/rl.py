@@ -16,7 +16,7 @@ from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
-from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LoadedModel
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport, ShareReport
 from p2pdiloco_daemon.training.rl.dispatch.service import RlService
 from p2pdiloco_daemon.training.rl.openai.routes import Completions

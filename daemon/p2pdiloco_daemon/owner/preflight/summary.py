@@ -6,8 +6,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.owner.preflight.machines import gpus_that_join
 from p2pdiloco_daemon.owner.preflight.report import DataFacts, Report, from_chats
 from p2pdiloco_daemon.status.figures import plural
-from p2pdiloco_daemon.training.preview import Preview, what_is_trained
-from p2pdiloco_daemon.training.reading import reading_rows
+from p2pdiloco_daemon.training.preview import Preview, reading_rows, what_is_trained
 
 
 def summary_rows(report: Report, draft: RunSpec, *, trains_here: bool = True) -> dict[str, str]:

@@ -46,8 +46,7 @@ from p2pdiloco_daemon.owner.preflight.machines import (
 )
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.processes.call import serve
-from p2pdiloco_daemon.training.preview import Preview
-from p2pdiloco_daemon.training.reading import is_interpreted, reading_rows
+from p2pdiloco_daemon.training.preview import Preview, is_interpreted, reading_rows
 
 USUAL_LENGTH = 4096
 """The survey chooses up to this length for any model. Every member needs memory for the longest

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
+from rich.filesize import decimal
 
 from p2pdiloco.learn.mixed_precision import fastest_precision, measure_fastest_type
 from p2pdiloco.models.hardware.accelerators import (
@@ -18,7 +19,7 @@ from p2pdiloco.models.hardware.accelerators import (
     row_of,
     traits_of,
 )
-from p2pdiloco.models.hardware.devices import TABLE, FloatType
+from p2pdiloco.models.hardware.devices import TABLE, DeviceTraits, FloatType
 from p2pdiloco.models.hardware.fused_attention import prepare_attention
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import (
@@ -29,13 +30,14 @@ from p2pdiloco.models.memory.fit import (
     Preferences,
     host_embedding_bytes,
     learner_bytes,
+    offloaded_bytes,
+    stored_precision,
     tower_cache_bytes,
 )
-from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
+from p2pdiloco.models.memory.ladder import offloaded_fits, plan_fit, skips_16_bits, smallest_fit
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.system.gpu_allocator import expand_segments
 from p2pdiloco_daemon.system.sensors import free_host_bytes, free_memory_bytes, total_host_bytes
-from p2pdiloco_daemon.training.learner.fit_reason import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory.estimates import bytes_saved_by_sharding, daemon_bytes
 from p2pdiloco_daemon.training.memory.worker_needs import plan_learner
@@ -131,6 +133,38 @@ def choose_type(device: str) -> None:
     """Times a Mac's types, and makes this process use the fastest. Other devices have a table."""
     if device == "mps":
         prefer_type(device, measure_fastest_type(device, time.perf_counter))
+
+
+def consequences(spec: RunSpec, fit: Fit, wanted: Preferences, traits: DeviceTraits) -> str:
+    """Continues a sentence on the free memory with what the fit gives up, if anything."""
+    if fit.offloads_activations:
+        in_ram = decimal(offloaded_bytes(spec, fit, traits))
+        resident = Fit(fit.precision, fit.micro_batch_size, gradient_checkpointing=True)
+        if fit.num_streamed_layers:
+            needed = learner_bytes(spec, replace(resident, offloads_activations=True), traits)
+            needed += RESERVED_VRAM_BYTES
+            faster = "keeping all layers on the GPU"
+        else:
+            needed = round(learner_bytes(spec, resident, traits) / USABLE_SHARE)
+            faster = "keeping the activations on the GPU"
+        held = f"up to {in_ram} are held in RAM"
+        if fit.resident_budget:
+            held += (
+                f", with the activations of passes over {fit.resident_budget.num_tokens:,} tokens"
+            )
+        return f", so {held}; {faster} would need {decimal(needed)}"
+    if fit.precision != "4bit" or wanted.precision or stored_precision(spec) == "4bit":
+        return ""
+    if skips_16_bits(traits):
+        return f", so the base is quantized; this GPU has no fast attention in {traits.half}"
+    half_fit = Fit(traits.half, micro_batch_size=1, gradient_checkpointing=True)
+    half_bytes = learner_bytes(spec, half_fit, traits) / USABLE_SHARE
+    needs = f"{half_bytes / 1e9:.1f} GB"
+    for offloaded in offloaded_fits(spec, wanted.in_precision(traits.half), traits):
+        on_gpu = learner_bytes(spec, offloaded, traits) / USABLE_SHARE
+        on_host = offloaded_bytes(spec, offloaded, traits) / USABLE_SHARE
+        needs += f", or {on_gpu / 1e9:.1f} GB and {on_host / 1e9:.1f} GB of RAM"
+    return f", so the base is quantized; 16 bits would need {needs}"
 
 
 def _limit(start: Start, planned_bytes: int, free_bytes: int) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from p2pdiloco.display import short_id
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import StateDamagedError
@@ -25,6 +26,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol import actions, events, wire
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.learning.learner import NO_LONGER_TRAINS
+from p2pdiloco.protocol.names import shown_name
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco.protocol.signed.orders import Order
 from p2pdiloco_daemon.network.client import Exchange
@@ -36,7 +38,6 @@ from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.learner.supervision.learner import Died
 from p2pdiloco_daemon.training.shell.catch_up import CatchUpHandlers
 from p2pdiloco_daemon.training.shell.interface import Expected, HeldOutLoss, LearnerCommands, Shell
-from p2pdiloco_daemon.training.shell.member_names import with_heard_names
 from p2pdiloco_daemon.training.shell.strategies.base import StrategyHandlers
 
 INBOX_MAX = 512
@@ -50,12 +51,14 @@ NOTES_KEPT = 200
 """The number of recent notes that are kept for the status page."""
 CLOCK_JUMP_S = 1.0
 """The core is told when the wall clock has moved by more than this against the monotonic one."""
-
-logger = logging.getLogger(__name__)
-
-
 SAVED_NODE = "node"
 """The name of the JSON file, without its suffix, in which the core's state is saved."""
+NAMES_KEPT = 32
+"""The most names of members that are saved. Without them, a restarted node would know members only
+by id until their next heartbeat. Only half as many addresses are saved (`PEERS_REMEMBERED`)."""
+
+
+logger = logging.getLogger(__name__)
 
 
 class NodeShell:
@@ -93,7 +96,7 @@ class NodeShell:
         """Whether the model with which the run is finished was found on the disk."""
         self.is_twin_rumoured = False
         """Whether a peer has reported a later start of this node. That hints at a copy of the node,
-        but proves nothing; see `twins.py`."""
+        but proves nothing; see `periodic.outlast_twins`."""
         self.storage = storage
         self.exchange = exchange
         self._tasks = tasks
@@ -180,7 +183,7 @@ class NodeShell:
 
     def save(self) -> None:
         """Saves, in the background, what this node needs after a restart."""
-        names = with_heard_names(self.storage.member_names, self.node)
+        names = _with_heard_names(self.storage.member_names, self.node)
         self.storage.member_names = names
         self.storage.save_json(SAVED_NODE, saved(self.node, names))
         self._save_orders()
@@ -328,3 +331,27 @@ class NodeShell:
 def saved(node: Node, names: Mapping[PeerId, str]) -> dict[str, Any]:
     """Returns what a node needs after a restart, as plain data."""
     return {"incarnation": node.config.incarnation, "core": node.save(), "names": names}
+
+
+def read_names(saved: object) -> dict[PeerId, str]:
+    """Returns the valid names among those that were read from the node's saved state."""
+    if not isinstance(saved, dict):
+        return {}
+    return {
+        PeerId(peer): name
+        for peer, name in saved.items()
+        if isinstance(name, str) and shown_name(peer, name) == name
+    }
+
+
+def _with_heard_names(names: Mapping[PeerId, str], node: Node) -> dict[PeerId, str]:
+    """Returns `names`, updated with the names of the members that were heard most recently.
+
+    The result has at most `NAMES_KEPT` entries, and the most recently heard member comes last.
+    """
+    kept = dict(names)
+    for member in reversed(node.read.last_heard(NAMES_KEPT)):
+        kept.pop(member.peer, None)
+        if member.name != short_id(member.peer):  # A member without a name goes by its short id.
+            kept[member.peer] = member.name
+    return dict(list(kept.items())[-NAMES_KEPT:])

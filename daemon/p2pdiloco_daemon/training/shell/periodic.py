@@ -1,4 +1,4 @@
-"""A node's background tasks: finding members in the DHT, saving, and handling a settle request."""
+"""A node's background tasks: finding members and twins in the DHT, saving, and settling."""
 
 import asyncio
 import logging
@@ -10,10 +10,12 @@ from pathlib import Path
 from p2pdiloco.bandwidth.uplink import SLOW_LINK
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import events
+from p2pdiloco.protocol.events import TwinSeen
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.credentials import Credential
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery, DiscoveryWarnings, credential_in
 from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.membership.key_use import KeyUse
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.waiting import is_set_within
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
@@ -35,6 +37,11 @@ OBSERVER_ROLE = "observer"
 PEERS_REMEMBERED = 16
 """The number of members whose addresses are saved. With them, a restarted node finds the swarm even
 if no bootstrap peer is left."""
+TWIN_POLL_S = 1.0
+
+TWIN_LOOKUP_PAUSE_S = (4.0, 240.0)
+"""The first and the longest pause between DHT lookups for a rumoured twin. The pause doubles."""
+
 
 logger = logging.getLogger(__name__)
 
@@ -130,14 +137,6 @@ async def discover(
             pause_s = DISCOVERY_S[0]
 
 
-def _needs_lookup(node: Node, found: Collection[PeerId], age_s: float) -> bool:
-    """Returns whether the last lookup, which `found` these members, is too old or out of date."""
-    is_slow = 0 < 1e6 * node.read.training().uplink_mb_s < SLOW_LINK
-    alive = {member.peer for member in node.read.members() if member.is_alive}
-    is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])
-    return is_old or not alive or alive != set(found)
-
-
 async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: Path) -> None:
     """Saves the ledger and the deferred writes every few seconds, as far as the budget allows.
 
@@ -151,3 +150,35 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
         await storage.answer_save_request()
         if num_saves % SAVES_PER_MEASUREMENT == 0:
             await storage.measure_disk(directory)
+
+
+async def outlast_twins(shell: NodeShell, key_use: KeyUse, rediscover: asyncio.Event) -> None:
+    """Keeps the node in its run while a twin, a copy with its key, comes and goes.
+
+    `membership.key_use` detects a twin, and a peer's report of one prompts a lookup for proof.
+    Peers take a twin for a restart of this node, and ignore our heartbeats from then on. This node
+    therefore takes a higher incarnation, as a restart would.
+    """
+    now = asyncio.get_running_loop().time
+    pause_s, longest_s = TWIN_LOOKUP_PAUSE_S
+    next_lookup_at = now()
+    twin = None
+    while True:
+        await asyncio.sleep(TWIN_POLL_S)
+        if shell.is_twin_rumoured and now() >= next_lookup_at:
+            shell.is_twin_rumoured = False
+            rediscover.set()
+            next_lookup_at = now() + pause_s
+            pause_s = min(2 * pause_s, longest_s)
+        # This also happens when the twin ends, because peers take its goodbye for ours.
+        if key_use.twin != twin and not key_use.is_later:
+            shell.post(TwinSeen(key_use.twin_wrote_at))
+        twin = key_use.twin
+
+
+def _needs_lookup(node: Node, found: Collection[PeerId], age_s: float) -> bool:
+    """Returns whether the last lookup, which `found` these members, is too old or out of date."""
+    is_slow = 0 < 1e6 * node.read.training().uplink_mb_s < SLOW_LINK
+    alive = {member.peer for member in node.read.members() if member.is_alive}
+    is_old = age_s >= (SLOW_DISCOVERY_S if is_slow else DISCOVERY_S[1])
+    return is_old or not alive or alive != set(found)

@@ -21,8 +21,7 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.storage.genesis_states import SeededGenesis
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
-from p2pdiloco_daemon.training.shell.member_names import read_names
-from p2pdiloco_daemon.training.shell.node_shell import SAVED_NODE, saved
+from p2pdiloco_daemon.training.shell.node_shell import SAVED_NODE, read_names, saved
 
 INCARNATION_MAX = 1 << 53
 """No clock or restart count comes near this, so a larger saved value is corrupt."""

@@ -60,7 +60,7 @@ from p2pdiloco_daemon.system.disk import advice_for_space, free_disk_bytes
 from p2pdiloco_daemon.system.progress import EXAMPLE, progress_bar
 from p2pdiloco_daemon.training.learner.comparison import read_general
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
-from p2pdiloco_daemon.training.result.signed import Result
+from p2pdiloco_daemon.training.run_result import Result
 from p2pdiloco_daemon.workflows.export.conversion import export_gguf
 from p2pdiloco_daemon.workflows.export.saved_models import (
     NOT_EVALUATED,

@@ -22,7 +22,7 @@ from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
 from p2pdiloco_daemon.storage.node_directory import how_to_confirm, open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.succession import earlier_folders, enter_staged_run, has_staged_run
-from p2pdiloco_daemon.training.result.files import saved_result
+from p2pdiloco_daemon.training.run_result import saved_result
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 
 

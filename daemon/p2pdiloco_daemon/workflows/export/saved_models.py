@@ -39,8 +39,7 @@ from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store
 from p2pdiloco_daemon.storage.succession import earlier_folders, run_files_of
-from p2pdiloco_daemon.training.result.files import read_weights, saved_result
-from p2pdiloco_daemon.training.result.signed import Result
+from p2pdiloco_daemon.training.run_result import Result, read_weights, saved_result
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
 from p2pdiloco_daemon.upgrade.run_files import in_todays_form

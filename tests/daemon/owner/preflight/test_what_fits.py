@@ -43,7 +43,7 @@ from p2pdiloco_daemon.owner.preflight.machines import (
 from p2pdiloco_daemon.owner.preflight.own_machine import OwnMachine, TooLong
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner import fitting
-from p2pdiloco_daemon.training.learner.fit_reason import consequences
+from p2pdiloco_daemon.training.learner.fitting import consequences
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.memory.estimates import DAEMON_FIXED_BYTES

@@ -9,8 +9,8 @@ import pytest
 
 from p2pdiloco.learn.evaluation_cache import EvaluationCache
 from p2pdiloco.learn.paired_losses import ExampleLoss
-from p2pdiloco_daemon.training.learner.example_results import (
-    FILE_NAME,
+from p2pdiloco_daemon.training.learner.child.task_evaluator import (
+    EXAMPLE_RESULTS_FILE,
     UNSAVED_S_MAX,
     keep_example_results,
 )
@@ -55,5 +55,5 @@ def test_a_quick_evaluation_writes_nothing(tmp_path: Path) -> None:
 def test_a_damaged_file_costs_only_its_results(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / FILE_NAME).write_text("{")
+    (tmp_path / EXAMPLE_RESULTS_FILE).write_text("{")
     assert evaluated(tmp_path) == [0, 1, 2] and "is damaged" in caplog.text

@@ -36,7 +36,7 @@ from p2pdiloco_daemon.training.reporting.status import StatusBuilder
 from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.worker import worker as rollouts
 from p2pdiloco_daemon.training.rl.worker.report import RolloutReport
-from p2pdiloco_daemon.training.shell.member_names import read_names
+from p2pdiloco_daemon.training.shell.node_shell import read_names
 from tests.daemon.status.test_view import samples
 
 

@@ -11,11 +11,10 @@ from saved_runs import SavedRun
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.optim.fragment_state import payload_digest
+from p2pdiloco_daemon.member import result_fetch
 from p2pdiloco_daemon.status.whole_run import ResultSummary
 from p2pdiloco_daemon.system.waiting import in_background
-from p2pdiloco_daemon.training.result import fetch
-from p2pdiloco_daemon.training.result.files import read_weights
-from p2pdiloco_daemon.training.result.signed import Result, ResultAnswer, SignedResult
+from p2pdiloco_daemon.training.run_result import Result, ResultAnswer, SignedResult, read_weights
 
 WEIGHTS = bytes(8)
 
@@ -39,7 +38,7 @@ class Ending:
             storage=Stub(store=Stub(directory=directory), replica=replica),
             exchange=Stub(get=self._get, fetch=self._fetch),
         )
-        self.fetch = fetch.ResultFetch(self.run.signed, shell)
+        self.fetch = result_fetch.ResultFetch(self.run.signed, shell)
 
     def publish(self, end: str = "final") -> None:
         result = Result(
@@ -95,7 +94,7 @@ def test_the_wait_ends_if_no_result_will_come(tmp_path: Path, what: str) -> None
 
 
 def test_an_owner_who_never_concludes_is_given_up(tmp_path: Path) -> None:
-    assert Ending(tmp_path).wait_s(lambda: None) == pytest.approx(fetch.WAIT_S, abs=5)
+    assert Ending(tmp_path).wait_s(lambda: None) == pytest.approx(result_fetch.WAIT_S, abs=5)
 
 
 def test_a_full_disk_is_told_and_costs_few_downloads(
@@ -104,5 +103,5 @@ def test_a_full_disk_is_told_and_costs_few_downloads(
     ending = Ending(tmp_path)
     FullDisk(monkeypatch).is_full = True
     assert ending.wait_s(ending.publish, then_s=600) < 70
-    assert ending.fetch.result is None and ending.num_downloads <= fetch.FAILURES_MAX + 2
+    assert ending.fetch.result is None and ending.num_downloads <= result_fetch.FAILURES_MAX + 2
     assert "the run's result cannot be fetched" in caplog.text

@@ -10,8 +10,13 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.status.whole_run import ResultSummary
 from p2pdiloco_daemon.storage.exports import export_command
 from p2pdiloco_daemon.storage.replay import saved_heads
-from p2pdiloco_daemon.training.result.files import RESULT_FILE, saved_result, write_result
-from p2pdiloco_daemon.training.result.signed import Result, SignedResult
+from p2pdiloco_daemon.training.run_result import (
+    RESULT_FILE,
+    Result,
+    SignedResult,
+    saved_result,
+    write_result,
+)
 
 
 @pytest.fixture

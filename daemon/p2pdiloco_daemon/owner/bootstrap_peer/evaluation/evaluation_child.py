@@ -36,8 +36,10 @@ from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.child.heartbeat import heartbeats
 from p2pdiloco_daemon.training.learner.child.interface import reply_to
 from p2pdiloco_daemon.training.learner.child.process import counting_load, open_run, receive_start
-from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
-from p2pdiloco_daemon.training.learner.example_results import keep_example_results
+from p2pdiloco_daemon.training.learner.child.task_evaluator import (
+    TaskEvaluator,
+    keep_example_results,
+)
 from p2pdiloco_daemon.training.learner.handshake import Refused
 from p2pdiloco_daemon.training.learner.messages import EvaluateIncoming, IncomingEvaluated
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of

@@ -20,7 +20,7 @@ from p2pdiloco_daemon.system.progress import EXAMPLE, Count
 from p2pdiloco_daemon.training.learner.comparison import compare
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore, Responses
 from p2pdiloco_daemon.training.learner.supervision.learner import StoppedError
-from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LoadedModel
 
 _ANSWERING = Count("Writing the sample answers", "model", total=2)
 

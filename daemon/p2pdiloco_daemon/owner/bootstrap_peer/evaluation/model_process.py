@@ -32,8 +32,10 @@ from p2pdiloco_daemon.system.progress import Count
 from p2pdiloco_daemon.system.waiting import Changes, first_of
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
 from p2pdiloco_daemon.training.learner.supervision.learner import StoppedError
-from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
-from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import (
+    LoadedModel,
+    LocalEvaluations,
+)
 
 POLL_S = 0.2
 """How often a waiting evaluation looks whether the learner is up, or has begun to fail."""

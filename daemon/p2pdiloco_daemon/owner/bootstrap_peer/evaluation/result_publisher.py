@@ -1,4 +1,4 @@
-"""Signs the result of a finished run, and serves it to the members; see `training/result/`."""
+"""Signs the result of a finished run, and serves it to the members; see `run_result.py`."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -15,13 +15,13 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResul
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.status.whole_run import Evaluation, ResultSummary
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.training.result.files import write_result
-from p2pdiloco_daemon.training.result.signed import (
+from p2pdiloco_daemon.training.run_result import (
     RESULT_PATH,
     WEIGHTS_PATH,
     Result,
     ResultAnswer,
     SignedResult,
+    write_result,
 )
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 

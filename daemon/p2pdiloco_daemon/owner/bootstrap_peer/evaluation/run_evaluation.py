@@ -43,7 +43,7 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.progress import Count, CountFollower, Meter
 from p2pdiloco_daemon.training.assembly import OpenNode
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore
-from p2pdiloco_daemon.training.learner.supervision.loaded_model import LoadedModel
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LoadedModel
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 _REMAINING_LABELS: dict[Remaining | None, str] = {

@@ -4,13 +4,13 @@ import select
 import socket
 import threading
 from collections import deque
+from collections.abc import Callable
 from time import perf_counter
 from typing import get_args
 
 from p2pdiloco.protocol.blocks import joined, packed, unpacked
 from p2pdiloco_daemon.system.processes.channel import MessageReader, pack
 from p2pdiloco_daemon.system.processes.watchdog import Activity
-from p2pdiloco_daemon.training.learner.child.stopwatch import Clock
 from p2pdiloco_daemon.training.learner.messages import Alive, Command, Message, Routed, StepsDone
 
 REPORT_PERIOD_S = 0.2
@@ -19,6 +19,9 @@ learner 0.4 ms on a busy machine, and a GPU may take hundreds of steps a second.
 
 DRAIN_S = 0.5
 """The time limit for the last messages, so that a hung daemon cannot block the learner's exit."""
+
+type Clock = Callable[[], float]
+"""A clock in seconds."""
 
 
 class LearnerSocket:

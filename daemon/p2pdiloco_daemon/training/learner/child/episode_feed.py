@@ -7,8 +7,7 @@ from p2pdiloco.tasks.rl.episodes import unpack
 from p2pdiloco.tasks.rl.loop import RlLoop
 from p2pdiloco.tasks.rl.shares import ShareResult, Shares
 from p2pdiloco_daemon.training.learner import messages
-from p2pdiloco_daemon.training.learner.child.feed import Feed
-from p2pdiloco_daemon.training.learner.child.interface import Trainer
+from p2pdiloco_daemon.training.learner.child.interface import Feed, Trainer
 
 
 def feed_of(trainer: Trainer) -> Feed:

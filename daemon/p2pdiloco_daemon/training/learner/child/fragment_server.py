@@ -18,9 +18,8 @@ from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.training.learner import messages
-from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
+from p2pdiloco_daemon.training.learner.child.control import Clock, LearnerSocket
 from p2pdiloco_daemon.training.learner.child.interface import Fragments
-from p2pdiloco_daemon.training.learner.child.stopwatch import Clock
 from p2pdiloco_daemon.training.learner.messages import TakeSnapshot
 
 EXPECTED_INSTALL_S = 2.0

@@ -1,4 +1,4 @@
-"""The interfaces through which the learner's loop uses a task's trainer and evaluator."""
+"""The interfaces through which the learner's loop uses a task's trainer, evaluator and data."""
 
 import json
 import math
@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from p2pdiloco.protocol.blocks import unpacked
+from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import Vector
+from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.messages import (
     EvaluateIncoming,
     IncomingEvaluated,
@@ -67,6 +69,40 @@ class Evaluator(Protocol):
         """Returns answers to held-out prompts, or None if this learner cannot generate them."""
 
     def predictions(self) -> bytes: ...
+
+
+class Feed:
+    """Tells the loop when its trainer has something to learn from.
+
+    This base class is the feed of a trainer that reads its own batches, and so never waits.
+    """
+
+    @property
+    def has_batch(self) -> bool:
+        """Whether the trainer can take a step now."""
+        return True
+
+    def receive(self, command: messages.Learn) -> None:
+        """Receives a piece of training data from the daemon. This base class expects none."""
+        raise ChannelError("a share of a step, in a run that learns from text")
+
+    def on_installed(self, version: int) -> None:
+        """Notes that the trainer has received this version of the model."""
+
+    def take_results(self) -> Sequence[messages.ShareProcessed]:
+        """Returns the results that have not yet been sent to the daemon."""
+        return ()
+
+
+class EmptyFeed(Feed):
+    """The feed of a node that has deleted the owner's rows, and restarts if the run resumes."""
+
+    @property
+    def has_batch(self) -> bool:
+        return False
+
+    def receive(self, command: messages.Learn) -> None:
+        """Drops the episodes, as the restart would."""
 
 
 def reply_to(command: EvaluateIncoming, evaluator: Evaluator, digest: str) -> IncomingEvaluated:

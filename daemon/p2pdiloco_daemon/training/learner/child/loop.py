@@ -9,9 +9,10 @@ The last happens only in an RL run, whose episodes come from the daemon.
 """
 
 import math
+import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import assert_never
@@ -24,12 +25,10 @@ from p2pdiloco_daemon.system.processes.channel import ChannelError
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S, Activity
 from p2pdiloco_daemon.training.learner import messages
-from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
-from p2pdiloco_daemon.training.learner.child.feed import Feed
+from p2pdiloco_daemon.training.learner.child.control import Clock, LearnerSocket
 from p2pdiloco_daemon.training.learner.child.fragment_server import FragmentServer
-from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, reply_to
+from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Feed, Trainer, reply_to
 from p2pdiloco_daemon.training.learner.child.shared_device import SharedDevice
-from p2pdiloco_daemon.training.learner.child.stopwatch import Clock, Stopwatch
 
 CHECKPOINT_PERIOD_S = 60.0
 """The shortest time between two inner checkpoints. The `write_budget` may lengthen it."""
@@ -246,3 +245,49 @@ class LearnerProcess:
             )
         )
         self._after_step()
+
+
+class Stopwatch:
+    """Sums elapsed time, and the part in which this thread was runnable but had no core."""
+
+    def __init__(self, clock: Clock, queued: Clock) -> None:
+        self._clock = clock
+        self._queued = queued
+        self._spent_s = 0.0
+        self._queued_s = 0.0
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Adds the duration of the block to the sums."""
+        started = self._clock()
+        queued_before = self._queued()
+        try:
+            yield
+        finally:
+            self._spent_s = self._spent_s + self._clock() - started
+            self._queued_s = self._queued_s + self._queued() - queued_before
+
+    def take(self) -> tuple[float, float]:
+        """Returns both sums in seconds and resets them."""
+        sums = self._spent_s, self._queued_s
+        self._spent_s = 0.0
+        self._queued_s = 0.0
+        return sums
+
+
+def queued_clock() -> Clock:
+    """Returns a clock of the time that the calling thread has waited for a core.
+
+    Only Linux reports that time. Elsewhere, the clock always reads 0.
+    """
+    try:
+        fd = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
+    except OSError:
+        return lambda: 0.0
+
+    def queued_s() -> float:
+        fields = os.pread(fd, 64, 0).split()
+        queued_ns = int(fields[1])
+        return queued_ns / 1e9
+
+    return queued_s

@@ -57,20 +57,23 @@ from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.child.change_reporter import ChangeReporter
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.child.episode_feed import feed_of
-from p2pdiloco_daemon.training.learner.child.feed import EmptyFeed
 from p2pdiloco_daemon.training.learner.child.group import Group, build_trainer, join_group
 from p2pdiloco_daemon.training.learner.child.heartbeat import (
     beat_after_layers,
     call_after_layers,
     heartbeats,
 )
-from p2pdiloco_daemon.training.learner.child.interface import Evaluator, Trainer, configure
-from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
+from p2pdiloco_daemon.training.learner.child.interface import (
+    EmptyFeed,
+    Evaluator,
+    Trainer,
+    configure,
+)
+from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess, queued_clock
 from p2pdiloco_daemon.training.learner.child.preloaded import Preloaded
 from p2pdiloco_daemon.training.learner.child.shared_model import SharedModel
-from p2pdiloco_daemon.training.learner.child.stopwatch import queued_clock
-from p2pdiloco_daemon.training.learner.child.task_evaluator import TaskEvaluator
-from p2pdiloco_daemon.training.learner.example_results import (
+from p2pdiloco_daemon.training.learner.child.task_evaluator import (
+    TaskEvaluator,
     keep_example_results,
     restore_example_results,
 )

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from p2pdiloco_daemon.system.processes.watchdog import HEARTBEAT_S
-from p2pdiloco_daemon.training.learner.child.stopwatch import Clock
+from p2pdiloco_daemon.training.learner.child.control import Clock
 
 CREDIT_S_MAX = 1.0
 """The longest turn that a thread earns by waiting. A merge may have to wait for that turn."""

@@ -4,6 +4,8 @@ The decision itself is made by `p2pdiloco.planning.evaluation`.
 """
 
 import math
+from collections.abc import Sequence
+from typing import Protocol
 
 from p2pdiloco.planning.evaluation import (
     STANDARD_SAMPLE,
@@ -13,8 +15,30 @@ from p2pdiloco.planning.evaluation import (
     TimeAccount,
     next_local_evaluation,
 )
+from p2pdiloco_daemon.system.processes.shared_memory import Vector
 from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
+from p2pdiloco_daemon.training.learner.messages import IncomingEvaluated
+
+
+class LoadedModel(Protocol):
+    """A process that holds a run's model, and evaluates other weights in it.
+
+    Usually that is a `Learner`, which documents the members. It is the rollout worker in an RL run,
+    and the evaluation process on a node without a learner.
+    """
+
+    evaluations: LocalEvaluations
+
+    @property
+    def is_up(self) -> bool: ...
+
+    @property
+    def is_failing(self) -> bool: ...
+
+    async def evaluate_anchors(
+        self, anchors: Sequence[Vector], wants_answers: bool, sample_share: float, answers_s: float
+    ) -> IncomingEvaluated: ...
 
 
 class LocalEvaluations:

@@ -2,6 +2,7 @@
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import deque
 
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.blocks import unpacked
@@ -13,10 +14,12 @@ from p2pdiloco_daemon.system.processes.watchdog import Activity
 from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.learner.supervision.delivery import Weights
-from p2pdiloco_daemon.training.learner.supervision.rollout_speed import RolloutSpeed
 from p2pdiloco_daemon.training.shell.interface import Shell
 
 _EVALUATING = Activity.EVALUATING.name
+SPEED_WINDOW_S = 60.0
+"""The speed is measured since the newest sample that is at least this old."""
+SPEED_KNOWN_AFTER_S = 5.0
 
 
 class StrategyHandlers(ABC):
@@ -116,6 +119,32 @@ class StrategyHandlers(ABC):
     def disagreement(self) -> view.Disagreement | None:
         """Returns the distance to the gossip partners, or None if all replicas are identical."""
         return None
+
+
+class RolloutSpeed:
+    """Measures the tokens per second of an RL learner, which waits for rollouts part of the time.
+
+    It uses elapsed time and not step times, because steps come in bursts, and a step in which no
+    episode has an advantage takes only microseconds.
+    """
+
+    def __init__(self, now: float) -> None:
+        self._tokens = 0
+        self._samples = deque([(now, 0)])
+        """Pairs of a time and the total tokens at that time, at most one for each second."""
+
+    def after(self, tokens: int, now: float) -> float:
+        """Adds these tokens, and returns the tokens per second, or 0 if it is too early to tell."""
+        self._tokens += tokens
+        last_sampled_at, _ = self._samples[-1]
+        if int(now) == int(last_sampled_at) and len(self._samples) > 1:
+            self._samples.pop()
+        self._samples.append((now, self._tokens))
+        while self._samples[1][0] <= now - SPEED_WINDOW_S:
+            self._samples.popleft()
+        since, tokens_then = self._samples[0]
+        elapsed_s = now - since
+        return (self._tokens - tokens_then) / elapsed_s if elapsed_s >= SPEED_KNOWN_AFTER_S else 0.0
 
 
 def _now() -> float:

@@ -7,7 +7,7 @@ import pytest
 from p2pdiloco.protocol.events import BatchesSeen
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
-from p2pdiloco_daemon.training.learner.supervision.advice import WINDOW_S, ScriptAdvice
+from p2pdiloco_daemon.training.learner.supervision.attached import WINDOW_S, ScriptAdvice
 
 
 def started(num_machines: int, **settings: object) -> World:

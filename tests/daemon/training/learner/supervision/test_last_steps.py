@@ -9,8 +9,7 @@ from simulated_swarms import SWARMS
 from p2pdiloco.protocol.events import LoopEnded
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.world import World
-from p2pdiloco_daemon.training.learner.supervision.advice import ScriptAdvice
-from p2pdiloco_daemon.training.learner.supervision.attached import POLL_S
+from p2pdiloco_daemon.training.learner.supervision.attached import POLL_S, ScriptAdvice
 
 MERGING = ["scaled", "adaptive", "fixed"]
 

@@ -10,7 +10,7 @@ from tiny_run import A, B, mix_settings, open_storage
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.learn.predictions import BUCKETS, POSITIONS, pack_predictions
 from p2pdiloco_daemon.training.learner import messages
-from p2pdiloco_daemon.training.shell.strategies.gossip.disagreement import (
+from p2pdiloco_daemon.training.shell.strategies.gossip.handlers import (
     COMPARE_S,
     DisagreementMonitor,
 )

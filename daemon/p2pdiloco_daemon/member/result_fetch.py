@@ -12,8 +12,8 @@ from p2pdiloco_daemon.status.findings import Remaining
 from p2pdiloco_daemon.status.whole_run import ResultSummary
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import Changes
-from p2pdiloco_daemon.training.result import files
-from p2pdiloco_daemon.training.result.signed import (
+from p2pdiloco_daemon.training import run_result
+from p2pdiloco_daemon.training.run_result import (
     ANSWER_BYTES_MAX,
     RESULT_PATH,
     WEIGHTS_PATH,
@@ -24,6 +24,9 @@ from p2pdiloco_daemon.training.result.signed import (
 from p2pdiloco_daemon.training.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
+logger = logging.getLogger(__name__)
+
+
 POLL_S = 1.0
 """The pause between two questions, which also tell the owner which result this node has."""
 FAILURES_MAX = 5
@@ -32,8 +35,6 @@ RETRY_S = 300.0
 """The pause after that, since each attempt may download weights that a full disk cannot take."""
 WAIT_S = 3600.0
 """The longest wait for an owner who keeps evaluating. Even a night's result takes less."""
-
-logger = logging.getLogger(__name__)
 
 
 class ResultFetch:
@@ -102,11 +103,11 @@ class ResultFetch:
 
     async def _restore(self) -> None:
         """Takes the stored result, unless its weights are damaged and have to be fetched again."""
-        signed = await asyncio.to_thread(files.read_result, self._directory, self._run)
+        signed = await asyncio.to_thread(run_result.read_result, self._directory, self._run)
         if signed:
             result = signed.verified(self._run.owner, self._run.run_id)
             with suppress(StoreError):
-                await asyncio.to_thread(files.read_weights, self._directory, result.weights)
+                await asyncio.to_thread(run_result.read_weights, self._directory, result.weights)
                 self._hold(signed, result)
 
     async def _ask(self) -> bool:
@@ -135,7 +136,7 @@ class ResultFetch:
             raise PeerError("the owner has finished with another model than this node")
         if result.weights:
             await self._fetch_weights(owner, result)
-        await asyncio.to_thread(files.write_result, self._directory, signed)
+        await asyncio.to_thread(run_result.write_result, self._directory, signed)
         self._hold(signed, result)
 
     async def _fetch_weights(self, owner: str, result: Result) -> None:
@@ -143,13 +144,15 @@ class ResultFetch:
         fragments = self._shell.storage.replica.fragments
         if len(result.weights) != len(fragments):
             raise PeerError(f"the result has {len(result.weights)} of {len(fragments)} fragments")
-        await asyncio.to_thread(files.remove_result, self._directory)  # Its weights are replaced.
+        await asyncio.to_thread(
+            run_result.remove_result, self._directory
+        )  # Its weights are replaced.
         for fragment, digest in zip(fragments, result.weights, strict=True):
             place = (self._directory, fragment.index)
-            if await asyncio.to_thread(files.mapped_weights, *place, digest) is None:
+            if await asyncio.to_thread(run_result.mapped_weights, *place, digest) is None:
                 path = f"{WEIGHTS_PATH}/{digest}"
                 fetched = await self._shell.exchange.fetch([owner], path, 4 * fragment.size, digest)
-                await asyncio.to_thread(files.write_weights, *place, fetched.data)
+                await asyncio.to_thread(run_result.write_weights, *place, fetched.data)
 
     def _hold(self, signed: SignedResult, result: Result) -> None:
         self._held = result
