@@ -20,7 +20,6 @@ from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE
 from p2pdiloco_bootstrap.http.peer_api import add_probe, exchange_application
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
@@ -46,8 +45,6 @@ from p2pdiloco_daemon.training.shell.link_reports import report_round_trips
 from p2pdiloco_daemon.training.shell.node_content import NodeContent, add_seal_route
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.periodic import (
-    LEARNER_ROLE,
-    OBSERVER_ROLE,
     discover,
     outlast_twins,
     save_periodically,
@@ -137,10 +134,8 @@ class OpenNode:
 
     async def discover(self, host: Host) -> None:
         """Announces this node in the DHT and looks for members, until cancelled."""
-        shell = self.shell
-        roles = (BOOTSTRAP_ROLE, OBSERVER_ROLE) if shell.node.config.is_owner else (LEARNER_ROLE,)
         membership_id = self._peer.node_dir.membership_id
-        await discover(host, membership_id, shell, shell.storage, self.rediscover, roles)
+        await discover(host, membership_id, self.shell, self.rediscover)
 
     async def count_data(self, *, announces: bool) -> None:
         """Reads the sizes of the data on disk, and tells the others if it `announces` its own."""
@@ -177,7 +172,7 @@ class OpenNode:
             "round trips": report_round_trips(shell, self._peer.traffic),
             "twins": outlast_twins(shell, self._peer.network.key_use, self.rediscover),
             "count of writes": self.reporter.writes.run(),
-            "saving": save_periodically(shell.storage, shell, self._peer.node_dir.directory),
+            "saving": save_periodically(shell),
         }
         if self.average:
             background["averaging"] = self.average.run()

@@ -153,7 +153,7 @@ async def require_resources_to_join(
             raise ShortageError(problem, "free_memory")
         logger.warning("%s: %s", MAY_RUN_OUT, problem)
     else:
-        _log_memory(capacity, spec, options)
+        _log_memory(capacity, spec)
     figures = await asyncio.to_thread(_require_disk, spec, directory)
     if figures:
         logger.info("%s", figures)
@@ -185,24 +185,17 @@ async def _probed(
     return replace(capacity, traits=traits)
 
 
-def _log_memory(capacity: Capacity, spec: RunSpec, options: ComputeOptions) -> None:
+def _log_memory(capacity: Capacity, spec: RunSpec) -> None:
     """Logs the needs of a node that has no shortage, and warns if memory may still get tight."""
     free = capacity.free
     needs = capacity.needs(spec)
-    with_worker = replace(
-        capacity, estimate=lambda run, traits: memory_to_join(run, options, traits)
-    )
-    whole = with_worker.needs(spec)
     how = f" with {needs.savings}" if needs.savings else ""
     gpus = {} if capacity.traits.shares_host_memory else free.gpu_bytes
     for gpu, on_gpu in gpus.items():
         logger.info("%s", _figures(f"memory on {gpu}{how}", needs.gpu_bytes, on_gpu))
-        _warn_of_worker(f"memory on {gpu}", whole.gpu_bytes, on_gpu)
     logger.info("%s", _figures(f"memory{how}", needs.host_bytes, free.host_bytes))
     if needs.host_bytes > free.host_bytes:
         logger.warning(_OTHERS_SLOW_DOWN, decimal(free.host_bytes))
-    else:
-        _warn_of_worker("memory", whole.host_bytes, free.host_bytes)
 
 
 def shortage_text(shortage: Shortage) -> str:
@@ -315,13 +308,6 @@ def _require_host_memory(needed: int, free: int) -> None:
         logger.warning(_OTHERS_SLOW_DOWN, decimal(free))
     else:
         _require("memory", needed, free, wsl.MORE_MEMORY if wsl.is_wsl() else "")
-
-
-def _warn_of_worker(what: str, needed: int, free: int) -> None:
-    if needed > free:
-        logger.warning(
-            "with its rollout worker, this node may need %s of %s", decimal(needed), what
-        )
 
 
 def _require_disk(spec: RunSpec, directory: Path) -> str | None:

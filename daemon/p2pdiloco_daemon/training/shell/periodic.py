@@ -5,7 +5,6 @@ import logging
 from collections.abc import Collection
 from contextlib import suppress
 from itertools import count, islice
-from pathlib import Path
 
 from p2pdiloco.bandwidth.uplink import SLOW_LINK
 from p2pdiloco.node import Node
@@ -13,10 +12,10 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.events import TwinSeen
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.credentials import Credential
+from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery, DiscoveryWarnings, credential_in
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.membership.key_use import KeyUse
-from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.waiting import is_set_within
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
@@ -84,15 +83,15 @@ async def discover(
     host: Host,
     membership_id: str,
     shell: NodeShell,
-    storage: NodeStorage,
     rediscover: asyncio.Event,
-    roles: tuple[str, ...] = (LEARNER_ROLE,),
 ) -> None:
     """Keeps announcing this node in the DHT, and posts the members that it finds there.
 
     The pauses between lookups grow, and `rediscover` resets them. While the members of the last
     lookup are exactly those whose heartbeats arrive, the longest pause is used.
     """
+    storage = shell.storage
+    roles = (BOOTSTRAP_ROLE, OBSERVER_ROLE) if shell.node.config.is_owner else (LEARNER_ROLE,)
     discovery = Discovery(host, membership_id)
     host.consult(discovery)
     remembered = await storage.disk.run(storage.load_peers)
@@ -137,11 +136,12 @@ async def discover(
             pause_s = DISCOVERY_S[0]
 
 
-async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: Path) -> None:
+async def save_periodically(shell: NodeShell) -> None:
     """Saves the ledger and the deferred writes every few seconds, as far as the budget allows.
 
     It also answers an export's request to save, and measures the disk space in use.
     """
+    storage = shell.storage
     for num_saves in count():
         await asyncio.sleep(SAVE_PERIOD_S)
         if storage.ledger_bucket.allows():
@@ -149,7 +149,7 @@ async def save_periodically(storage: NodeStorage, shell: NodeShell, directory: P
         storage.disk.save_deferred()
         await storage.answer_save_request()
         if num_saves % SAVES_PER_MEASUREMENT == 0:
-            await storage.measure_disk(directory)
+            await storage.measure_disk(storage.store.directory)
 
 
 async def outlast_twins(shell: NodeShell, key_use: KeyUse, rediscover: asyncio.Event) -> None:

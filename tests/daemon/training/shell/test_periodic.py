@@ -73,7 +73,8 @@ def test_addresses_that_a_full_disk_refused_are_kept_once_there_is_room(
     async def scenario() -> None:
         async with open_storage(tmp_path) as storage:
             host, shell = cast(Host, QuietHost()), cast(NodeShell, DeafShell())
-            looking = periodic.discover(host, "run", shell, storage, asyncio.Event())
+            shell.storage = storage
+            looking = periodic.discover(host, "run", shell, asyncio.Event())
             task = asyncio.create_task(looking)
             await asyncio.sleep(1)
             assert storage.disk.error and "No space left" in storage.disk.error
@@ -100,7 +101,8 @@ def test_a_timeout_of_the_dht_is_logged_once_with_its_cause(
     async def scenario() -> None:
         async with open_storage(tmp_path) as storage:
             host, shell = cast(Host, QuietHost()), cast(NodeShell, DeafShell())
-            looking = periodic.discover(host, "run", shell, storage, asyncio.Event())
+            shell.storage = storage
+            looking = periodic.discover(host, "run", shell, asyncio.Event())
             task = asyncio.create_task(looking)
             await asyncio.sleep(100)
             task.cancel()
@@ -121,9 +123,10 @@ def looks_in_100_s(
     async def scenario() -> None:
         async with open_storage(folder) as storage:
             host, woken = cast(Host, QuietHost()), asyncio.Event()
+            cast(NodeShell, shell).storage = storage
             with suppress(TimeoutError):
                 async with asyncio.timeout(100):
-                    await periodic.discover(host, "run", cast(NodeShell, shell), storage, woken)
+                    await periodic.discover(host, "run", cast(NodeShell, shell), woken)
 
     run_virtual(scenario())
     return looks

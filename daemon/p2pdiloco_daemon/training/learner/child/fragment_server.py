@@ -12,7 +12,6 @@ values (`Blend`). The server also knows whether the daemon lets the learner step
 from collections.abc import Callable
 
 import numpy as np
-from blake3 import blake3
 
 from p2pdiloco.optim.mixing import Continuation
 from p2pdiloco_daemon.system.processes.channel import ChannelError
@@ -21,6 +20,7 @@ from p2pdiloco_daemon.training.learner import messages
 from p2pdiloco_daemon.training.learner.child.control import Clock, LearnerSocket
 from p2pdiloco_daemon.training.learner.child.interface import Fragments
 from p2pdiloco_daemon.training.learner.messages import TakeSnapshot
+from p2pdiloco_daemon.training.learner.weights_digest import digest_of
 
 EXPECTED_INSTALL_S = 2.0
 """The longest wait for an announced install. It is short, because that is only a local copy."""
@@ -121,10 +121,7 @@ class FragmentServer:
 
     def incoming_digest(self) -> str:
         """Returns a digest of the model in the `incoming` vectors."""
-        hasher = blake3()
-        for incoming in self._memory.incoming:
-            hasher.update(incoming.data.cast("B"))
-        return hasher.hexdigest()
+        return digest_of(self._memory.incoming)
 
     def swap_with_incoming(self) -> None:
         """Swaps the local values with the `incoming` vectors, one fragment at a time.

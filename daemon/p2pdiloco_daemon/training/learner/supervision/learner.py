@@ -60,8 +60,6 @@ from p2pdiloco_daemon.training.learner.supervision.delivery import Delivery, Tra
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 
-__all__ = ["Learner", "LearnerEvent", "LearnerOptions", "Ready", "running_learner"]
-
 STOP_ASKED_S = 3.5
 """The time that a stopping learner gets for its current step and checkpoint, before SIGTERM."""
 

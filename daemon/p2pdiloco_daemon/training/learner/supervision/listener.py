@@ -6,8 +6,8 @@ It is open from the node's start, so that a script can be told what it is waitin
 import asyncio
 import select
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -15,6 +15,7 @@ from pathlib import Path
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import socket_prefix
 from p2pdiloco_daemon.system.processes.channel import pack
+from p2pdiloco_daemon.system.waiting import in_background
 from p2pdiloco_daemon.training.learner.handshake import (
     SOCKET_NAME,
     SOCKET_OWNER,
@@ -89,20 +90,13 @@ class ScriptListener:
         return self.slot
 
 
-def listening_for_scripts(
-    directory: Path, listener: ScriptListener
-) -> AbstractAsyncContextManager[None]:
-    return listening(directory / SOCKET_OWNER, listener.run)
-
-
 @asynccontextmanager
-async def listening(
-    owner: Path, accept: Callable[[socket.socket], Coroutine[None, None, None]]
-) -> AsyncIterator[None]:
-    """Runs `accept` on the control socket named by `owner` during the block.
+async def listening_for_scripts(directory: Path, scripts: ScriptListener) -> AsyncIterator[None]:
+    """Accepts scripts on the directory's control socket during the block.
 
     Only this user can connect. Raises UserError if the socket cannot be created.
     """
+    owner = directory / SOCKET_OWNER
     with socket_prefix(owner) as prefix, socket.socket(socket.AF_UNIX) as listener:
         path = Path(prefix + SOCKET_NAME)
         try:
@@ -114,9 +108,5 @@ async def listening(
             ) from error
         listener.listen()
         listener.setblocking(False)
-        async with asyncio.TaskGroup() as tasks:
-            running = tasks.create_task(accept(listener), name=f"listening at {path.name}")
-            try:
-                yield
-            finally:
-                running.cancel()
+        async with in_background(scripts.run(listener), "listening for scripts"):
+            yield

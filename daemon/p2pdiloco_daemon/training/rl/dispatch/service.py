@@ -14,6 +14,7 @@ from p2pdiloco.tasks.rl.rules import limits_of, rl_of, rulebook_of, step_of, ste
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, sender
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status import view
+from p2pdiloco_daemon.training.learner.messages import Ready
 from p2pdiloco_daemon.training.learner.supervision import learner as learners
 from p2pdiloco_daemon.training.rl.dispatch.client import RemoteWorker, WorkerClient, worker_client
 from p2pdiloco_daemon.training.rl.dispatch.dispatcher import Dispatcher
@@ -61,7 +62,7 @@ class RlService:
         self._shares.add_to(app.router)
 
     def on_learner(self, event: learners.LearnerEvent) -> None:
-        if isinstance(event, learners.Ready):
+        if isinstance(event, Ready):
             self._shares.learner_started()
 
     async def dispatch(self, exchange: Exchange, session: ClientSession) -> None:
