@@ -71,16 +71,16 @@ class OptimizerEntry(NamedTuple):
 
 
 MERGE_RULES = Registry("p2pdiloco.merge_rules")
-MERGE_RULES["rda"] = "optim.rda:rda"
-MERGE_RULES["mean"] = "optim.mean:mean"
-MERGE_RULES["normalized"] = "optim.normalized:normalized"
-MERGE_RULES["senders"] = "optim.senders:senders"
+MERGE_RULES["rda"] = "optim.merge_rules:rda"
+MERGE_RULES["mean"] = "optim.merge_rules:mean"
+MERGE_RULES["normalized"] = "optim.merge_rules:normalized"
+MERGE_RULES["senders"] = "optim.merge_rules:senders"
 
 CODECS = Registry("p2pdiloco.codecs")
-CODECS["float32"] = "compress.float32:FLOAT32"
-CODECS["bf16"] = "compress.bf16:BF16"
-CODECS["int8"] = "compress.block_int:INT8"
-CODECS["int4"] = "compress.block_int:INT4"
+CODECS["float32"] = "compress.dense:FLOAT32"
+CODECS["bf16"] = "compress.dense:BF16"
+CODECS["int8"] = "compress.dense:INT8"
+CODECS["int4"] = "compress.dense:INT4"
 CODECS["sparse"] = "compress.sparse:SPARSE"
 
 OPTIMIZERS = Registry("p2pdiloco.optimizers")

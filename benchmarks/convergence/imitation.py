@@ -32,7 +32,7 @@ from p2pdiloco.compress.error_feedback import error_after
 from p2pdiloco.compress.sparse import SPARSE
 from p2pdiloco.learn.local_model import LocalModel
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.optim.normalized import factors_of
+from p2pdiloco.optim.merge_rules import factors_of
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.link_budget import merge_density
 from p2pdiloco.protocol.learning.steering import decay_at

@@ -18,6 +18,7 @@ import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, partial
+from weakref import WeakValueDictionary
 
 import numpy as np
 import zstandard
@@ -55,6 +56,12 @@ _ZSTD_FOR_GRIDS = zstandard.ZstdCompressionParameters(
     strategy=zstandard.STRATEGY_FAST, min_match=7, hash_log=6, write_content_size=True
 )
 """These settings find few matches. A grid has many by chance, which cost more than they save."""
+
+KEPT_BYTES_MAX = 6 << 20
+"""The most that one payload keeps of its entries. That suffices for a quarter of an 8 B model's
+adapter. The remaining pieces of a larger payload are decoded for each reader."""
+PAYLOADS_MAX = 6
+"""The most payloads that keep their entries: a merge of four members, and our next contribution."""
 
 
 def encode(values: Vector, wire: WireFormat, density: float | None = None) -> bytes:
@@ -205,6 +212,31 @@ class EncodedVector:
         num_bytes = self._quantizer.packed_bytes(size)
         packed = _decompress(self._frames[index], num_bytes, self.is_sparse)
         return np.frombuffer(packed, np.uint8), size
+
+
+class OpenPayloads:
+    """Lets the stages of a merge share one decoding of each payload.
+
+    It returns the same vector for the same buffer, for as long as anybody holds that vector. It
+    holds none itself, so it takes no memory between rounds.
+    """
+
+    def __init__(self) -> None:
+        self._vectors = WeakValueDictionary[tuple[int, int, WireFormat], EncodedVector]()
+
+    def open(
+        self, payload: bytes | bytearray | memoryview, num_values: int, wire: WireFormat
+    ) -> EncodedVector:
+        """Works like `EncodedVector`. The payload must not change afterwards."""
+        key = id(payload), num_values, wire  # The vector holds its payload, so the id stays unique.
+        vector = self._vectors.get(key)
+        if vector is not None:
+            return vector
+        if len(self._vectors) >= PAYLOADS_MAX:
+            return EncodedVector(payload, num_values, wire)
+        vector = EncodedVector(payload, num_values, wire, KEPT_BYTES_MAX)
+        self._vectors[key] = vector
+        return vector
 
 
 type Opener = Callable[[bytes | bytearray | memoryview, int, WireFormat], EncodedVector]

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from p2pdiloco.compress.bf16 import widen
+from p2pdiloco.compress.dense import widen
 from p2pdiloco.compress.levels import Levels, fit_levels_quickly, read_levels
 from p2pdiloco.compress.quantize import Bytes, Vector, WireFormat, check_finite
 from p2pdiloco.compress.sparse import (

@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from p2pdiloco.compress.bf16 import widen
+from p2pdiloco.compress.dense import widen
 from p2pdiloco.compress.levels import Levels, fit_levels, read_levels
 from p2pdiloco.compress.norms import sum_of_squares
 from p2pdiloco.compress.quantize import Bytes, Vector, check_finite

@@ -4,7 +4,7 @@ Decoupled DiLoCo (arXiv 2604.21428), section "balanced tensor fragmentation": th
 tensor; tensors are sorted by size, descending, and each goes into the currently smallest bin, which
 keeps the largest bin within 4/3 of the optimum (the classic bound of
 longest-processing-time-first). Ours differs in one point: the embedding tensors form fragment 0,
-because the paper merges the embedding component by plain mean and the rest by RDA (see rda.py).
+because the paper merges the embedding component by plain mean and the rest by RDA (see `rda`).
 Buffers, such as the statistics of batch normalization, form the last fragment: they have no
 gradient, so they are averaged exactly, without compression or outer optimizer.
 

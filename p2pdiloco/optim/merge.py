@@ -2,8 +2,8 @@
 
 The result is reproducible on one machine, but its last bits may differ between machines. That is
 safe, because replicas apply the encoded result, and an audit that repeats a merge tolerates
-`audit.DISTANCE_MAX`. Sums run in the order of the arguments. Norms are computed in float64, and
-vectors in float32.
+`robust_merge.DISTANCE_MAX`. Sums run in the order of the arguments. Norms are computed in float64,
+and vectors in float32.
 """
 
 import math

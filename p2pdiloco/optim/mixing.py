@@ -109,7 +109,7 @@ def mix_gradients(
     """Computes Mix2: merges our outer gradient with those that arrived, by the row's weights.
 
     The rule `mean` is the paper's doubly stochastic mix. The rule `rda` preserves the length of one
-    worker's outer gradient (see rda.py), and so does not preserve the workers' mean. Vectors are
+    worker's outer gradient (see `rda`), and so does not preserve the workers' mean. Vectors are
     added in the order of the peer ids, so workers that hold the same vectors get the same bits.
     """
     row = row.without([peer for peer in row.partners if peer not in gradients])

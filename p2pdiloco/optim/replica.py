@@ -28,6 +28,7 @@ import numpy as np
 from p2pdiloco.compress.codec import (
     EncodedVector,
     Opener,
+    OpenPayloads,
     encode_parts,
     is_sparse,
     max_encoded_bytes,
@@ -35,11 +36,9 @@ from p2pdiloco.compress.codec import (
 )
 from p2pdiloco.compress.grid import GRID_DENSITY_MIN, GRID_WIRE
 from p2pdiloco.compress.norms import norm_of_parts
-from p2pdiloco.compress.open_payloads import OpenPayloads
 from p2pdiloco.compress.quantize import WireFormat
 from p2pdiloco.compress.sparse import DENSITY_DEFAULT, DENSITY_MAX, DENSITY_MIN
 from p2pdiloco.errors import P2PDilocoError, PayloadError
-from p2pdiloco.optim.audit import flaw_of_merge
 from p2pdiloco.optim.fragment_state import (
     NO_MOMENTUM,
     FragmentState,
@@ -57,10 +56,10 @@ from p2pdiloco.optim.merge import (
     share_weight,
     token_weight,
 )
-from p2pdiloco.optim.merge_payload import merge_payload
+from p2pdiloco.optim.merge_rules import merge_payload
 from p2pdiloco.optim.outer import OuterStep, write_outer_step
 from p2pdiloco.optim.paging import Allocator, Buffer, pieces
-from p2pdiloco.optim.robust_merge import RobustMerge, is_declared_norm, robust_merge
+from p2pdiloco.optim.robust_merge import RobustMerge, flaw_of_merge, is_declared_norm, robust_merge
 from p2pdiloco.optim.screening import cosine_of
 from p2pdiloco.optim.vector_pieces import candidates, check_finite, descended, differences
 from p2pdiloco.planning import scaling

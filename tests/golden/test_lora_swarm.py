@@ -20,7 +20,7 @@ from benchmarks.harness.convergence.adapter_swarm import play
 from benchmarks.harness.convergence.whole_run import install
 from p2pdiloco.models.memory.fit import Fit
 from p2pdiloco.optim import replica, robust_merge
-from p2pdiloco.optim.merge_payload import merge_payload
+from p2pdiloco.optim.merge_rules import merge_payload
 from p2pdiloco.optim.outer import write_outer_step
 from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec, EndSpec

@@ -10,7 +10,7 @@ from p2pdiloco.compress.codec import EncodedVector, decode, encode
 from p2pdiloco.compress.error_feedback import candidate_of, error_after
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.merge import merge
-from p2pdiloco.optim.merge_payload import merge_payload
+from p2pdiloco.optim.merge_rules import merge_payload
 
 WORKERS, SIZE, K, DECAY = 3, 4096, 128, 0.95
 (FRAGMENT,) = plan_fragments({"matrix": (64, 64)}, 1, ())

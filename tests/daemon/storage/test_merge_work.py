@@ -8,7 +8,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from p2pdiloco.compress import open_payloads
+from p2pdiloco.compress import codec
 from p2pdiloco.compress.codec import PIECE_VALUES, encode
 from p2pdiloco.compress.grid import GRID, GRID_WIRE, Grid
 from p2pdiloco.optim.fragment_state import genesis
@@ -89,9 +89,9 @@ def test_nothing_decoded_outlasts_the_first_read_of_the_error_buffer() -> None:
 
 
 def test_only_a_few_payloads_keep_a_few_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(open_payloads, "KEPT_BYTES_MAX", PIECE_VALUES + 1)
+    monkeypatch.setattr(codec, "KEPT_BYTES_MAX", PIECE_VALUES + 1)
     replica = new_replica()
     payload = encode(noise("theirs"), GRID_WIRE, 1 / 4)
     deltas = [replica.open(0, bytearray(payload)) for _ in range(10)]
     is_kept = [delta.entries(i) is delta.entries(i) for delta in deltas for i in range(2)]
-    assert sum(is_kept) == open_payloads.PAYLOADS_MAX
+    assert sum(is_kept) == codec.PAYLOADS_MAX

@@ -2,7 +2,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from p2pdiloco.compress.block_int import BlockInt
+from p2pdiloco.compress.dense import BlockInt
 from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
 from p2pdiloco.errors import PayloadError
 

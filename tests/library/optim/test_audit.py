@@ -9,11 +9,11 @@ import pytest
 from p2pdiloco.compress import codec, sparse
 from p2pdiloco.compress.codec import EncodedVector, decode, encode
 from p2pdiloco.compress.grid import GRID_WIRE
-from p2pdiloco.optim import rda
+from p2pdiloco.optim import merge_rules
 from p2pdiloco.optim import robust_merge as merging
-from p2pdiloco.optim.audit import flaw_of_merge
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import norm
+from p2pdiloco.optim.robust_merge import flaw_of_merge
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.registry import CODECS, MERGE_RULES
@@ -53,7 +53,7 @@ def test_other_rounding_and_another_zstd_convict_nobody(
             for module, name, power in (
                 (codec, "norm_of_parts", 1),
                 (sparse, "sum_of_squares", 2),
-                (rda, "norm", 1),
+                (merge_rules, "norm", 1),
             ):
                 exact = getattr(module, name)
                 other.setattr(module, name, lambda x, f=exact, error=error**power: f(x) * error)

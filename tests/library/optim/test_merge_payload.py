@@ -6,7 +6,7 @@ import pytest
 from p2pdiloco.compress.codec import PIECE_VALUES, EncodedVector, decode, encode
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
 from p2pdiloco.optim.merge import merge, norm
-from p2pdiloco.optim.merge_payload import merge_payload
+from p2pdiloco.optim.merge_rules import merge_payload
 from p2pdiloco.planning.link_budget import merge_density
 
 

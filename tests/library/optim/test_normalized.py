@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 
 from p2pdiloco.compress.codec import EncodedVector
 from p2pdiloco.optim.fragments import plan_fragments
-from p2pdiloco.optim.merge_payload import merge_payload
-from p2pdiloco.optim.normalized import GAIN_MAX, factors_of
+from p2pdiloco.optim.merge_rules import GAIN_MAX, factors_of, merge_payload
 
 
 @pytest.mark.parametrize("wire", ["float32", "sparse"])

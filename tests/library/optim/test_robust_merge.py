@@ -8,7 +8,7 @@ import pytest
 from p2pdiloco.compress.codec import EncodedVector, decode, encode
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import norm
-from p2pdiloco.optim.merge_payload import merge_payload
+from p2pdiloco.optim.merge_rules import merge_payload
 from p2pdiloco.optim.robust_merge import robust_merge
 from p2pdiloco.registry import CODECS, MERGE_RULES
 

@@ -1,17 +1,11 @@
-"""The codecs `int8` and `int4`: integers with one scale per block.
-
-They take 8 1/16 and 4 1/4 bits per value. A scale is max|x| of its block over 127 or 7, stored as
-bf16 rounded up: the range of float32 (float16 would underflow on outer gradients of 1e-5) at half
-the bytes. Quantizing against the stored scale leaves no error from its rounding.
-"""
+"""The dense codecs, which send every value: `float32`, `bf16`, `int8` and `int4`."""
 
 from dataclasses import dataclass, field
 
 import numpy as np
 import numpy.typing as npt
 
-from p2pdiloco.compress.bf16 import widen
-from p2pdiloco.compress.quantize import Bytes, Vector, check_finite
+from p2pdiloco.compress.quantize import Bytes, Vector, check_finite, from_planes, to_planes
 from p2pdiloco.errors import PayloadError
 
 _SMALLEST_SCALE = 0x0080
@@ -21,15 +15,77 @@ product is subnormal. Machines that flush subnormal numbers to zero then agree w
 _SCALE_LIMIT = 0x7B80
 """The bits of 2**120, below which no product overflows. Negative scales and NaN lie above it."""
 
-
 _NIBBLES = np.array([((byte & 15) - 8, (byte >> 4) - 8) for byte in range(256)], np.float32)
 _NIBBLE_PAIRS = _NIBBLES.reshape(-1).view(np.uint64)
 """Maps a byte to its two integers, as two float32 in one 64-bit element."""
 
 
 @dataclass(frozen=True, slots=True)
+class Float32:
+    """The codec `float32`: lossless, 32 bits per value."""
+
+    code = 0
+    is_coarse = False
+
+    def packed_bytes(self, num_values: int) -> int:
+        return 4 * num_values
+
+    def pack(self, values: Vector) -> Bytes:
+        check_finite(values)
+        return to_planes(values.view(np.uint8), 4)
+
+    def unpack(self, packed: Bytes, num_values: int) -> Vector:
+        values = from_planes(packed, 4).view(np.float32)
+        check_finite(values)
+        return values
+
+
+FLOAT32 = Float32()
+
+
+@dataclass(frozen=True, slots=True)
+class Bf16:
+    """The codec `bf16`: the upper 16 bits of each value, rounded to nearest even."""
+
+    code = 1
+    is_coarse = False
+
+    def packed_bytes(self, num_values: int) -> int:
+        return 2 * num_values
+
+    def pack(self, values: Vector) -> Bytes:
+        bits = values.view(np.uint32)
+        halves = (bits + (0x7FFF + (bits >> 16 & 1)) >> 16).astype(np.uint16)
+        check_finite(values)
+        _check_finite_halves(halves)
+        return to_planes(halves.view(np.uint8), 2)
+
+    def unpack(self, packed: Bytes, num_values: int) -> Vector:
+        halves = from_planes(packed, 2).view(np.uint16)
+        _check_finite_halves(halves)
+        return widen(halves)
+
+
+BF16 = Bf16()
+
+
+def widen(halves: npt.NDArray[np.uint16]) -> Vector:
+    """Converts bf16 bit patterns to float32, which is exact."""
+    bits = halves.astype(np.uint32)
+    bits <<= 16
+    return bits.view(np.float32)
+
+
+@dataclass(frozen=True, slots=True)
 class BlockInt:
-    """Symmetric integers with one scale per block; the last block is padded with zeros."""
+    """The codecs `int8` and `int4`: symmetric integers with one scale per block.
+
+    They take 8 1/16 and 4 1/4 bits per value. A scale is max|x| of its block over 127 or 7, stored
+    as bf16 rounded up: the range of float32 (float16 would underflow on outer gradients of 1e-5) at
+    half the bytes. Quantizing against the stored scale leaves no error from its rounding.
+
+    The last block is padded with zeros.
+    """
 
     block: int
     largest: int
@@ -68,6 +124,11 @@ class BlockInt:
 
 INT8 = BlockInt(block=256, largest=127, code=2)
 INT4 = BlockInt(block=64, largest=7, code=3, is_coarse=True)
+
+
+def _check_finite_halves(halves: npt.NDArray[np.uint16]) -> None:
+    if ((halves & 0x7F80) == 0x7F80).any():
+        raise PayloadError("bf16 numbers that are not finite; expected numbers")
 
 
 def _join_nibbles(integers: npt.NDArray[np.int8]) -> Bytes:
