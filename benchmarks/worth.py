@@ -19,7 +19,7 @@ swarm's loss, interpolated in the same way, over the time until a member has the
     python -m benchmarks.worth lora-4-at-20 --gsm8k train.jsonl --label trial
     python -m benchmarks.worth --gsm8k train.jsonl --try-rung lora 600 4 1.5
 
-Merges take the processor time of `p2pdiloco.planning.merge_work`, at the size that the links carry.
+Merges take the processor time of `p2pdiloco.planning.cpu_budget`, at the size that the links carry.
 `lora-free` is `lora-charged` without that time.
 
 `--drawn` runs random groups of 3 to 16 members (`benchmarks.convergence.drawn_groups`), each beside

@@ -8,7 +8,7 @@ from dataclasses import replace
 from benchmarks.harness.convergence.adapter_cell import BATCH_SIZE, STEP_S, AdapterCell
 from benchmarks.harness.virtual_learner import Trainer
 from p2pdiloco.models.memory.fit import Fit, Precision
-from p2pdiloco.planning.batch import UpdateCost
+from p2pdiloco.planning.scaling import UpdateCost
 from p2pdiloco.spec import RunSpec
 
 SMALL_STEPS, LARGE_STEPS = 2, 8

@@ -16,7 +16,7 @@ from benchmarks.harness.virtual_worker import VirtualWorker
 from p2pdiloco.optim.fragments import Fragment
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.mixing import Continuation
-from p2pdiloco.planning.merge_work import Stage
+from p2pdiloco.planning.cpu_budget import Stage
 from p2pdiloco.protocol.blocks import Span, packed
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco_daemon.training.learner import messages

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
+from p2pdiloco.planning.cpu_budget import COSTS_NS, MergeWork, Stage, Terms
 from p2pdiloco.planning.link_budget import DENSE
-from p2pdiloco.planning.merge_work import COSTS_NS, MergeWork, Stage, Terms
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 STAGE_OF_JOB = {

@@ -1,4 +1,4 @@
-"""Measures the constants of `p2pdiloco.planning.merge_work`, and how well that model fits.
+"""Measures the constants of `p2pdiloco.planning.cpu_budget`, and how well that model fits.
 
     python -m benchmarks.node.merge_stages
 
@@ -28,7 +28,7 @@ from benchmarks.harness.virtual_worker import STAGE_OF_JOB
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.optim.paging import Allocator
-from p2pdiloco.planning.merge_work import MergeWork, Stage, Terms
+from p2pdiloco.planning.cpu_budget import MergeWork, Stage, Terms
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import (
     AdapterSpec,

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.finetuning.update_cost import charging, measured_cost
 from benchmarks.harness.convergence.adapter_cell import AdapterCell
 from benchmarks.harness.virtual_learner import Trainer
-from p2pdiloco.planning.batch import UpdateCost
+from p2pdiloco.planning.scaling import UpdateCost
 from p2pdiloco.spec import InnerSpec, RunSpec
 
 

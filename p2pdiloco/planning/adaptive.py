@@ -28,13 +28,18 @@ from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import link_budget, scaling
 from p2pdiloco.planning.broadcast import highest_rate
-from p2pdiloco.planning.cpu_budget import CpuBudget
+from p2pdiloco.planning.cpu_budget import CpuBudget, MergeWork
 from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.planning.link_budget import DENSITY_MAX as DENSITY_MAX
 from p2pdiloco.planning.link_budget import DENSITY_MIN as DENSITY_MIN
-from p2pdiloco.planning.link_budget import PERIOD_LONG_S, LinkBudget, mbit_s_of, sparse_bytes
-from p2pdiloco.planning.merge_work import MergeWork
-from p2pdiloco.planning.upload import SIMILAR_RATIO, UploadBudget
+from p2pdiloco.planning.link_budget import (
+    PERIOD_LONG_S,
+    SIMILAR_RATIO,
+    LinkBudget,
+    UploadBudget,
+    mbit_s_of,
+    sparse_bytes,
+)
 
 SYNCS_PER_FULL_PERIOD = 1.25
 """The shortest period as a multiple of the sync time, so that a merge arrives before the next."""
@@ -164,7 +169,7 @@ class Scale:
     batch_steps: int = 1
     """The steps into which the spec's batch is divided."""
     own_least_steps: int = 1
-    """The steps per update that `batch.py` chooses for our learner."""
+    """The steps per update that `BatchRule` chooses for our learner."""
     pace_least_steps: int = 1
     """The steps per update that it chooses for the fastest learner."""
 

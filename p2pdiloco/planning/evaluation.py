@@ -15,6 +15,11 @@ sample, which costs a few steps and is the same on every node. Any other sample 
 The owner's node asks `next_evaluation` about the merged model, and each learner's node asks
 `next_local_evaluation` about its own model. Without a learner, the owner's node evaluates in a
 process that takes no steps, within the same share of its time.
+
+The owner also waits while the models write sample answers at the end. The base only has to show how
+it begins, and gets a share of the run's time. A trained model's answers are what the owner judges,
+so it gets a larger share. Either time sets a number of tokens, because a deadline could pass while
+long prompts are still read.
 """
 
 import enum
@@ -83,6 +88,17 @@ CHECK_SHARE = 0.1
 
 These constants limit how often: by a shortest period, and by the share of the time for checks.
 """
+
+ANSWERS_SHARE = 0.01
+ANSWERS_S_MIN = 3.0
+"""Even the shortest run waits this long for the base, in which a fast one writes whole answers."""
+TRAINED_ANSWERS_SHARE = 0.05
+TRAINED_ANSWERS_S_MIN = 8.0
+"""In this time, one core writes about 70 tokens of each answer of a 135M model."""
+ANSWERS_S_MAX = 45.0
+"""The deadline for all answers of one model, however few tokens they have by then."""
+ANSWER_TOKENS_MIN = 16
+"""The least room for an answer, enough to show that a model chats instead of giving a label."""
 
 
 class Job(enum.Enum):
@@ -368,6 +384,23 @@ def expected_points(run_s: float, evaluation_s: float) -> int:
 def check_period_s(check_s: float) -> float:
     """Returns the time between checks of unwitnessed work that still grows."""
     return max(CHECK_PERIOD_MIN_S, check_s / CHECK_SHARE)
+
+
+def answers_budget_s(run_s: float) -> float:
+    """Returns the time for which the base may write, after a run of this length."""
+    return min(ANSWERS_S_MAX, max(ANSWERS_S_MIN, ANSWERS_SHARE * run_s))
+
+
+def trained_answers_budget_s(run_s: float) -> float:
+    """Returns the time for which a trained model may write, after a run of this length."""
+    return min(ANSWERS_S_MAX, max(TRAINED_ANSWERS_S_MIN, TRAINED_ANSWERS_SHARE * run_s))
+
+
+def affordable_tokens(num_wanted: int, budget_s: float, token_s: float) -> int:
+    """Returns the most tokens of an answer that grows by one token in `token_s`."""
+    if num_wanted * token_s <= budget_s:
+        return num_wanted
+    return min(num_wanted, max(ANSWER_TOKENS_MIN, int(budget_s / token_s)))
 
 
 def _next_on_curve(facts: Facts, costs: Costs, now: float) -> Decision:

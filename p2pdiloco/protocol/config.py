@@ -6,7 +6,7 @@ from p2pdiloco.pacing.policies import TOKENS_FULL
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import scaling
 from p2pdiloco.planning.adaptive import Payloads
-from p2pdiloco.planning.batch import BatchRule
+from p2pdiloco.planning.scaling import BatchRule
 from p2pdiloco.protocol.blocks import Deck
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan

@@ -23,7 +23,7 @@ from p2pdiloco.pacing import schedule
 from p2pdiloco.pacing.pacer import Pacer
 from p2pdiloco.pacing.schedule import Clocks, SyncTimes
 from p2pdiloco.planning.adaptive import STEP_MIN_S, RoundPlan
-from p2pdiloco.planning.batch import UpdateCost
+from p2pdiloco.planning.scaling import UpdateCost
 from p2pdiloco.protocol.actions import Action, Note, Send
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.config import NodeConfig

@@ -16,7 +16,7 @@ from p2pdiloco.data.records import Example
 from p2pdiloco.learn.exact_match import Graded
 from p2pdiloco.learn.layout import usual_prefix
 from p2pdiloco.learn.paired_losses import ExampleLoss
-from p2pdiloco.planning.answers import ANSWER_TOKENS_MIN
+from p2pdiloco.planning.evaluation import ANSWER_TOKENS_MIN
 from p2pdiloco.tasks.base import Prompt
 from p2pdiloco.tasks.text import TextTask
 

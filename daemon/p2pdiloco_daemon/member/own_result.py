@@ -18,8 +18,12 @@ from pydantic import BaseModel, ValidationError
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.learn.member_result import MemberResult, Rise, Scores, model_tag
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.answers import answers_budget_s, trained_answers_budget_s
-from p2pdiloco.planning.evaluation import Costs, own_result_share
+from p2pdiloco.planning.evaluation import (
+    Costs,
+    answers_budget_s,
+    own_result_share,
+    trained_answers_budget_s,
+)
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.member.lowest_loss import keep_lowest, read_lowest

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from statistics import median_high
 
 from p2pdiloco.errors import PeerError
-from p2pdiloco.planning.merge_work import AUDITS_PER_MERGE
+from p2pdiloco.planning.cpu_budget import AUDITS_PER_MERGE
 from p2pdiloco.protocol import events, order_gossip
 from p2pdiloco.protocol.actions import AuditMerge, DropProof
 from p2pdiloco.protocol.backoff import Backoff

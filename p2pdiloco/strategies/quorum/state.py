@@ -22,9 +22,8 @@ from math import inf
 
 from p2pdiloco.pacing import schedule
 from p2pdiloco.planning import adaptive
-from p2pdiloco.planning.link_budget import DENSE, PERIOD_LONG_S, merge_density
+from p2pdiloco.planning.link_budget import DENSE, HELPLESS_S, PERIOD_LONG_S, merge_density
 from p2pdiloco.planning.rollouts import plan_waits
-from p2pdiloco.planning.upload import HELPLESS_S
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.learning.speed import is_behind, learning_speed

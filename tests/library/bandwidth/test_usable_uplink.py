@@ -1,7 +1,6 @@
 """A node plans for the lowest of its uplink and its shares of relays."""
 
-from p2pdiloco.bandwidth.relay_share import RelayLoad
-from p2pdiloco.bandwidth.usable_uplink import UsableUplink
+from p2pdiloco.bandwidth.relay_share import RelayLoad, UsableUplink
 
 
 def anns(measured_mb_s: float, relay_mb_s: float) -> UsableUplink:

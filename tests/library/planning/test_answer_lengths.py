@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pdiloco.planning.answers import affordable_tokens
+from p2pdiloco.planning.evaluation import affordable_tokens
 
 
 @pytest.mark.parametrize(("token_s", "num_tokens"), [(0, 160), (0.01, 160), (0.125, 24), (9, 16)])

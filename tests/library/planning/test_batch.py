@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pdiloco.planning.batch import UPDATES_PER_RUN_MIN, BatchRule, UpdateCost
+from p2pdiloco.planning.scaling import UPDATES_PER_RUN_MIN, BatchRule, UpdateCost
 
 RULE, RULE_OF_0_5 = BatchRule(batch_steps=4, critical_steps=32), BatchRule(batch_steps=4)
 SHORT_CHATS, LONG_CHATS = UpdateCost(0.45, 0.145), UpdateCost(0.45, 1.5)

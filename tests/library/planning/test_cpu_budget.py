@@ -5,9 +5,9 @@ import pytest
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning import cpu_budget
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
+from p2pdiloco.planning.cpu_budget import MergeWork
 from p2pdiloco.planning.gain import MERGES_MIN
 from p2pdiloco.planning.link_budget import DENSITY_MAX, PERIOD_LONG_S
-from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.protocol.trust.merge_limits import STEPS_RATIO_MAX
 
 LEAST = SyncTimes(inner_steps=4, num_fragments=4, overlap_steps=2, quorum=1, grace_factor=0.8)

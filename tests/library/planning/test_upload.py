@@ -1,7 +1,6 @@
 """What a member with a slow uplink sends."""
 
-from p2pdiloco.planning.link_budget import DENSITY_MIN
-from p2pdiloco.planning.upload import STRIDE_MAX, Upload, UploadBudget
+from p2pdiloco.planning.link_budget import DENSITY_MIN, STRIDE_MAX, Upload, UploadBudget
 
 MBIT = 125_000
 BUDGET = UploadBudget(

@@ -13,16 +13,17 @@ from p2pdiloco.models.memory.fit import Device, Precision, Preferences
 from p2pdiloco.models.memory.ladder import plan_fit, smallest_fit
 from p2pdiloco.optim.fragment_state import packed_state_bytes
 from p2pdiloco.optim.fragments import fragments_of
-from p2pdiloco.planning.answers import (
+from p2pdiloco.planning.cpu_budget import MergeWork
+from p2pdiloco.planning.duration import Work, forecast_duration
+from p2pdiloco.planning.evaluation import (
     ANSWERS_S_MAX,
+    FORWARD_SHARE,
+    UNKNOWN_SIZE,
     affordable_tokens,
     answers_budget_s,
     trained_answers_budget_s,
 )
-from p2pdiloco.planning.duration import Work, forecast_duration
-from p2pdiloco.planning.evaluation import FORWARD_SHARE, UNKNOWN_SIZE
 from p2pdiloco.planning.link_budget import DENSITY_MAX
-from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.recipes import learning_rate_warning, merge_rule_warning
 from p2pdiloco.recipes.current import width_in
 from p2pdiloco.spec import RunSpec

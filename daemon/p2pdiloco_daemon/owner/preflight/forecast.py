@@ -20,13 +20,13 @@ from p2pdiloco.display import estimated_duration
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.replica import DENSE_WIRE
 from p2pdiloco.planning.adaptive import Measurements, Payloads, RoundPlan, Scale, plan_rounds
-from p2pdiloco.planning.batch import BatchRule, UpdateCost
+from p2pdiloco.planning.cpu_budget import MergeWork
 from p2pdiloco.planning.duration import Duration, Work
 from p2pdiloco.planning.gain import WARNED_RUN_MIN_S, GainEstimate, effective_members_of
 from p2pdiloco.planning.gossip import DENSITY_USUAL, plan_mixes
 from p2pdiloco.planning.link_budget import DENSE, merge_density
-from p2pdiloco.planning.merge_work import MergeWork
 from p2pdiloco.planning.rollouts import plan_waits
+from p2pdiloco.planning.scaling import BatchRule, UpdateCost
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.spec import RunSpec

@@ -11,7 +11,7 @@ import torch
 from torch.nn.utils import parametrize
 
 from p2pdiloco.learn.evaluate import evaluating
-from p2pdiloco.planning.answers import ANSWERS_S_MAX, affordable_tokens
+from p2pdiloco.planning.evaluation import ANSWERS_S_MAX, affordable_tokens
 from p2pdiloco.tasks.base import Prompt, Task
 from p2pdiloco_daemon.system.sensors import free_memory_bytes
 from p2pdiloco_daemon.training.learner.messages import Answers, Responses

@@ -24,8 +24,7 @@ from typing import NamedTuple
 import msgpack
 
 from p2pdiloco.learn.paired_losses import ExampleLoss
-from p2pdiloco.planning.answers import ANSWERS_S_MAX
-from p2pdiloco.planning.evaluation import UNKNOWN_SIZE
+from p2pdiloco.planning.evaluation import ANSWERS_S_MAX, UNKNOWN_SIZE
 from p2pdiloco.protocol.ledger import kept_counters
 from p2pdiloco_daemon.system.processes.channel import ChannelError
 

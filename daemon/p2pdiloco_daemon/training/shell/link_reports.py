@@ -8,9 +8,8 @@ import logging
 from collections.abc import Collection
 from math import inf
 
-from p2pdiloco.bandwidth.relay_share import Share
+from p2pdiloco.bandwidth.relay_share import Share, UsableUplink
 from p2pdiloco.bandwidth.uplink import Uplink
-from p2pdiloco.bandwidth.usable_uplink import UsableUplink
 from p2pdiloco.display import short_id
 from p2pdiloco.node import Node
 from p2pdiloco.protocol.events import RoundTripsMeasured, UplinkMeasured

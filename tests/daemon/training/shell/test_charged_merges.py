@@ -11,8 +11,8 @@ from benchmarks.harness.reporting import RESULTS, read_json
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
 from benchmarks.harness.virtual_worker import free_merges
 from p2pdiloco.planning.adaptive import RoundPlan
+from p2pdiloco.planning.cpu_budget import COSTS_NS, MergeWork, Terms
 from p2pdiloco.planning.link_budget import DENSITY_MAX
-from p2pdiloco.planning.merge_work import COSTS_NS, MergeWork, Terms
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec
 

@@ -17,8 +17,7 @@ from benchmarks.harness.drifting_trainer import (
     member,
 )
 from benchmarks.harness.virtual_swarm import VirtualSwarm
-from p2pdiloco.planning.link_budget import DENSE
-from p2pdiloco.planning.upload import HELPLESS_S
+from p2pdiloco.planning.link_budget import DENSE, HELPLESS_S
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import AdapterSpec, EndSpec, ModelSpec, RunSpec

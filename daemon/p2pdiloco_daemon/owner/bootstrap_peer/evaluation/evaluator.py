@@ -32,8 +32,11 @@ from p2pdiloco.learn.early_stopping import (
 from p2pdiloco.node import Node
 from p2pdiloco.optim.fragment_state import FragmentState
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.answers import answers_budget_s, trained_answers_budget_s
-from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
+from p2pdiloco.planning.evaluation import (
+    STANDARD_SAMPLE,
+    answers_budget_s,
+    trained_answers_budget_s,
+)
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.best_keeper import BestKeeper, is_tainted
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluation_process import (

@@ -20,13 +20,13 @@ from contextlib import suppress
 
 from p2pdiloco.node import Node
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.answers import answers_budget_s
 from p2pdiloco.planning.duration import Work
 from p2pdiloco.planning.evaluation import (
     RESULT_S_MAX,
     SAMPLE_SHARE_MIN,
     STANDARD_SAMPLE,
     UNKNOWN_SIZE,
+    answers_budget_s,
     result_share,
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.evaluator import Evaluator

@@ -11,8 +11,7 @@ from typing import NamedTuple
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.planning.answers import ANSWERS_S_MAX
-from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
+from p2pdiloco.planning.evaluation import ANSWERS_S_MAX, STANDARD_SAMPLE
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.status.whole_run import GeneralResult, Sample
 from p2pdiloco_daemon.storage.genesis_states import base_anchors

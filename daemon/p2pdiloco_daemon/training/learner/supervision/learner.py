@@ -23,8 +23,7 @@ import numpy as np
 
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.optim.fragments import Fragment
-from p2pdiloco.planning.answers import ANSWERS_S_MAX
-from p2pdiloco.planning.evaluation import STANDARD_SAMPLE
+from p2pdiloco.planning.evaluation import ANSWERS_S_MAX, STANDARD_SAMPLE
 from p2pdiloco.protocol.blocks import Span, packed
 from p2pdiloco.protocol.signed.orders import Amendment
 from p2pdiloco.spec import RunSpec
