@@ -36,10 +36,13 @@ from p2pdiloco_daemon.member.next_run import lead_to_report
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
-from p2pdiloco_daemon.member.provision.donors import Donors
-from p2pdiloco_daemon.member.provision.joining import find_members, prepare_while_serving
-from p2pdiloco_daemon.member.provision.provisioner import Provisioner
-from p2pdiloco_daemon.member.provision.states import show_fetches
+from p2pdiloco_daemon.member.provision.peers import Donors
+from p2pdiloco_daemon.member.provision.provisioner import (
+    Provisioner,
+    find_members,
+    prepare_while_serving,
+    show_fetches,
+)
 from p2pdiloco_daemon.member.result_fetch import ResultFetch
 from p2pdiloco_daemon.member.stage_reports import reporting_stages
 from p2pdiloco_daemon.member.workloads.interface import Workload

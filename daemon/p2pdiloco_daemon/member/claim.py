@@ -22,6 +22,7 @@ from typing import NamedTuple, Self
 from p2pdiloco.errors import DirectoryInUseError, P2PDilocoError, PeerError, UserError
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.protocol.names import checked_name
+from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco_bootstrap.membership.certificate import unpack_certificate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
@@ -35,9 +36,8 @@ from p2pdiloco_daemon.limits.record import (
     why_ended,
 )
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
-from p2pdiloco_daemon.member.following.next_node import is_in_ollama
+from p2pdiloco_daemon.member.following.node_chain import is_in_ollama
 from p2pdiloco_daemon.member.handover import InheritedFds
-from p2pdiloco_daemon.member.new_key import discard_key, require_new_key_admitted
 from p2pdiloco_daemon.member.option_checks import (
     base_folder,
     data_path,
@@ -55,11 +55,16 @@ from p2pdiloco_daemon.storage.directories import (
     remember_last_node,
     used_node_directories,
 )
-from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.files import disk_access, lock_directory
 from p2pdiloco_daemon.storage.followed_runs import newest_node
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, Purpose, take_directory
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE, is_in_use, is_undelivered
+from p2pdiloco_daemon.storage.lock_probe import (
+    CERTIFICATE_FILE,
+    NODE_FILE,
+    is_in_use,
+    is_undelivered,
+)
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
     JOIN_FILE,
@@ -76,6 +81,10 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.rollout_backends import require_backend
 
 _ENDED = {"left": "this node has left its run", "finished": "this node's run is finished"}
+_FILES_OF_A_KEY = (NODE_FILE, "inner.safetensors", IDENTITY_FILE)
+"""The files that are removed with the key. The ledger and the learner's place in the data belong to
+the machine that keeps the old key."""
+
 
 logger = logging.getLogger(__name__)
 
@@ -158,6 +167,38 @@ def claim_node(
     return claim_node(command_line, machine, on_takeover)
 
 
+def place_for_member(invite: Invite) -> Path:
+    """Returns the directory in which `join INVITE` runs its node.
+
+    The first choice is the node that already has this invite. A new invite usually replaces an
+    earlier one, so the next choice is a stopped or finished node, and the last is a new directory.
+    """
+    for path in used_node_directories(invite.membership_id):
+        if _invite_in(path) == invite.grant.invite:
+            return path
+    candidates = node_directories(invite.membership_id)
+    return next(path for path in candidates if is_undelivered(path) or not is_in_use(path))
+
+
+def keep_log(options: JoinOptions) -> None:
+    """Opens the node's log file, unless a supervisor already keeps the node's output."""
+    if options.supervisor_fd is None:
+        open_log_file(options.directory)
+
+
+def discard_key(directory: Path, invite_text: str | None, orders: OrderLog) -> None:
+    """Removes the key from a locked directory, for `--new-key`. This blocks.
+
+    A copied node thus gets a key of its own, and keeps its model, files, name and limits.
+
+    Raises UserError, and removes nothing, if the run would not admit a new key.
+    """
+    _require_new_key_admitted(invite_text, orders)
+    for name in _FILES_OF_A_KEY:
+        with disk_access(directory / name):
+            (directory / name).unlink(missing_ok=True)
+
+
 def _moved_on(options: JoinOptions, directory: Path) -> JoinOptions:
     """Returns the command line for the newest run, without what it gives for an older one."""
     moved = options.for_next_run(directory)
@@ -217,19 +258,6 @@ def _directory(options: JoinOptions) -> Path:
     if not os.path.exists(directory / JOIN_FILE):
         parsed.require_unexpired(time.time())
     return directory
-
-
-def place_for_member(invite: Invite) -> Path:
-    """Returns the directory in which `join INVITE` runs its node.
-
-    The first choice is the node that already has this invite. A new invite usually replaces an
-    earlier one, so the next choice is a stopped or finished node, and the last is a new directory.
-    """
-    for path in used_node_directories(invite.membership_id):
-        if _invite_in(path) == invite.grant.invite:
-            return path
-    candidates = node_directories(invite.membership_id)
-    return next(path for path in candidates if is_undelivered(path) or not is_in_use(path))
 
 
 def _invite_in(directory: Path) -> str | None:
@@ -329,7 +357,7 @@ def _check_before_takeover(options: JoinOptions, machine: Machine) -> None:
     _require_ports(options, _ports_of_running_node(node_dir))
     if options.new_key:
         orders = load_revocations(directory, node_dir.membership_id, node_dir.owner)
-        require_new_key_admitted(options.invite, orders)
+        _require_new_key_admitted(options.invite, orders)
     _record_at_join(load_kept(directory).record, options, machine)  # It refuses invalid limits.
 
 
@@ -365,12 +393,6 @@ def _require_ports(options: JoinOptions, soon_free: Container[int | None] = ()) 
         )
 
 
-def keep_log(options: JoinOptions) -> None:
-    """Opens the node's log file, unless a supervisor already keeps the node's output."""
-    if options.supervisor_fd is None:
-        open_log_file(options.directory)
-
-
 def _insists_on_port(options: JoinOptions) -> bool:
     """Returns whether the user has asked for `--port`, so that no other port may be taken.
 
@@ -396,3 +418,16 @@ def _record_at_join(record: Record, options: JoinOptions, machine: Machine) -> R
     if name is None and options.invite:
         name = read_invite(options.invite).invitee
     return replace(record_at_start(record, options.limits, machine), name=name)
+
+
+def _require_new_key_admitted(invite_text: str | None, orders: OrderLog) -> None:
+    """Raises UserError if the run would not admit a new key."""
+    if not invite_text:
+        raise UserError(
+            "--new-key needs an invite, because a new key is a new member; add the one with "
+            "which you joined, or ask the run's owner for a new one"
+        )
+    invite = read_invite(invite_text)
+    invite.require_unexpired(time.time())
+    if orders.revocation_of(Identity.generate().peer_id, invite.grant.invite):
+        raise UserError("the owner has revoked this invite; ask for a new one")

@@ -4,10 +4,12 @@ These parts are the node's key, its status page and its network.
 """
 
 import asyncio
+import shlex
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 
 from p2pdiloco.protocol.signed.orders import OrderLog
 from p2pdiloco.spec.files import RunFiles
@@ -17,16 +19,14 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.gate import Gate, HeldRun
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.member.current_spec import SpecSource
-from p2pdiloco_daemon.member.following.history import history_of
+from p2pdiloco_daemon.member.current_spec import SpecSource, wait_for_spec
+from p2pdiloco_daemon.member.following.node_chain import history_of
 from p2pdiloco_daemon.member.following.run_watch import leave_if_given_up
 from p2pdiloco_daemon.member.handover import InheritedFds
-from p2pdiloco_daemon.member.new_key import new_key_advice
 from p2pdiloco_daemon.member.next_run import take_spec
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.parts import LocalRequests, NodeParts, limited_network
 from p2pdiloco_daemon.member.provision.store import FileStore
-from p2pdiloco_daemon.member.spec_wait import wait_for_spec
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.status.app import serving_page
 from p2pdiloco_daemon.status.control import Control
@@ -143,6 +143,12 @@ async def find_spec(context: NodeContext) -> SignedSpec:
     status.spec = signed.spec
     status.run_id = signed.run_id
     return signed
+
+
+def new_key_advice(directory: Path) -> str:
+    """Returns the advice for a node that has stopped because a copy uses its key."""
+    options = f"--new-key --dir {shlex.quote(str(directory.absolute()))}"
+    return f"To train on both, run this with your invite: p2pdiloco join INVITE {options}"
 
 
 def _enter_run(signed: SignedSpec, gate: Gate, orders: OrderLog, node_dir: NodeDirectory) -> None:

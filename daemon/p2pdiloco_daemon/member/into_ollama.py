@@ -10,7 +10,7 @@ import shlex
 from dataclasses import replace
 
 from p2pdiloco_bootstrap.children import stop_process
-from p2pdiloco_daemon.member.following.next_node import note_in_ollama
+from p2pdiloco_daemon.member.following.node_chain import note_in_ollama
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.saved_progress import node_progress
 from p2pdiloco_daemon.storage.exports import ollama_command

@@ -9,19 +9,23 @@ before it returns. The run's files must be on disk by the time of `running`.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine
+import logging
+from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
+
+from pydantic import TypeAdapter, ValidationError
 
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.member.parts import NodeParts
-from p2pdiloco_daemon.member.saved_curves import keeping_curves
 from p2pdiloco_daemon.member.workloads.interface import MemberParts, Resources, Workload
 from p2pdiloco_daemon.member.workloads.rl import RlWorkload
 from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
+from p2pdiloco_daemon.status.curve import Curve
+from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.waiting import all_in_background
 from p2pdiloco_daemon.training.assembly import OpenNode
 from p2pdiloco_daemon.training.learner.messages import UNLIMITED
@@ -43,6 +47,12 @@ from p2pdiloco_daemon.training.memory.resources import (
 )
 from p2pdiloco_daemon.training.shell.periodic import drain_when_asked
 from p2pdiloco_daemon.training.shell.pressure import measure_machine
+
+_SAVED_CURVES = "losses"
+_POINTS = TypeAdapter(dict[str, list[tuple[int, float]]])
+
+
+logger = logging.getLogger(__name__)
 
 
 class Learning:
@@ -237,6 +247,22 @@ class Learning:
             stops.create_task(self.workload.stop())
 
 
+@asynccontextmanager
+async def keeping_curves(curves: Mapping[str, Curve], storage: NodeStorage) -> AsyncIterator[None]:
+    """Fills the empty `curves` with their saved points, and saves them after the block.
+
+    They are in DIR/losses.json, so that they go on after a pause or a restart.
+    """
+    saved = await storage.disk.run(_load_curves, storage)
+    for name, curve in curves.items():
+        for step, value in saved.get(name, ()):
+            curve.add(step, value)
+    try:
+        yield
+    finally:
+        storage.save_json(_SAVED_CURVES, {name: curve.points() for name, curve in curves.items()})
+
+
 def _choose_workload(parts: NodeParts, options: NodeOptions, signed: SignedSpec) -> Workload:
     """Returns the workload for an RL run, for a node that serves text, or for plain training."""
     workload_parts = MemberParts(
@@ -253,3 +279,11 @@ def _choose_workload(parts: NodeParts, options: NodeOptions, signed: SignedSpec)
     if options.compute.rollouts:
         return ServingWorkload(workload_parts, parts.requests.completions)
     return Workload()
+
+
+def _load_curves(storage: NodeStorage) -> dict[str, list[tuple[int, float]]]:
+    try:
+        return _POINTS.validate_python(storage.load_json(_SAVED_CURVES) or {})
+    except ValidationError:
+        logger.warning("the saved curves are damaged, so the page's charts begin anew")
+        return {}

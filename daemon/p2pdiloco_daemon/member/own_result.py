@@ -9,13 +9,15 @@ Both models also respond to the general chats. That result stays on this machine
 
 import asyncio
 import logging
-from collections.abc import Sequence
+import math
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import P2PDilocoError
+from p2pdiloco.learn.early_stopping import is_clearly_better
 from p2pdiloco.learn.member_result import MemberResult, Rise, Scores, model_tag
 from p2pdiloco.optim.merge import Vector
 from p2pdiloco.planning.evaluation import (
@@ -26,7 +28,6 @@ from p2pdiloco.planning.evaluation import (
 )
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.member.lowest_loss import keep_lowest, read_lowest
 from p2pdiloco_daemon.status.findings import Remaining
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
@@ -44,12 +45,16 @@ from p2pdiloco_daemon.training.learner.comparison import (
 )
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore, Responses
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
+from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 from p2pdiloco_daemon.training.learner.weights_digest import digest_of
+from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 
 RESULT_FILE = "result.json"
 BASELINE_FILE = "baseline.json"
 _EVALUATING = "evaluating the final model on this machine's data"
 _NOT_LOADED = "no result: the run ended during the load; `p2pdiloco join` computes it"
+LOWEST_FILE = "lowest.json"
+
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +67,47 @@ class _Baseline(BaseModel, frozen=True):
     is_base: bool
     responses: Responses | None = None
     """Only the base's are kept, since a later model may have forgotten already."""
+
+
+class Lowest(BaseModel, frozen=True):
+    """The lowest of a member's held-out losses, which tells at the end whether it has overfit.
+
+    The losses are comparable ones of the merged model, on the standard sample. The learner's own
+    model would not do, since it leans towards this member's data. The lowest is stored beside the
+    shards, so it survives a restart.
+    """
+
+    score: HeldOutScore
+    tokens: int
+    """The run's merged tokens at the time of that loss."""
+    epoch: int = 0
+    """The number of the last rollback order before that loss."""
+    num_candidates: int = 1
+
+    def is_comparable(self, score: HeldOutScore, epoch: int) -> bool:
+        """Whether a loss has the same precision and sample, and no rollback lies between."""
+        own = self.score.precision, self.score.num_examples, self.epoch
+        return own == (score.precision, score.num_examples, epoch)
+
+    def followed_by(self, newest: Lowest) -> Lowest:
+        """Adds a loss. One that is not comparable begins the count anew."""
+        if not self.is_comparable(newest.score, newest.epoch):
+            return newest
+        lowest = newest if newest.score.loss < self.score.loss else self
+        return lowest.model_copy(update={"num_candidates": self.num_candidates + 1})
+
+    def rise_to(self, final: HeldOutScore, final_tokens: int, epoch: int = 0) -> Rise | None:
+        """Returns the rise to the final model's loss on the same examples, if it is clear."""
+        lowest = self.score
+        is_comparable = self.is_comparable(final, epoch)
+        if not (is_comparable and is_clearly_better(lowest, final, self.num_candidates)):
+            return None
+        return Rise(
+            lowest=lowest.loss,
+            final=final.loss,
+            num_examples=final.num_examples,
+            run_share=min(1.0, self.tokens / max(1, final_tokens)),
+        )
 
 
 class OwnResult:
@@ -325,3 +371,41 @@ async def stored_result(directory: Path) -> MemberResult | None:
     """Returns the last result of the node in this directory, if it has one."""
     path = RunFiles.in_directory(directory).data / RESULT_FILE
     return await asyncio.to_thread(read_json, path, MemberResult)
+
+
+async def read_lowest(folder: Path) -> Lowest | None:
+    return await asyncio.to_thread(read_json, folder / LOWEST_FILE, Lowest)
+
+
+async def keep_lowest(
+    folder: Path,
+    shell: NodeShell,
+    evaluations: LocalEvaluations,
+    evaluate_merged: Callable[[], Awaitable[HeldOutScore]],
+) -> None:
+    """Evaluates the merged model after each of the learner's own evaluations, until cancelled.
+
+    Both count against the learner's budget for evaluations.
+    """
+    lowest = await read_lowest(folder)
+    num_seen = 0
+
+    def has_evaluated() -> bool:
+        return evaluations.num_points > num_seen
+
+    while True:
+        await shell.changes.until(has_evaluated)
+        num_seen = evaluations.num_points
+        progress = shell.node.read.progress()
+        if progress.is_ending or not progress.tokens_merged:
+            continue
+        try:
+            score = await evaluate_merged()
+        except P2PDilocoError as error:
+            logger.warning("the merged model could not be evaluated: %s", error)
+            continue
+        if math.isfinite(score.loss):
+            newest = Lowest(score=score, tokens=progress.tokens_merged, epoch=progress.epoch)
+            lowest = lowest.followed_by(newest) if lowest else newest
+            with logging_store_errors():
+                await asyncio.to_thread(write_json, folder / LOWEST_FILE, lowest)

@@ -11,7 +11,7 @@
 - Training runs the whole node (`app.py`).
 - The delivery takes the place of training if the node has finished while the run's owner was away.
   It serves the final model, without a learner, until the owner has it (`delivery.py`). Training
-  that ends in this way starts a new `join` for the delivery (`background_delivery.py`).
+  that ends in this way starts a new `join` for the delivery, under a lease (`delivery_lease.py`).
 - With `--follow`, a node whose run is over returns to the standby. It waits there for the owner's
   next run, and hands over to a node in that run's directory (`following/`).
 
@@ -23,9 +23,11 @@ This module must not import torch at its top, or a paused node would hold that m
 
 import asyncio
 import logging
+import os
 import shlex
+import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import NoReturn, assert_never
 
@@ -33,13 +35,13 @@ from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.controller import Controller
-from p2pdiloco_daemon.member.background_delivery import start_background_delivery
+from p2pdiloco_daemon.limits.record import ControlState
 from p2pdiloco_daemon.member.claim import Claim, TakeoverWarning, claim_node, keep_log
-from p2pdiloco_daemon.member.following.leftovers import drop_leftovers
-from p2pdiloco_daemon.member.following.next_node import NextNode
-from p2pdiloco_daemon.member.following.set_aside import pass_over, pass_over_if_too_large
+from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS, deadline_words, grant_lease
+from p2pdiloco_daemon.member.following.node_chain import NextNode, drop_leftovers
+from p2pdiloco_daemon.member.following.offers import pass_over, pass_over_if_too_large
 from p2pdiloco_daemon.member.following.waiting import tell_of_next_run
-from p2pdiloco_daemon.member.handover import InheritedFds, hand_over, receive_handover
+from p2pdiloco_daemon.member.handover import InheritedFds, detach, hand_over, receive_handover
 from p2pdiloco_daemon.member.into_ollama import STOPPED_CODE, deliver_until_stopped
 from p2pdiloco_daemon.member.next_run import (
     awaits_successor,
@@ -90,6 +92,44 @@ def run_join(options: JoinOptions) -> int:
     if is_bare and code == 0 and options.handover_fd is None:
         tell_of_next_run(claim.options)
     return code
+
+
+def start_background_delivery(
+    options: JoinOptions, inherited: InheritedFds, state: ControlState
+) -> None:
+    """Hands over to a process that serves the final model for up to `--serve-hours`.
+
+    Normally a detached process serves the model, so that this one can exit. A service's children
+    end with the service, so there this process replaces itself instead. Under any other supervisor,
+    or as process 1 of a container, nothing is started.
+    """
+    hours = SERVE_HOURS if options.serve_hours is None else options.serve_hours
+    if hours == 0:
+        return
+    may_detach = options.supervisor_fd is None and os.getpid() != 1
+    if not (may_detach or options.is_service):
+        return
+    directory = options.directory.absolute()
+    until = time.time() + 3600 * hours
+    successor_options = replace(options.for_successor(), serve_until=until)
+    successor_argv = successor_options.to_argv()
+    try:
+        grant_lease(directory)
+        if options.is_service:
+            hand_over(inherited, state, successor_argv)  # This exec never returns.
+        pid = detach(inherited, state, successor_argv)
+    except OSError as error:
+        logger.warning("the final model cannot be served in the background: %s", error)
+        return
+    note_page(directory, inherited.page.port, pid)
+    with suppress(OSError):  # The terminal may be gone.
+        print(
+            f"process {pid} serves this model in the background, without learner or GPU, "
+            "until the run's owner has the final model, or "
+            f"for {hours:g} h ({deadline_words(until)}); "
+            f"to stop it: p2pdiloco leave --dir {shlex.quote(str(directory))}",
+            flush=True,
+        )
 
 
 def _inherit_claim(options: JoinOptions, handover_fd: int) -> Claim | None:

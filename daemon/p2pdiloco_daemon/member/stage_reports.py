@@ -22,7 +22,7 @@ from p2pdiloco.errors import (
 from p2pdiloco.learn.member_result import MemberResult
 from p2pdiloco_daemon.member.context import NodeContext
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
-from p2pdiloco_daemon.member.following.set_aside import TrafficError
+from p2pdiloco_daemon.member.following.offers import TrafficError
 from p2pdiloco_daemon.member.provision.own_data import OwnDataError
 from p2pdiloco_daemon.member.provision.peers import TooLargeForRelay
 from p2pdiloco_daemon.network.client import Exchange, Refused

@@ -22,7 +22,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.obstacles import OBSTACLES
 from p2pdiloco_daemon.limits.record import Record
 from p2pdiloco_daemon.member.delivery_lease import lease_ended
-from p2pdiloco_daemon.member.following.history import history_of
+from p2pdiloco_daemon.member.following.node_chain import history_of
 from p2pdiloco_daemon.member.following.waiting import Waiting, is_between_runs
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.options import JoinOptions

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.member import background_delivery
+from p2pdiloco_daemon.member import process
 from p2pdiloco_daemon.member.delivery_lease import grant_lease, has_lease, lease_ended, revoke_lease
 from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, is_undelivered
 
@@ -43,10 +43,10 @@ def test_only_a_join_without_a_supervisor_leaves_a_process(
     node: Path, words: str, successor: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("detach", "hand_over"):
-        monkeypatch.setattr(background_delivery, name, Mock(side_effect=SystemExit(name)))
+        monkeypatch.setattr(process, name, Mock(side_effect=SystemExit(name)))
     arguments = join.parse_options([f"--dir={node}", *words.split()])
     with pytest.raises(SystemExit) as ended:
-        raise SystemExit(background_delivery.start_background_delivery(arguments, Mock(), Mock()))
+        raise SystemExit(process.start_background_delivery(arguments, Mock(), Mock()))
     assert ended.value.code == successor and has_lease(node) == bool(successor)
 
 

@@ -19,7 +19,7 @@ from p2pdiloco.spec.genesis import BaseFiles
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, serving_on_tcp
 from p2pdiloco_bootstrap.membership.draft_notice import DraftNotice
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.member import draft_watch
+from p2pdiloco_daemon.member import current_spec
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.owner.bootstrap_peer import before_signing
@@ -59,19 +59,19 @@ class EarlyJoin:
         return {path.name: path.read_bytes() for path in self.store.root.glob("*/*")}
 
     @asynccontextmanager
-    async def watching(self) -> AsyncIterator[draft_watch.DraftWatch]:
+    async def watching(self) -> AsyncIterator[current_spec.DraftWatch]:
         address = f"/ip4/127.0.0.1/tcp/1/p2p/{OWNER.peer_id}"
         node_dir = NodeDirectory(self.root / "anna", MEMBERSHIP, OWNER.public_key, (address,))
         gate: Any = SimpleNamespace(admits=lambda _: True, runs={OWNER.peer_id: None})
         app = self.lobby.application(Traffic())
         async with serving_on_tcp(app) as url, aiohttp.ClientSession() as session:
             exchange = Exchange(session, Traffic(), lambda _, path: URL(url + path))
-            watch = draft_watch.DraftWatch(node_dir, gate, exchange, self.store, self.report)
+            watch = current_spec.DraftWatch(node_dir, gate, exchange, self.store, self.report)
             async with in_background(watch.fetch_base(lambda _: True), "base"):
                 yield watch
 
 
-async def poll_until(watch: draft_watch.DraftWatch, condition: Callable[[], object]) -> None:
+async def poll_until(watch: current_spec.DraftWatch, condition: Callable[[], object]) -> None:
     while not condition():
         assert await watch.poll()
 

@@ -17,14 +17,20 @@ from p2pdiloco_bootstrap.membership.rendezvous import Answer, Offer, Rendezvous
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.limits.record import ControlState, SetAside, load_record, save_record
 from p2pdiloco_daemon.member.claim import Claim, claim_node
-from p2pdiloco_daemon.member.following.next_node import (
+from p2pdiloco_daemon.member.following.node_chain import (
     NextNode,
     is_in_ollama,
     note_in_ollama,
     prepare_next_node,
 )
-from p2pdiloco_daemon.member.following.offers import OfferedRun, next_run, offered_runs, wanted_run
-from p2pdiloco_daemon.member.following.set_aside import TrafficError, pass_over
+from p2pdiloco_daemon.member.following.offers import (
+    OfferedRun,
+    TrafficError,
+    next_run,
+    offered_runs,
+    pass_over,
+    wanted_run,
+)
 from p2pdiloco_daemon.member.following.waiting import is_between_runs
 from p2pdiloco_daemon.member.into_ollama import put_into_ollama
 from p2pdiloco_daemon.member.last_words import ollama_step

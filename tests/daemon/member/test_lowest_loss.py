@@ -10,7 +10,7 @@ import pytest
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.learn.member_result import MemberResult, Rise, Scores
 from p2pdiloco.learn.paired_losses import ExampleLoss, mean_loss
-from p2pdiloco_daemon.member.lowest_loss import Lowest, keep_lowest, read_lowest
+from p2pdiloco_daemon.member.own_result import Lowest, keep_lowest, read_lowest
 from p2pdiloco_daemon.status.results import result_rows
 from p2pdiloco_daemon.status.stages import REPORT_BYTES_MAX, MemberStage, StageReport
 from p2pdiloco_daemon.training.learner.messages import HeldOutScore

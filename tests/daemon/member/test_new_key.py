@@ -14,7 +14,8 @@ from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.key_use import PROOF_LASTS_S, KeyUse, Session
 from p2pdiloco_daemon.cli import main as cli
 from p2pdiloco_daemon.cli.join import parse_options
-from p2pdiloco_daemon.member.new_key import discard_key, new_key_advice
+from p2pdiloco_daemon.member.claim import discard_key
+from p2pdiloco_daemon.member.context import new_key_advice
 from p2pdiloco_daemon.storage.admission import open_gate
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.training.shell.periodic import outlast_twins

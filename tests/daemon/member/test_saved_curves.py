@@ -7,7 +7,7 @@ import pytest
 from tiny_run import A
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_daemon.member.saved_curves import keeping_curves
+from p2pdiloco_daemon.member.learning import keeping_curves
 from p2pdiloco_daemon.status.view import CurvePoint
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
 from tests.daemon.storage.test_sparse_runs import open_storage

@@ -189,5 +189,5 @@ def test_the_latest_valid_spec_is_fetched_and_ends_a_running_node(
                     await stop.wait()
             assert raised.value.signed == SECOND and node_dir.spec() == FIRST
 
-    monkeypatch.setattr(current_spec, "POLL_S", 0.05)
+    monkeypatch.setattr(current_spec, "LATER_RUN_POLL_S", 0.05)
     asyncio.run(main())

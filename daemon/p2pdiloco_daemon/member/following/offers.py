@@ -1,21 +1,37 @@
-"""Chooses among the runs that the owner's rendezvous offers. All calls block."""
+"""Chooses among the runs that the owner's rendezvous offers. All calls block.
+
+A run that cannot go on here is set aside, so that `join --follow` waits for another. The notes on
+that last only as long as the command, so typing it again tries the run again.
+"""
 
 import logging
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pdiloco.errors import UserError
+from rich.filesize import decimal
+
+from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.rendezvous import Answer
+from p2pdiloco_daemon.limits.obstacles import failed_start
 from p2pdiloco_daemon.limits.record import ControlState, SetAside, why_ended
 from p2pdiloco_daemon.storage.directories import node_directory
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
-from p2pdiloco_daemon.storage.local_runs import ID_DIGITS
+from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, LocalPeer
 from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.private_text import redacted
 from p2pdiloco_daemon.training.run_result import has_result
+
+SET_ASIDE_S = 600.0
+"""The pause before a run is tried again that lacked something, since each try imports torch."""
+NOTES_MAX = 8
+REASON_CHARS_MAX = 600
+"""The notes pass through the pipe of a handover, whose buffer they must fit."""
+
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +43,10 @@ class OfferedRun(NamedTuple):
     invite: str
     is_open: bool
     directory: Path
+
+
+class TrafficError(P2PDilocoError):
+    """A run's downloads would exceed what is left of the node's traffic limit."""
 
 
 def offered_runs(answer: Answer, node_dir: NodeDirectory) -> list[OfferedRun]:
@@ -75,6 +95,44 @@ def wanted_run(
         if has_work and _is_free(run, own):
             return run
     return None
+
+
+def set_aside(state: ControlState, membership_id: str, note: SetAside) -> None:
+    others = [each for each in state.set_aside.items() if each[0] != membership_id]
+    state.set_aside = dict([*others, (membership_id, note)][-NOTES_MAX:])
+
+
+def pass_over(state: ControlState, membership_id: str, directory: Path, error: Exception) -> None:
+    """Sets the run aside because of an error, and tells the user. This blocks.
+
+    It is tried again after a while, unless only the user can mend the cause.
+    """
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    may_pass = not isinstance(error, UserError) or failed_start(error, directory, None, 0.0)
+    name = LocalPeer.read(directory).name
+    what = f"the run {name}" if name else "the owner's new run"
+    logger.warning("this machine passes over %s: %s", what, error)
+    why = " ".join(redacted(str(error)).split()).encode(errors="backslashreplace").decode()
+    reason = f"This machine has passed over {what}: {why[:REASON_CHARS_MAX].rstrip('.')}."
+    set_aside(
+        state, membership_id, SetAside(reason, time.time() + SET_ASIDE_S if may_pass else None)
+    )
+
+
+def pass_over_if_too_large(state: ControlState, membership_id: str, directory: Path) -> None:
+    """Passes the run over in place of the pause that its need for memory would cause."""
+    record = state.record
+    needed_bytes = record.standing.needed_bytes
+    limit_bytes = record.limits.memory_bytes
+    if limit_bytes and needed_bytes > limit_bytes:
+        state.record = replace(record, standing=replace(record.standing, needed_bytes=0))
+        state.is_record_saved = False
+        why = (
+            f"it needs {decimal(needed_bytes)} of memory, and the limit is {decimal(limit_bytes)}; "
+            "`p2pdiloco limit --memory SIZE` raises it"
+        )
+        pass_over(state, membership_id, directory, UserError(why))
 
 
 def _run_without_result(runs: list[OfferedRun], own: NodeDirectory) -> OfferedRun | None:

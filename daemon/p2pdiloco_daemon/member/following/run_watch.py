@@ -14,9 +14,13 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.record import SetAside
 from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.delivery_lease import SERVE_HOURS
-from p2pdiloco_daemon.member.following.offers import offered_runs, wanted_run
+from p2pdiloco_daemon.member.following.offers import (
+    TrafficError,
+    offered_runs,
+    set_aside,
+    wanted_run,
+)
 from p2pdiloco_daemon.member.following.rendezvous_client import rendezvous_client
-from p2pdiloco_daemon.member.following.set_aside import TrafficError, set_aside
 from p2pdiloco_daemon.member.following.waiting import POLL_S
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.parts import NodeParts

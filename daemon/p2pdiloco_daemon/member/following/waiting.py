@@ -10,9 +10,8 @@ from p2pdiloco_bootstrap.membership.rendezvous import Answer
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.obstacles import pause_for_room
 from p2pdiloco_daemon.limits.record import ControlState, why_ended
-from p2pdiloco_daemon.member.following.next_node import NextNode, prepare_next_node
-from p2pdiloco_daemon.member.following.offers import next_run, offered_runs, wanted_run
-from p2pdiloco_daemon.member.following.set_aside import pass_over
+from p2pdiloco_daemon.member.following.node_chain import NextNode, prepare_next_node
+from p2pdiloco_daemon.member.following.offers import next_run, offered_runs, pass_over, wanted_run
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.view import Status

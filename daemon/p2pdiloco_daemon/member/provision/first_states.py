@@ -16,8 +16,8 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE, HubWeights
 from p2pdiloco_bootstrap.http.peer_api import merge_path
 from p2pdiloco_daemon.member.provision.child_calls import FIRST_STATES, FirstStatesRequest
-from p2pdiloco_daemon.member.provision.donors import ANSWER_S, Donors
 from p2pdiloco_daemon.member.provision.hub_files import HubFetcher
+from p2pdiloco_daemon.member.provision.peers import ANSWER_S, Donors
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.storage.files import disk_access

@@ -1,11 +1,17 @@
-"""Fetches everything that the learner's first step needs, after checking what is on disk."""
+"""Fetches everything that the learner's first step needs, after checking what is on disk.
+
+Meanwhile the node serves the files that it has. The core fetches the trained weights itself, and
+`show_fetches` shows the progress of that.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED, is_all_trained
 from p2pdiloco.errors import StoreError, UserError
+from p2pdiloco.optim.replica import Replica
 from p2pdiloco.spec import RunFile, RunSpec
 from p2pdiloco.spec.files import (
     HELD_OUT_SHARD,
@@ -17,18 +23,24 @@ from p2pdiloco.spec.files import (
     training_shards,
 )
 from p2pdiloco.spec.genesis import HUB_WEIGHTS_FILE
+from p2pdiloco_bootstrap.http.download import Download
+from p2pdiloco_bootstrap.http.peer_api import MESSAGE_BYTES_MAX, add_files
+from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.libp2p.host import Host
+from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic, new_application
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.provision.base_model import BaseFetcher, bulk_files
-from p2pdiloco_daemon.member.provision.donors import Donors
 from p2pdiloco_daemon.member.provision.first_states import FirstStates
 from p2pdiloco_daemon.member.provision.own_data import own_paths, tokenize
-from p2pdiloco_daemon.member.provision.peers import PeerFetcher, Unavailable
+from p2pdiloco_daemon.member.provision.peers import Donors, PeerFetcher, Unavailable
 from p2pdiloco_daemon.member.provision.shards import ShardKeeper
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
+from p2pdiloco_daemon.training.shell.interface import Expected
 
 RETRY_S = (2.0, 30.0)
 """The first and the longest pause after a failure. The pause doubles each time."""
@@ -37,6 +49,7 @@ FETCHING_FILES = "Fetching the files that the first step needs."
 
 Fetch = Callable[[str], Awaitable[None]]
 """Fetches the run's files whose names have this prefix, and keeps trying until it has them."""
+PROGRESS_S = 0.5
 
 
 class Provisioner:
@@ -185,3 +198,94 @@ class Provisioner:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, longest_s)
             self._peers.donors.look_again()
+
+
+async def find_members(network: Network, membership_id: str, storage: NodeStorage) -> list[str]:
+    """Returns the other members: those in the DHT, and then those remembered on disk."""
+    remembered = await storage.disk.run(storage.load_peers)
+    host = network.host
+    if host is None:
+        return []
+    found: list[str] = []
+    with suppress(*Expected):
+        members = await Discovery(host, membership_id).members()
+        found = [member.peer for member in members]
+    for peer in remembered.keys() - found:
+        host.remember(peer, remembered[peer])
+    return [peer for peer in (*found, *remembered) if peer != host.peer_id]
+
+
+async def prepare_while_serving(
+    provisioner: Provisioner,
+    network: Network,
+    membership_id: str,
+    traffic: Traffic,
+    storage: NodeStorage,
+) -> None:
+    """Provisions the node, and meanwhile serves the files that it already has.
+
+    Otherwise, two restarted nodes that each lack a file of the other could wait for ever.
+    """
+    is_serving = asyncio.Event()
+
+    async def serve(host: Host) -> None:
+        host.consult(Discovery(host, membership_id))
+        app = new_application(MESSAGE_BYTES_MAX)
+        add_files(app, provisioner.store.served, traffic)
+        async with host.serving(app):
+            is_serving.set()
+            await asyncio.Event().wait()
+
+    async with network.working(serve):
+        await is_serving.wait()
+        await provisioner.prepare()
+        await provisioner.build_first_states(storage)
+
+
+async def show_fetches(replica: Replica, exchange: Exchange, report: ProvisionReport) -> None:
+    """Shows a bar while a fragment is missing or its state is being fetched. Runs for ever."""
+    while True:
+        missing = _missing(replica)
+        if missing:
+            await _show("Fetching the current weights", missing, replica, exchange, report)
+        elif _arriving(exchange):
+            await _show("Catching up with the run", set(), replica, exchange, report)
+        await asyncio.sleep(PROGRESS_S)
+
+
+async def _show(
+    what: str, missing: set[int], replica: Replica, exchange: Exchange, report: ProvisionReport
+) -> None:
+    """Shows one progress bar until no state is missing or arriving.
+
+    The bar covers all fragments if any is missing, and otherwise only those being fetched.
+    """
+    counted = range(len(replica.fragments)) if missing else ()
+    sizes = {p: replica.state_bytes(p) for p in counted}
+    done: dict[int, int] = {}
+    with report.working(what, is_transfer=True) as progress:
+        while True:
+            arriving = _arriving(exchange)
+            lacking = _missing(replica) | set(arriving)
+            if not lacking:
+                return
+            for p, body in arriving.items():
+                done[p] = body.num_bytes_received
+                sizes[p] = body.num_bytes_wanted
+            done_bytes = sum(done.get(p, 0) if p in lacking else size for p, size in sizes.items())
+            progress(done_bytes, sum(sizes.values()))
+            await asyncio.sleep(PROGRESS_S)
+
+
+def _missing(replica: Replica) -> set[int]:
+    return {p for p in range(len(replica.fragments)) if replica.state(p) is None}
+
+
+def _arriving(exchange: Exchange) -> dict[int, Download]:
+    """Returns the downloads of states that are under way, by fragment."""
+    downloads = {}
+    for path, body in exchange.arriving.items():
+        if path.startswith("/v1/state/"):
+            fragment = int(path.split("/")[3])
+            downloads[fragment] = body
+    return downloads

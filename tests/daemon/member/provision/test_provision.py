@@ -31,14 +31,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import (
 )
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
-from p2pdiloco_daemon.member.provision import (
-    base_model,
-    donors,
-    hub_files,
-    peers,
-    provisioner,
-    shards,
-)
+from p2pdiloco_daemon.member.provision import base_model, hub_files, peers, provisioner, shards
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
@@ -123,7 +116,7 @@ class Swarm:
                 urls[donor] = await stack.enter_async_context(serving_on_tcp(app))
             session = await stack.enter_async_context(aiohttp.ClientSession())
             exchange = Exchange(session, Traffic(), lambda peer, path: URL(urls[peer] + path))
-            found = donors.Donors(
+            found = peers.Donors(
                 exchange,
                 ["first"],
                 lambda: asyncio.sleep(0, list(urls)),
@@ -153,7 +146,7 @@ def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Swarm:
     monkeypatch.setattr(download, "CHUNK_BYTES", 1000)
     monkeypatch.setattr(download, "PATIENCE_S", 60.0)
     monkeypatch.setattr(download, "STALLED_S", 60.0)
-    monkeypatch.setattr(donors, "GRACE_S", 60.0)
+    monkeypatch.setattr(peers, "GRACE_S", 60.0)
     monkeypatch.setattr(peers, "SEGMENT_BYTES", 16_000)
     monkeypatch.setattr(provisioner, "RETRY_S", (0.05, 0.05))
     monkeypatch.setattr(hub_settings, "HF_HUB_CACHE", str(tmp_path / "cache"))

@@ -6,7 +6,7 @@ from types import SimpleNamespace as Stub
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco_bootstrap.http.download import Download
 from p2pdiloco_bootstrap.http.peer_api import state_path
-from p2pdiloco_daemon.member.provision.states import show_fetches
+from p2pdiloco_daemon.member.provision.provisioner import show_fetches
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 
 
