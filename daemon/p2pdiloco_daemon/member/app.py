@@ -12,11 +12,13 @@ builds the rest.
 
 import asyncio
 import logging
+import shutil
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 
+from p2pdiloco.display import printable
 from p2pdiloco.errors import P2PDilocoError
 from p2pdiloco.protocol.events import SealFound
 from p2pdiloco.spec import RunSpec
@@ -29,12 +31,11 @@ from p2pdiloco_daemon.member.current_spec import bootstrap_peers
 from p2pdiloco_daemon.member.end_watch import TOO_LATE, EndWatch, is_core_stranded, until_too_late
 from p2pdiloco_daemon.member.following.run_watch import take_stock
 from p2pdiloco_daemon.member.handover import InheritedFds
-from p2pdiloco_daemon.member.into_ollama import put_into_ollama
-from p2pdiloco_daemon.member.last_words import last_words, ollama_step
+from p2pdiloco_daemon.member.into_ollama import ollama_step, put_into_ollama
 from p2pdiloco_daemon.member.learning import Learning
 from p2pdiloco_daemon.member.next_run import lead_to_report
 from p2pdiloco_daemon.member.option_checks import require_suitable
-from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.provision.peers import Donors
 from p2pdiloco_daemon.member.provision.provisioner import (
@@ -47,7 +48,9 @@ from p2pdiloco_daemon.member.result_fetch import ResultFetch
 from p2pdiloco_daemon.member.stage_reports import reporting_stages
 from p2pdiloco_daemon.member.workloads.interface import Workload
 from p2pdiloco_daemon.status.events import print_progress, print_result
-from p2pdiloco_daemon.status.progress_line import log_problems, show_progress
+from p2pdiloco_daemon.status.progress_line import log_problems, losses_of, show_progress
+from p2pdiloco_daemon.status.results import general_lines, result_lines, sample_lines
+from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.signals import stop_signals
@@ -59,6 +62,7 @@ from p2pdiloco_daemon.training.learner.supervision.attached import require_attac
 from p2pdiloco_daemon.training.learner.supervision.learner import LearnerEvent
 from p2pdiloco_daemon.training.preview import what_is_trained
 from p2pdiloco_daemon.training.reporting.status import StatusBuilder
+from p2pdiloco_daemon.training.run_result import NO_RESULT
 from p2pdiloco_daemon.training.shell.finish import leave_when_finished, mark_undelivered
 from p2pdiloco_daemon.training.shell.link_reports import report_uplink_capacity
 from p2pdiloco_daemon.training.shell.node_content import NodeContent
@@ -105,6 +109,23 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
                 if await learning.admit():
                     await _train(context, signed, learning)
     return control.comes_back and not signalled.is_set()
+
+
+def last_words(ending: str, status: Status, options: JoinOptions, is_final: bool) -> str:
+    """Returns `ending`, which says how the run has ended, with the scores and the next step."""
+    result = status.result
+    scores = [result.comparison, result.earlier_model] if result else []
+    # This node's own losses are of other examples, and would only confuse beside the run's.
+    losses = [] if any(scores) else [f"this node ends with {each}" for each in losses_of(status)]
+    lines = [*losses, ending]
+    lines += sample_lines((), status.general, "", shutil.get_terminal_size().columns)
+    lines += map(printable, [*filter(None, scores), *general_lines(status.general)])
+    lines += result_lines(status.results)
+    if is_final and not (result or options.attach):
+        lines.append(NO_RESULT)
+    if is_final and status.ollama and not status.ollama.is_automatic:
+        lines.append(f"to get it into Ollama: {status.ollama.command}")
+    return "\n".join(lines)
 
 
 async def _until_stopped[T](wanted: Awaitable[T], stop: asyncio.Event) -> T | None:

@@ -36,8 +36,8 @@ from p2pdiloco_daemon.limits.record import (
     why_ended,
 )
 from p2pdiloco_daemon.member.delivery_lease import has_lease, revoke_lease
-from p2pdiloco_daemon.member.following.node_chain import is_in_ollama
 from p2pdiloco_daemon.member.handover import InheritedFds
+from p2pdiloco_daemon.member.into_ollama import is_in_ollama
 from p2pdiloco_daemon.member.option_checks import (
     base_folder,
     data_path,

@@ -1,20 +1,26 @@
 """Puts the model of a finished run into Ollama, for `join --ollama`.
 
 `p2pdiloco export --ollama` does that in a child process, so both commands have the same rules. As
-with `train`, the request is remembered until the run's result is in Ollama.
+with `train`, the request is remembered until the run's result is in Ollama. With `--follow` it
+stands for the next runs too, so each run's directory notes what Ollama has got of it.
 """
 
 import asyncio
 import logging
 import shlex
 from dataclasses import replace
+from pathlib import Path
 
+from p2pdiloco.export.gguf_types import why_no_gguf
+from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.children import stop_process
-from p2pdiloco_daemon.member.following.node_chain import note_in_ollama
+from p2pdiloco_daemon.member.following.node_chain import write_followed
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.saved_progress import node_progress
+from p2pdiloco_daemon.status.whole_run import OllamaStep
 from p2pdiloco_daemon.storage.exports import ollama_command
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.system.processes.command import cli_command
@@ -74,6 +80,29 @@ async def put_into_ollama(options: JoinOptions) -> int:
     return code
 
 
+def ollama_step(run: SignedSpec, options: JoinOptions) -> OllamaStep | None:
+    """Returns what the terminal and the page say about Ollama once the run is finished."""
+    if options.ollama:
+        name = options.name_in_ollama(run.spec.name, run.run_id)
+        return OllamaStep(command=shlex.join(["ollama", "run", name]), is_automatic=True)
+    if why_no_gguf(run.spec):
+        return None
+    command = ollama_command(options.directory, run.run_id, run.spec.name)
+    return OllamaStep(command=shlex.join(command), is_automatic=False)
+
+
+def note_in_ollama(directory: Path) -> None:
+    """Notes that Ollama has the best model that this finished node has. Raises StoreError."""
+    write_followed(
+        directory, replace(FollowedRuns.read(directory), in_ollama=_best_model(directory))
+    )
+
+
+def is_in_ollama(directory: Path) -> bool:
+    """Returns whether Ollama has the best model that this finished node has."""
+    return FollowedRuns.read(directory).in_ollama == _best_model(directory)
+
+
 def _note_delivery(options: JoinOptions) -> None:
     """Forgets the request, unless it stands for the next runs, or the result has yet to come."""
     with logging_store_errors():
@@ -81,3 +110,7 @@ def _note_delivery(options: JoinOptions) -> None:
             note_in_ollama(options.directory)
         elif has_result(options.directory):
             remember_options(options.directory, replace(options, ollama=None).to_saved())
+
+
+def _best_model(directory: Path) -> str:
+    return "result" if has_result(directory) else "final model"

@@ -17,12 +17,7 @@ from p2pdiloco_bootstrap.membership.rendezvous import Answer, Offer, Rendezvous
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.limits.record import ControlState, SetAside, load_record, save_record
 from p2pdiloco_daemon.member.claim import Claim, claim_node
-from p2pdiloco_daemon.member.following.node_chain import (
-    NextNode,
-    is_in_ollama,
-    note_in_ollama,
-    prepare_next_node,
-)
+from p2pdiloco_daemon.member.following.node_chain import NextNode, prepare_next_node
 from p2pdiloco_daemon.member.following.offers import (
     OfferedRun,
     TrafficError,
@@ -32,8 +27,12 @@ from p2pdiloco_daemon.member.following.offers import (
     wanted_run,
 )
 from p2pdiloco_daemon.member.following.waiting import is_between_runs
-from p2pdiloco_daemon.member.into_ollama import put_into_ollama
-from p2pdiloco_daemon.member.last_words import ollama_step
+from p2pdiloco_daemon.member.into_ollama import (
+    is_in_ollama,
+    note_in_ollama,
+    ollama_step,
+    put_into_ollama,
+)
 from p2pdiloco_daemon.status.whole_run import ResultSummary
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
 from p2pdiloco_daemon.storage.node_directory import open_directory

@@ -39,7 +39,7 @@ from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_revocations
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.training.run_result import has_result, saved_result
+from p2pdiloco_daemon.training.run_result import saved_result
 
 RUNS_NAMED = 10
 """The most finished runs that the page names."""
@@ -90,13 +90,8 @@ def prepare_next_node(run: OfferedRun, options: JoinOptions, state: ControlState
     return NextNode(run.membership_id, options, lock)
 
 
-def note_in_ollama(directory: Path) -> None:
-    _write(directory, replace(FollowedRuns.read(directory), in_ollama=_best_model(directory)))
-
-
-def is_in_ollama(directory: Path) -> bool:
-    """Returns whether Ollama has the best model that this finished node has."""
-    return FollowedRuns.read(directory).in_ollama == _best_model(directory)
+def write_followed(directory: Path, followed: FollowedRuns) -> None:
+    write_whole(directory / FOLLOW_FILE, followed.encoded(), ())
 
 
 def drop_leftovers(directory: Path) -> None:
@@ -139,20 +134,12 @@ def history_of(directory: Path, name: str | None) -> str:
     return words
 
 
-def _best_model(directory: Path) -> str:
-    return "result" if has_result(directory) else "final model"
-
-
 def _link(own: Path, later: Path) -> None:
     """Links the two directories. The later one is written first, so that no loop can arise."""
     followed = FollowedRuns.read(own)
     earlier = tuple(dict.fromkeys([*followed.earlier, str(own)]))
-    _write(later, replace(FollowedRuns.read(later), earlier=earlier, next=None))
-    _write(own, replace(followed, next=str(later)))
-
-
-def _write(directory: Path, followed: FollowedRuns) -> None:
-    write_whole(directory / FOLLOW_FILE, followed.encoded(), ())
+    write_followed(later, replace(FollowedRuns.read(later), earlier=earlier, next=None))
+    write_followed(own, replace(followed, next=str(later)))
 
 
 def _unended(record: Record) -> Record:
