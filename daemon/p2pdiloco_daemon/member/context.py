@@ -192,12 +192,10 @@ async def _stopping(control: Controller, signalled: asyncio.Event) -> AsyncItera
         await first_of(signalled.wait(), control.until(lambda: control.must_stop))
         stop.set()
 
-    async with asyncio.TaskGroup() as tasks:
-        relaying = tasks.create_task(relay(), name="reasons to stop")
+    async with in_background(relay(), "reasons to stop"):
         try:
             yield stop
         finally:
-            relaying.cancel()
             control.is_signalled = signalled.is_set()
 
 

@@ -9,8 +9,8 @@ what it waits for, and meanwhile fetches the base.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
 
 from p2pdiloco.display import short_id
 from p2pdiloco.errors import OutdatedError, PeerError, StoreError
@@ -45,7 +45,7 @@ from p2pdiloco_daemon.status.problems import HOW_TO_GET_IN
 from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
-from p2pdiloco_daemon.system.waiting import Changes, in_background
+from p2pdiloco_daemon.system.waiting import Changes, in_background, watching_with
 from p2pdiloco_daemon.training.assembly import PeerContext
 from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 from p2pdiloco_daemon.training.shell.interface import Expected
@@ -116,20 +116,12 @@ class SpecSource:
         self.problem = problems[0]
         return None
 
-    @asynccontextmanager
-    async def watching(self, on_end: Callable[[], object]) -> AsyncIterator[None]:
+    def watching(self, on_end: Callable[[], object]) -> AbstractAsyncContextManager[None]:
         """Watches for a later run during the block.
 
         If there is one, `on_end` is called, and leaving the block raises `RunReplacedError`.
         """
-        task = asyncio.create_task(self._raise_if_replaced(), name="later runs")
-        task.add_done_callback(lambda _: on_end())
-        try:
-            yield
-        finally:
-            task.cancel()
-            with suppress(asyncio.CancelledError):
-                await task
+        return watching_with(self._raise_if_replaced(), "later runs", on_end)
 
     async def _raise_if_replaced(self) -> None:
         now = asyncio.get_running_loop().time

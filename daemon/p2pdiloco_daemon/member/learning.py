@@ -21,7 +21,7 @@ from p2pdiloco_daemon.member.cut_off import pause_while_cut_off
 from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.own_result import OwnResult
 from p2pdiloco_daemon.member.parts import NodeParts
-from p2pdiloco_daemon.member.workloads.interface import MemberParts, Resources, Workload
+from p2pdiloco_daemon.member.workloads.interface import Resources, Workload
 from p2pdiloco_daemon.member.workloads.rl import RlWorkload
 from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
 from p2pdiloco_daemon.status.curve import Curve
@@ -265,19 +265,10 @@ async def keeping_curves(curves: Mapping[str, Curve], storage: NodeStorage) -> A
 
 def _choose_workload(parts: NodeParts, options: NodeOptions, signed: SignedSpec) -> Workload:
     """Returns the workload for an RL run, for a node that serves text, or for plain training."""
-    workload_parts = MemberParts(
-        signed=signed,
-        options=options,
-        directory=parts.node_dir.directory,
-        session=parts.network.session,
-        exchange=parts.exchange,
-        traffic=parts.traffic,
-        provision=parts.status.provision,
-    )
     if signed.spec.traits.rolls_out:
-        return RlWorkload(workload_parts, parts.requests.completions)
+        return RlWorkload(parts, options, signed)
     if options.compute.rollouts:
-        return ServingWorkload(workload_parts, parts.requests.completions)
+        return ServingWorkload(parts, options, signed)
     return Workload()
 
 

@@ -157,11 +157,8 @@ async def reporting_stages(context: NodeContext) -> AsyncIterator[StageSender]:
 
     sender = _sender_of(context)
     try:
-        async with asyncio.TaskGroup() as tasks:
-            work = sender.run(read)
-            sending = tasks.create_task(work, name="stage reports")
+        async with in_background(sender.run(read), "stage reports"):
             yield sender
-            sending.cancel()
     except ExceptionGroup as errors:
         report = StageReport(stage=MemberStage.STOPPED, obstacle=obstacle_of(errors))
         await sender.send(report, LAST_TIMEOUT_S)

@@ -26,6 +26,7 @@ from p2pdiloco_daemon.member.following.node_chain import history_of
 from p2pdiloco_daemon.member.following.waiting import Waiting, is_between_runs
 from p2pdiloco_daemon.member.handover import InheritedFds
 from p2pdiloco_daemon.member.options import JoinOptions
+from p2pdiloco_daemon.member.saved_progress import node_progress
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.api_routes import api_error
 from p2pdiloco_daemon.status.app import build_app, serving_page
@@ -224,9 +225,6 @@ def _is_unconfirmed(directory: Path, record: Record) -> bool:
     """Returns whether the node has finished with a model that may not be the final one."""
     if record.ended != "finished" and not is_undelivered(directory):
         return False
-    # This import is late because most paused nodes have not finished, and should use little memory.
-    from p2pdiloco_daemon.member.saved_progress import node_progress
-
     try:
         saved = node_progress(directory)
     except UserError as error:  # This error must not end a paused node.

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 from p2pdiloco.errors import OutdatedError, StoreError, UserError
@@ -24,6 +24,7 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.storage.files import read_small, write_whole
 from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.system.waiting import watching_with
 
 POLL_S = 0.5
 
@@ -76,24 +77,16 @@ def open_gate(
     return gate
 
 
-@asynccontextmanager
-async def keeping_membership(
+def keeping_membership(
     gate: Gate, directory: Path, on_end: Callable[[], object]
-) -> AsyncIterator[None]:
+) -> AbstractAsyncContextManager[None]:
     """Watches this node's membership during the block, and saves each new countersignature.
 
     If the node stops being a member, `on_end` is called, and a UserError is raised when the block
     is left.
     """
     path = directory / CERTIFICATE_FILE
-    keeping = asyncio.create_task(_keep(gate, path, saved=gate.certificate), name="membership")
-    keeping.add_done_callback(lambda _: on_end())
-    try:
-        yield
-    finally:
-        keeping.cancel()
-        with suppress(asyncio.CancelledError):
-            await keeping
+    return watching_with(_keep(gate, path, saved=gate.certificate), "membership", on_end)
 
 
 async def _keep(gate: Gate, path: Path, saved: Certificate) -> None:

@@ -61,3 +61,22 @@ async def all_in_background(
         yield
         for task in tasks:
             task.cancel()
+
+
+@asynccontextmanager
+async def watching_with(
+    watch: Coroutine[None, None, None], name: str, on_end: Callable[[], object]
+) -> AsyncIterator[None]:
+    """Runs `watch` during the block, and calls `on_end` when it ends.
+
+    Unlike with `in_background`, its error does not cancel the block, which can thus stop in order.
+    The error is raised when the block is left.
+    """
+    task = asyncio.create_task(watch, name=name)
+    task.add_done_callback(lambda _: on_end())
+    try:
+        yield
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task

@@ -3,36 +3,17 @@
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
-from aiohttp import ClientSession, web
+from aiohttp import web
 
-from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
-from p2pdiloco_daemon.member.options import NodeOptions
 from p2pdiloco_daemon.member.provision.provisioner import Fetch
-from p2pdiloco_daemon.network.client import Exchange
 from p2pdiloco_daemon.system.yielding_thread import YieldingThread
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner, LearnerEvent
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LoadedModel
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport
-from p2pdiloco_daemon.training.reporting.provision_report import ProvisionReport
 from p2pdiloco_daemon.training.reporting.reporter import WorkloadReport
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 from p2pdiloco_daemon.training.shell.pressure import Serves
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberParts:
-    """The parts of a node that exist when it chooses its workload."""
-
-    signed: SignedSpec
-    options: NodeOptions
-    directory: Path
-    session: ClientSession
-    exchange: Exchange
-    traffic: Traffic
-    provision: ProvisionReport
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

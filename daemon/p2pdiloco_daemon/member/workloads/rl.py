@@ -9,8 +9,11 @@ from aiohttp import web
 
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.genesis import CODE_FILE
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.member.provision.provisioner import Fetch
-from p2pdiloco_daemon.member.workloads.interface import MemberParts, Resources
+from p2pdiloco_daemon.member.workloads.interface import Resources
 from p2pdiloco_daemon.member.workloads.serving import ServingWorkload
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.facts import Facts
@@ -19,7 +22,6 @@ from p2pdiloco_daemon.training.learner.supervision.learner import Learner, Learn
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LoadedModel
 from p2pdiloco_daemon.training.learner.supervision.report import LearnerReport, ShareReport
 from p2pdiloco_daemon.training.rl.dispatch.service import RlService
-from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.results import Results, add_results, with_results
 from p2pdiloco_daemon.training.rl.user_code.consent import require_consent
 from p2pdiloco_daemon.training.rl.user_code.contents import reward_names
@@ -44,19 +46,19 @@ class RlWorkload(ServingWorkload):
     _shares: ShareReport
     """`opened` sets both."""
 
-    def __init__(self, parts: MemberParts, completions: Completions) -> None:
-        super().__init__(parts, completions)
+    def __init__(self, parts: NodeParts, options: NodeOptions, signed: SignedSpec) -> None:
+        super().__init__(parts, options, signed)
         self._evaluator: WorkerEvaluator | None = None
 
     async def prepare(self, fetch: Fetch) -> None:
         """Fetches the owner's code, if the run has any, and starts it once the member agrees."""
-        spec = self._parts.signed.spec
+        spec = self._signed.spec
         if spec.code_digest is None:
             return
-        options = self._parts.options
+        options = self._options
         files = RunFiles.in_directory(options.directory)
         await fetch(CODE_FILE)
-        with self._parts.provision.in_stage(Cause.NEEDS_CONSENT, NEEDS_CONSENT):
+        with self._parts.status.provision.in_stage(Cause.NEEDS_CONSENT, NEEDS_CONSENT):
             await require_consent(
                 options.directory, files.code, spec.code_digest, options.flags.allow_code
             )
@@ -65,8 +67,8 @@ class RlWorkload(ServingWorkload):
 
     @asynccontextmanager
     async def opened(self, shell: NodeShell, report: LearnerReport) -> AsyncIterator[None]:
-        signed = self._parts.signed
-        files = RunFiles.in_directory(self._parts.directory)
+        signed = self._signed
+        files = RunFiles.in_directory(self._parts.node_dir.directory)
         with open_rl_task(signed.spec, files) as task:
             self._service = RlService(signed, shell, self._parts.traffic, files, task)
             self._shares = report.shares
@@ -109,7 +111,8 @@ class RlWorkload(ServingWorkload):
         return self._evaluator
 
     def background_tasks(self) -> dict[str, Coroutine[None, None, None]]:
-        return {"dispatching": self._service.dispatch(self._parts.exchange, self._parts.session)}
+        parts = self._parts
+        return {"dispatching": self._service.dispatch(parts.exchange, parts.network.session)}
 
     def add_sections(self, status: view.Status, now: float) -> view.Status:
         status = replace(super().add_sections(status, now), dispatching=self._service.status())

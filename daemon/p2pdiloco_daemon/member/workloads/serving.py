@@ -8,14 +8,16 @@ from functools import partial
 
 from aiohttp import web
 
-from p2pdiloco_daemon.member.workloads.interface import MemberParts, Resources, Workload
+from p2pdiloco.spec.signed import SignedSpec
+from p2pdiloco_daemon.member.options import NodeOptions
+from p2pdiloco_daemon.member.parts import NodeParts
+from p2pdiloco_daemon.member.workloads.interface import Resources, Workload
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.api_routes import add_api
 from p2pdiloco_daemon.status.facts import Facts
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.sensors import usable_cores
 from p2pdiloco_daemon.training.learner.supervision.learner import Learner
-from p2pdiloco_daemon.training.rl.openai.routes import Completions
 from p2pdiloco_daemon.training.rl.worker.report import RolloutReport
 from p2pdiloco_daemon.training.rl.worker.worker import (
     Policy,
@@ -30,13 +32,15 @@ from p2pdiloco_daemon.training.shell.pressure import Serves
 
 
 class ServingWorkload(Workload):
-    """Runs a rollout worker, which answers the requests that `completions` receives."""
+    """Runs a rollout worker, which answers the node's requests for completions."""
 
-    def __init__(self, parts: MemberParts, completions: Completions) -> None:
+    def __init__(self, parts: NodeParts, options: NodeOptions, signed: SignedSpec) -> None:
         self.worker_report: RolloutReport | None = None
         """None unless the worker runs."""
         self._parts = parts
-        self._completions = completions
+        self._options = options
+        self._signed = signed
+        self._completions = parts.requests.completions
         self._rollouts: Rollouts | None = None
         self._yielding: Yielding | None = None
 
@@ -46,11 +50,11 @@ class ServingWorkload(Workload):
 
     @property
     def _shares_learners_process(self) -> bool:
-        compute = self._parts.options.compute
+        compute = self._options.compute
         return not (compute.attach or compute.shard)
 
     def add_routes(self, server: web.Application) -> None:
-        if self._parts.options.compute.rollouts:
+        if self._options.compute.rollouts:
             add_api(server.router, self._completions.handle)
 
     @asynccontextmanager
@@ -67,7 +71,7 @@ class ServingWorkload(Workload):
             if should_yield:
                 allowance = shell.node.read.pause_allowance
                 self._yielding = Yielding(resources.executor, rollouts.is_answering, allowance)
-            self._completions.model = self._parts.signed.spec.name
+            self._completions.model = self._signed.spec.name
             self._completions.rollouts = rollouts
             try:
                 yield
@@ -99,9 +103,9 @@ class ServingWorkload(Workload):
         return replace(facts, rollouts_death=report.death) if report else facts
 
     async def _should_merges_yield(self, threads: int) -> bool:
-        if self._parts.signed.spec.traits.rolls_out:  # The whole swarm waits for each merge.
+        if self._signed.spec.traits.rolls_out:  # The whole swarm waits for each merge.
             return False
-        compute = self._parts.options.compute
+        compute = self._options.compute
         num_learners = 1 + len(compute.more_devices)
         num_processes = num_learners + self.num_processes
         num_cores = await asyncio.to_thread(usable_cores)
@@ -113,8 +117,8 @@ class ServingWorkload(Workload):
     def _worker_options(
         self, storage: NodeStorage, learner: Learner, resources: Resources
     ) -> RolloutOptions:
-        signed = self._parts.signed
-        options = self._parts.options
+        signed = self._signed
+        options = self._options
         return RolloutOptions(
             spec=signed.spec,
             fragments=storage.replica.fragments,
@@ -124,7 +128,7 @@ class ServingWorkload(Workload):
             backend=options.compute.rollout_backend,
             preferences=options.compute.preferences,
             budget_bytes=resources.budget_bytes,
-            directory=str(self._parts.directory),
+            directory=str(self._parts.node_dir.directory),
             host=learner.thread_host if self._shares_learners_process else None,
             forkserver=options.forkserver,
         )

@@ -500,7 +500,7 @@ def test_a_rollout_worker_that_is_down_is_told(tmp_path: Path) -> None:
         swarm.start(A, B)
         await swarm.train(20)
         reporter = report_of(swarm.nodes[A])
-        serving = ServingWorkload(Stub(), Completions())
+        serving = ServingWorkload(Stub(requests=Stub(completions=Completions())), Stub(), Stub())
         serving.worker_report = RolloutReport()
         reporter.workload = serving
         told = "The rollout worker has stopped, and is being restarted. Killed by SIGKILL."
