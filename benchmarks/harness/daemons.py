@@ -219,7 +219,7 @@ class Daemon:
         # `train` uses default directories, which a running daemon may have taken over.
         defaults = (Path(folder) for folder, _, files in os.walk(self._home) if "lock" in files)
         for directory in (self.directory, *filterfalse(is_in_use, defaults)):
-            for key in (SOCKET_OWNER, IDENTITY_FILE, PEER_KEY):
+            for key in (SOCKET_OWNER, IDENTITY_FILE, PEER_KEY, "follow"):
                 remove_leftovers(directory / key)
 
 

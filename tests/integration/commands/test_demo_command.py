@@ -14,7 +14,9 @@ import pytest
 from tiny_checkpoint import write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, free_port, wait_until
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import sockets_of
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
@@ -83,6 +85,7 @@ def outcome_with_a_kill(tmp_path: Path, *arguments: str, gain: float = 1.0) -> J
     assert [status_of(port + offset) for offset in range(3)] == [None, None, None]
     outcome: JsonObject = json.loads(output.splitlines()[-1])
     assert [node["end"] for node in outcome["nodes"]] == [None, "killed by SIGKILL", None]
+    assert not sockets_of(tmp_path / "demo" / "node-2" / IDENTITY_FILE)
     tokens = outcome["tokens"]
     assert tokens["merged"] > 0
     assert tokens["processed"] == sum(

@@ -24,9 +24,12 @@ import aiohttp
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import remove_leftovers
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.storage.ownership import claim_directory, is_ours, require_absent
 from p2pdiloco_daemon.storage.page_file import note_page, running_page
 from p2pdiloco_daemon.system.processes.child_command import ChildCommand, start_command
@@ -155,6 +158,7 @@ class _Demo:
                 *("--listen=127.0.0.1:0", "--no-upnp", f"--device={options.device}", *consent),
             ]
             url = await asyncio.to_thread(_page_url, directory, port)
+            commands.push_async_callback(asyncio.to_thread, _remove_stale_sockets, directory)
             running = self._running(node.name, join, invite=self._invites[index])
             command = await commands.enter_async_context(running)
             _say(f"{node.name}: {url} (process {command.pid})")
@@ -311,3 +315,9 @@ async def _status_in(directory: Path) -> JsonObject | None:
 
 def _say(words: str) -> None:
     say(words, file=sys.stderr)  # stdout is reserved for the outcome.
+
+
+def _remove_stale_sockets(directory: Path) -> None:
+    """Removes the sockets of a node that was killed, which may be in /tmp. This blocks."""
+    if not is_in_use(directory):  # The user may have started that node again.
+        remove_leftovers(directory / IDENTITY_FILE)
