@@ -12,12 +12,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from base58 import b58decode, b58encode
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from p2pdiloco.errors import UserError
-
-_BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
 _PRIVATE_KEY_PREFIX = bytes((0x08, 0x01, 0x12, 0x40))
 """The protobuf header of a private key: Type = 1 (Ed25519), and Data of 64 bytes."""
@@ -111,25 +110,15 @@ def public_key_of(peer_id: str) -> bytes | None:
 
 def base58_encode(data: bytes) -> str:
     """Encodes bytes in Bitcoin's base58, in which libp2p writes peer ids."""
-    number = int.from_bytes(data)
-    digits = ""
-    while number:
-        number, digit = divmod(number, 58)
-        digits = _BASE58[digit] + digits
-    leading_zeros = len(data) - len(data.lstrip(b"\0"))
-    return _BASE58[0] * leading_zeros + digits
+    return b58encode(data).decode()
 
 
 def base58_decode(text: str) -> bytes | None:
     """Inverts `base58_encode`. Returns None for characters outside the alphabet."""
-    number = 0
-    for character in text:
-        digit = _BASE58.find(character)
-        if digit < 0:
-            return None
-        number = number * 58 + digit
-    leading_zeros = len(text) - len(text.lstrip(_BASE58[0]))
-    return bytes(leading_zeros) + number.to_bytes((number.bit_length() + 7) // 8)
+    with suppress(ValueError):
+        # The library ignores trailing white space, which would give one key many peer ids.
+        return b58decode(text) if text == text.rstrip() else None
+    return None
 
 
 def _parse_key_file(content: bytes, path: Path) -> Ed25519PrivateKey:

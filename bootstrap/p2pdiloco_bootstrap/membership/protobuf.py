@@ -1,7 +1,14 @@
-"""A minimal protobuf codec for libp2p's messages, with varints, bytes and nested messages."""
+"""Reads and writes libp2p's few protobuf messages by their field numbers.
+
+hivemind has no classes for those of relays and AutoNAT, and generating them would need protoc.
+"""
 
 import asyncio
 from collections.abc import Mapping, Sequence
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 Value = int | bytes
 
@@ -30,21 +37,15 @@ def delimited(message: bytes) -> bytes:
 
 
 def unpack(message: bytes) -> dict[int, list[Value]]:
-    """Returns the values by field number. It stops at a field that is neither varint nor bytes."""
+    """Returns the varints and bytes by field number. A malformed message has no fields."""
+    try:
+        parsed = Empty.FromString(message)
+    except DecodeError:
+        return {}
     fields: dict[int, list[Value]] = {}
-    offset = 0
-    while offset < len(message):
-        key, offset = _varint(message, offset)
-        value, offset = _varint(message, offset)
-        number = key >> 3
-        wire_type = key & 7
-        if wire_type == _VARINT:
-            fields.setdefault(number, []).append(value)
-        elif wire_type == _LENGTH_DELIMITED:
-            fields.setdefault(number, []).append(message[offset : offset + value])
-            offset += value
-        else:
-            break
+    for field in UnknownFieldSet(parsed):
+        if field.wire_type in (_VARINT, _LENGTH_DELIMITED):
+            fields.setdefault(field.field_number, []).append(field.data)
     return fields
 
 
@@ -71,19 +72,6 @@ async def read_delimited(reader: asyncio.StreamReader) -> bytes:
         if byte < 0x80 or size > MESSAGE_BYTES_MAX:
             break
     return await reader.readexactly(min(size, MESSAGE_BYTES_MAX))
-
-
-def _varint(message: bytes, offset: int) -> tuple[int, int]:
-    """Reads the varint at `offset`, and returns its value and the offset after it."""
-    value = 0
-    shift = 0
-    for byte in message[offset:]:
-        value |= (byte & 0x7F) << shift
-        shift += 7
-        offset += 1
-        if byte < 0x80:
-            break
-    return value, offset
 
 
 def _packed_varint(value: int) -> bytes:

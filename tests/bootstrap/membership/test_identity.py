@@ -47,6 +47,11 @@ def test_base58_keeps_leading_zeros() -> None:
         assert base58_decode(base58_encode(data)) == data
 
 
+@pytest.mark.parametrize("tail", [" ", "\n", "\x1f", "\u00a0", "é"])
+def test_a_key_has_only_one_peer_id(tail: str) -> None:
+    assert public_key_of(Identity.generate().peer_id + tail) is None
+
+
 def test_a_signature_fits_one_key_and_one_text() -> None:
     alice, bob = Identity.generate(), Identity.generate()
     signature = alice.sign(b"data")
