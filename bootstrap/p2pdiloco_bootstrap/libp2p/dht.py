@@ -8,12 +8,21 @@ import asyncio
 import logging
 import struct
 import time
-import warnings
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import wraps
 from typing import Any, cast
 from uuid import UUID
+
+from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
+from hivemind.dht.node import DHTNode
+from hivemind.dht.protocol import DHTProtocol
+from hivemind.dht.routing import DHTID
+from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError
+from hivemind.p2p.p2p_daemon_bindings.control import ControlClient, DispatchFailure
+from hivemind.proto import dht_pb2
+from hivemind.utils.logging import use_hivemind_log_handler
+from hivemind.utils.multiaddr import Multiaddr
 
 from p2pdiloco.patching import original, patch
 from p2pdiloco_bootstrap.libp2p.p2pd.control import CONTROL_TIMEOUT_S
@@ -24,19 +33,6 @@ from p2pdiloco_bootstrap.membership.identity import Identity, verify
 from p2pdiloco_bootstrap.membership.invite import unpack_or_none
 
 logger = logging.getLogger(__name__)
-
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
-    from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
-    from hivemind.dht.node import DHTNode
-    from hivemind.dht.protocol import DHTProtocol
-    from hivemind.dht.routing import DHTID
-    from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError
-    from hivemind.p2p.p2p_daemon_bindings.control import ControlClient, DispatchFailure
-    from hivemind.proto import dht_pb2
-    from hivemind.utils.logging import use_hivemind_log_handler
-    from hivemind.utils.multiaddr import Multiaddr
 
 
 DHT_WAIT_S = 0.5

@@ -15,7 +15,6 @@ import logging
 import math
 import statistics
 import time
-import warnings
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
@@ -25,6 +24,8 @@ from typing import Any
 
 import msgpack
 from google.protobuf.message import DecodeError
+from hivemind.p2p import P2PDaemonError, P2PHandlerError
+from hivemind.proto import dht_pb2
 
 from p2pdiloco.bandwidth.relay_share import RelayLoad
 from p2pdiloco.protocol.signed.credentials import Credential
@@ -34,11 +35,6 @@ from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.certificate import unpack_certificate
 from p2pdiloco_bootstrap.membership.invite import unpack_or_none
 from p2pdiloco_bootstrap.membership.key_use import Session, session_in
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
-    from hivemind.p2p import P2PDaemonError, P2PHandlerError
-    from hivemind.proto import dht_pb2
 
 logger = logging.getLogger(__name__)
 

@@ -6,15 +6,12 @@ multihash that go-libp2p expects.
 """
 
 import ipaddress
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
+
+from hivemind.utils.multiaddr import Multiaddr
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode, public_key_of
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
-    from hivemind.utils.multiaddr import Multiaddr
 
 IpAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 

@@ -7,15 +7,12 @@ is pinged again while it is missing from the table.
 
 import asyncio
 import logging
-import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, Literal
 
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
-    from hivemind.p2p import PeerID
+from hivemind.p2p import PeerID
 
 from p2pdiloco.display import short_id
 from p2pdiloco_bootstrap.libp2p.connections.dialer import TUNNEL

@@ -6,10 +6,12 @@ the connection on an error or a timeout instead of leaving that to the garbage c
 
 import asyncio
 import re
-import warnings
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
+
+from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
+from hivemind.proto import p2pd_pb2
 
 from p2pdiloco_bootstrap.membership import addresses as multiaddrs
 from p2pdiloco_bootstrap.membership.identity import base58_decode, base58_encode
@@ -171,9 +173,3 @@ async def _round_trip(stream: Stream, request: Any) -> Any:
 def _texts(encoded: Sequence[bytes]) -> list[str]:
     """Decodes multiaddrs, leaving out those that cannot be decoded."""
     return list(filter(None, map(multiaddrs.decode, encoded)))
-
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # importing hivemind runs deprecated parts of torch
-    from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
-    from hivemind.proto import p2pd_pb2
