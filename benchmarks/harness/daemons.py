@@ -20,7 +20,6 @@ import psutil
 from benchmarks.harness.launchers import EXECUTED, FORKED, LOOPBACK, Launcher, Machine
 from benchmarks.harness.small_run import ALGORITHMS, SPEC, require_algorithm
 from p2pdiloco.spec import RunSpec
-from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import remove_leftovers
 from p2pdiloco_bootstrap.membership import relay_ticket
 from p2pdiloco_bootstrap.membership.identity import Identity
@@ -31,7 +30,7 @@ from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import request_headers
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.lock_probe import is_in_use
-from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
+from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, PEER_KEY
 from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.training.learner.handshake import SOCKET_OWNER
 

@@ -40,6 +40,7 @@ from p2pdiloco.bandwidth.probe import UPLOAD_BYTES_MAX
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import MixId, MixPart, PeerId
 from p2pdiloco.protocol.signed.lineage import RECORD_BYTES_MAX, RECORDS_KEPT
+from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.libp2p.transport.serving import (
     Body,
     GrowingBody,
@@ -164,6 +165,43 @@ class ContentSource(Protocol):
     async def contribution(
         self, peer: str, fragment: int, version: int, term: int, attempt: int
     ) -> Contribution | None: ...
+
+
+class GenesisContent:
+    """A `ContentSource` that serves only the spec and version 0 of each fragment."""
+
+    def __init__(self, signed: SignedSpec, genesis: Mapping[int, Body]) -> None:
+        self._packed = signed.pack()
+        spec = signed.spec
+        self._digests = spec.genesis.state_digests if spec.genesis else ()
+        self._genesis = genesis
+
+    async def spec(self) -> bytes:
+        return self._packed
+
+    async def records(self, fragment: int, since: int) -> RecordsPage | None:
+        if fragment >= len(self._digests) or fragment not in self._genesis:
+            return None
+        return RecordsPage((), ((0, self._digests[fragment]),))
+
+    async def state(self, fragment: int, version: int, digest: str) -> Body | None:
+        page = await self.records(fragment, 0)
+        known = page is not None and (version, digest) in page.snapshots
+        return self._genesis[fragment] if known else None
+
+    async def merge(self, fragment: int, version: int, digest: str) -> None:
+        return None
+
+    def arriving_merge(self, digest: str) -> None:
+        return None
+
+    async def audit_input(self, fragment: int, version: int, digest: str) -> None:
+        return None
+
+    async def contribution(
+        self, peer: str, fragment: int, version: int, term: int, attempt: int
+    ) -> Contribution | None:
+        return None
 
 
 def exchange_application(

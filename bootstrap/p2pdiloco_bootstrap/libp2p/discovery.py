@@ -56,6 +56,9 @@ ADDRESSES_MAX = 16
 ROLES_MAX = 8
 """The most roles in a record, and the most relays that it names."""
 
+BOOTSTRAP_ROLE = "bootstrap"
+"""The role of the owner's node."""
+
 RELAY_ROLE = "relay"
 """The role of a dedicated relay, a peer that only passes on the connections of others."""
 

@@ -19,10 +19,10 @@ from pydantic import Field, TypeAdapter
 
 from p2pdiloco.errors import PeerError
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.protocol.signed.credentials import NEVER as NEVER
-from p2pdiloco.protocol.signed.credentials import Credential as Credential
-from p2pdiloco.protocol.signed.credentials import Grant as Grant
 from p2pdiloco.protocol.signed.credentials import (
+    NEVER,
+    Credential,
+    Grant,
     Signature,
     Time,
     credential_bytes,

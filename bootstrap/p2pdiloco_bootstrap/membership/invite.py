@@ -21,14 +21,9 @@ import msgpack
 
 from p2pdiloco.errors import OutdatedError, UserError
 from p2pdiloco.protocol.names import valid_name
+from p2pdiloco.protocol.signed.credentials import NEVER, Grant
 from p2pdiloco_bootstrap.membership import tokens
-from p2pdiloco_bootstrap.membership.certificate import (
-    NEVER,
-    Certificate,
-    Grant,
-    make_certificate,
-    make_grant,
-)
+from p2pdiloco_bootstrap.membership.certificate import Certificate, make_certificate, make_grant
 from p2pdiloco_bootstrap.membership.identity import Identity, public_key_of, verify_with_key
 from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
 from p2pdiloco_bootstrap.membership.rendezvous import Rendezvous, valid_rendezvous

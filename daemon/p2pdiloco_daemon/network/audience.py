@@ -81,17 +81,6 @@ def audience_of(
     return Audience(addresses, True, frozenset((*relays, *public)), words)
 
 
-def with_tunnel(audience: Audience, tunnel: Tunnel | None) -> Audience:
-    """Widens the audience to anybody once one of the run's relays has accepted the tunnel."""
-    if tunnel is None or not tunnel.urls:
-        return audience
-    if not is_url(tunnel.home_relay or ""):
-        why = tunnel.problem or "no relay has answered yet"
-        return replace(audience, words=f"{audience.words}; {why}")
-    endpoints = frozenset((*tunnel.urls, *(audience.endpoints if audience.is_open else ())))
-    return Audience(audience.addresses, True, endpoints, "anybody; a relay has answered")
-
-
 def newcomers_audience(host: Host) -> Audience | None:
     """Returns a member's addresses for `join --via`, or None if it has none yet.
 
@@ -106,7 +95,7 @@ def newcomers_audience(host: Host) -> Audience | None:
         addresses = direct[:1]
     if not addresses:
         return None
-    return with_tunnel(audience_of(addresses, host.is_dialable, ()), host.tunnel)
+    return _with_tunnel(audience_of(addresses, host.is_dialable, ()), host.tunnel)
 
 
 async def present_audience(host: Host, direct_only: bool = False) -> Audience:
@@ -118,7 +107,7 @@ async def present_audience(host: Host, direct_only: bool = False) -> Audience:
     if direct_only:
         addresses = [address for address in addresses if not multiaddrs.is_relayed(address)]
     audience = audience_of(addresses, host.is_dialable, interfaces.local_interfaces())
-    return audience if direct_only else with_tunnel(audience, host.tunnel)
+    return audience if direct_only else _with_tunnel(audience, host.tunnel)
 
 
 async def wait_for_audience(
@@ -190,3 +179,14 @@ def _endpoints(addresses: Iterable[str]) -> list[str]:
     parts = ([*address.split("/"), "", "", "", ""][2:5] for address in addresses)
     found = (f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, _, port in parts)
     return list(dict.fromkeys(found))
+
+
+def _with_tunnel(audience: Audience, tunnel: Tunnel | None) -> Audience:
+    """Widens the audience to anybody once one of the run's relays has accepted the tunnel."""
+    if tunnel is None or not tunnel.urls:
+        return audience
+    if not is_url(tunnel.home_relay or ""):
+        why = tunnel.problem or "no relay has answered yet"
+        return replace(audience, words=f"{audience.words}; {why}")
+    endpoints = frozenset((*tunnel.urls, *(audience.endpoints if audience.is_open else ())))
+    return Audience(audience.addresses, True, endpoints, "anybody; a relay has answered")

@@ -438,7 +438,7 @@ class Exchange:
                 method, url, timeout=limits, allow_redirects=False, **options
             ) as response,
         ):
-            await require_success(peer, response)
+            await _require_success(peer, response)
             yield response
 
     def _timeout(
@@ -502,15 +502,6 @@ async def asking(peer: str) -> AsyncIterator[None]:
         raise Unreachable(f"{peer}: {why}") from error
 
 
-async def require_success(peer: str, response: aiohttp.ClientResponse) -> None:
-    """Raises Refused or Busy, with the start of the peer's answer, unless the request succeeded."""
-    if response.status < 300:
-        return
-    words = (await response.content.read(_ANSWER_BYTES_MAX)).decode(errors="replace")
-    kind = Busy if response.status == 503 else Refused
-    raise kind(peer, response.status, words)
-
-
 def _kind(path: str) -> str:
     """Returns the kind of traffic: "merge" for "/v1/merge/3/..."."""
     return path.split("/")[2]
@@ -526,3 +517,12 @@ def _counter(headers: Mapping[str, str], name: str) -> int:
     if text.isascii() and text.isdigit() and len(text) <= 16 and int(text) <= _COUNTER_MAX:
         return int(text)
     raise PeerError(f"expected a counter in the header {name}, got {text[:40]!r}")
+
+
+async def _require_success(peer: str, response: aiohttp.ClientResponse) -> None:
+    """Raises Refused or Busy, with the start of the peer's answer, unless the request succeeded."""
+    if response.status < 300:
+        return
+    words = (await response.content.read(_ANSWER_BYTES_MAX)).decode(errors="replace")
+    kind = Busy if response.status == 503 else Refused
+    raise kind(peer, response.status, words)

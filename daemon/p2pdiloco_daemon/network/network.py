@@ -92,14 +92,6 @@ def reason_of(error: UserError | OSError) -> str:
     return str(error) or type(error).__name__
 
 
-def first_start_failed(error: OSError) -> NetworkError:
-    """Returns the error to raise if the first host fails to start, which is not retried."""
-    return NetworkError(
-        f"the network process p2pd did not come up ({reason_of(error)}); see whether this machine "
-        "has free memory, or whether another program stops p2pd, then try again"
-    )
-
-
 class Network:
     """The node's connection to its peers. `session` stays valid when the host is replaced."""
 
@@ -214,7 +206,7 @@ class Network:
             return OWNER_MUST_UPDATE
         if self._gate and self._gate.complaint:
             return self._gate.complaint
-        bootstraps = self._current.host.bootstraps() if self._current else ()
+        bootstraps = self.host.bootstraps() if self.host else ()
         if not bootstraps or any(status.connected for status in bootstraps):
             return None
         return "; ".join(status.sentence() for status in bootstraps)
@@ -225,7 +217,7 @@ class Network:
 
     def reach(self) -> str | None:
         """Returns a sentence on how other nodes reach this one, if that is known."""
-        return self._current.host.reach() if self._current else None
+        return self.host.reach() if self.host else None
 
     def tunnel_state(self) -> str | None:
         """Describes the tunnel, in a run that names relays."""
@@ -253,11 +245,11 @@ class Network:
 
     def num_dependents(self) -> int:
         """Counts the members that have no other relay, and so lose others when this peer stops."""
-        return self._current.host.num_dependents if self._current else 0
+        return self.host.num_dependents if self.host else 0
 
     def addresses(self) -> Sequence[str]:
         """Returns the addresses that this node has announced last."""
-        return self._current.host.last_addresses if self._current else ()
+        return self.host.last_addresses if self.host else ()
 
     def join_command(self) -> tuple[str, str] | None:
         """Returns the command that joins through this node, and who can use it, if it is known."""
@@ -371,7 +363,7 @@ class Network:
                 return reason_of(error)
             if isinstance(error, UserError):
                 raise
-            raise first_start_failed(error) from error
+            raise _first_start_failed(error) from error
 
     async def _serve(self, host: Host, options: HostOptions) -> str | None:
         """Makes `host` the current one and runs the work on it. Returns why the host has ended."""
@@ -493,3 +485,11 @@ async def _warn_of_other_protocols(gate: Gate) -> None:
             has_told_of_member = True
             logger.warning(_MEMBER_IS_NEWER, await asyncio.to_thread(advice_to_update))
         await asyncio.sleep(PROTOCOLS_POLL_S)
+
+
+def _first_start_failed(error: OSError) -> NetworkError:
+    """Returns the error to raise if the first host fails to start, which is not retried."""
+    return NetworkError(
+        f"the network process p2pd did not come up ({reason_of(error)}); see whether this machine "
+        "has free memory, or whether another program stops p2pd, then try again"
+    )

@@ -162,16 +162,6 @@ def kept_environment(environment: Mapping[str, str]) -> dict[str, str]:
     return paths | {name: environment[name] for name in _OTHER_VARIABLES if name in environment}
 
 
-def require_plain_text(words: Sequence[str]) -> None:
-    """Refuses control characters and bytes that are not UTF-8, which no service file can hold."""
-    for word in words:
-        if any(unicodedata.category(character) in ("Cc", "Cs") for character in word):
-            raise UserError(
-                f"{json.dumps(word)} has a control character or is not UTF-8, so a service file "
-                "cannot name it; rename it"
-            )
-
-
 def run_tool(*command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
     """Runs a manager's tool. With `check`, an exit code other than 0 raises ServiceError."""
     shown = " ".join(command)
@@ -224,7 +214,7 @@ def installed_job(manager: ServiceManager) -> Job | None:
 def install(manager: ServiceManager, job: Job, environment: Mapping[str, str]) -> Job | None:
     """Writes the service's file and starts the service. Returns the job that it replaces, if
     any."""
-    require_plain_text([*job.command, *environment.values()])
+    _require_plain_text([*job.command, *environment.values()])
     before = installed_job(manager)
     manager.require_usable()
     _write(manager.path, manager.render(job, environment))
@@ -272,3 +262,13 @@ def _file_access(path: Path) -> Iterator[None]:
         raise UserError(
             f"{path} cannot be used: {error.strerror}; check its folder's permissions"
         ) from error
+
+
+def _require_plain_text(words: Sequence[str]) -> None:
+    """Refuses control characters and bytes that are not UTF-8, which no service file can hold."""
+    for word in words:
+        if any(unicodedata.category(character) in ("Cc", "Cs") for character in word):
+            raise UserError(
+                f"{json.dumps(word)} has a control character or is not UTF-8, so a service file "
+                "cannot name it; rename it"
+            )

@@ -92,26 +92,13 @@ def main(arguments: Sequence[str]) -> int:
     hide_secrets(job.command)
     node_flags = ["--unless-ended"] if job.role == NODE else []
     command = cli_command(*job.peer_arguments, *node_flags)
-    open_log(job.log_folder)
+    _open_log(job.log_folder)
     try:
         with interruptible():
             return supervise(command, job.directory, job.log_folder, Waits(), job.role.noun)
     except KeyboardInterrupt:
         leave_note(job.log_folder, "the service was stopped")
         return 0
-
-
-def open_log(folder: Path) -> None:
-    """Logs to a file, because launchd keeps no output, and to stderr, which systemd keeps."""
-    logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stderr)
-    logging.raiseExceptions = False  # a full disk would print a traceback for each line
-    try:
-        make_private(folder)
-        file = RotatingFileHandler(folder / LOG_FILE, "a", LOG_BYTES_MAX, 1, "utf-8")
-    except OSError as error:
-        logger.warning("%s cannot be written: %s", folder / LOG_FILE, error.strerror)
-    else:
-        logging.getLogger().addHandler(file)
 
 
 def leave_note(folder: Path, sentence: str) -> None:
@@ -147,3 +134,16 @@ def _run_node(command: Sequence[str]) -> tuple[int, str]:
 
 if __name__ == "__main__":
     sys.exit(main(sys.argv[1:]))
+
+
+def _open_log(folder: Path) -> None:
+    """Logs to a file, because launchd keeps no output, and to stderr, which systemd keeps."""
+    logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stderr)
+    logging.raiseExceptions = False  # a full disk would print a traceback for each line
+    try:
+        make_private(folder)
+        file = RotatingFileHandler(folder / LOG_FILE, "a", LOG_BYTES_MAX, 1, "utf-8")
+    except OSError as error:
+        logger.warning("%s cannot be written: %s", folder / LOG_FILE, error.strerror)
+    else:
+        logging.getLogger().addHandler(file)

@@ -32,6 +32,8 @@ from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE as SPEC_FILE
 
 LISTEN_FILE = "listen.json"
 IDENTITY_FILE = "identity.key"
+PEER_KEY = "peer.key"
+"""The file that the owner's node has in place of `IDENTITY_FILE`."""
 
 
 @dataclass(frozen=True, slots=True)

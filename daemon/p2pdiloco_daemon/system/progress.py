@@ -206,17 +206,13 @@ class CountFollower:
             self.meter = None
             return
         if self.meter is None or self.meter.what != count.what:
-            self.meter = meter_for(count.what, count.unit, self._now)
+            self.meter = _meter_for(count.what, count.unit, self._now)
         if count.total is None:
             return
         if count.part != self._part and isinstance(self.meter, CountMeter):
             self.meter.begin_part()
         self._part = count.part
         self.meter.update(count.part * count.total + count.done, count.num_parts * count.total)
-
-
-def meter_for(what: str, unit: str, now: Callable[[], float] = time.monotonic) -> Meter:
-    return Meter(what, now) if unit == BYTE else CountMeter(what, unit, now)
 
 
 def time_left_s(done: int, total: int | None, per_s: float | None) -> float | None:
@@ -241,19 +237,14 @@ def stopwatch_time(s: float) -> str:
     return f"{duration(60 * minutes)} {seconds} s" if minutes else f"{seconds} s"
 
 
-@contextmanager
-def progress_bar(what: str, unit: str = BYTE) -> Iterator[Progress]:
+def progress_bar(what: str, unit: str = BYTE) -> AbstractContextManager[Progress]:
     """Shows the progress that is reported to the yielded function, as long as the block lasts."""
-    with showing(meter_for(what, unit)) as progress:
-        yield progress
+    return showing(_meter_for(what, unit))
 
 
-@contextmanager
-def showing(meter: Meter) -> Iterator[Progress]:
+def showing(meter: Meter) -> AbstractContextManager[Progress]:
     """Like `progress_bar`, but with a meter that the caller supplies, and so can read too."""
-    show = _bar if sys.stderr.isatty() else _lines
-    with show(meter) as progress:
-        yield progress
+    return _bar(meter) if sys.stderr.isatty() else _lines(meter)
 
 
 def timer(what: str) -> AbstractContextManager[object]:
@@ -376,3 +367,7 @@ def _display() -> _Display:
 
     display.live.refresh = redraw_unless_behind  # type: ignore[method-assign]
     return display
+
+
+def _meter_for(what: str, unit: str, now: Callable[[], float] = time.monotonic) -> Meter:
+    return Meter(what, now) if unit == BYTE else CountMeter(what, unit, now)

@@ -141,9 +141,8 @@ def usable_cores(root: Path = _ROOT) -> int:
 def tree_bytes(pid: int | None = None) -> int:
     """Returns the memory of a process and its descendants. On Linux, shared pages count
     once (PSS)."""
-    leader = psutil.Process(pid)
     total = 0
-    for process in (leader, *leader.children(recursive=True)):
+    for process in process_tree(pid):
         with suppress(psutil.Error):  # it has just ended
             total += process.memory_full_info().pss if psutil.LINUX else process.memory_info().rss
     return total
@@ -171,8 +170,8 @@ def card_makers(root: Path = _ROOT) -> list[Maker]:
     return [each for each in _MAKERS.values() if each in makers]
 
 
-def process_tree(pid: int) -> list[psutil.Process]:
-    """Returns a process and then its descendants, or nothing if it has ended. This blocks."""
+def process_tree(pid: int | None = None) -> list[psutil.Process]:
+    """Returns a process, by default this one, and its descendants. It is empty after its end."""
     with suppress(psutil.Error):
         leader = psutil.Process(pid)
         return [leader, *leader.children(recursive=True)]

@@ -17,7 +17,6 @@ from p2pdiloco.limits.settings import Limits, Machine
 from p2pdiloco_daemon.limits import controller
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.record import (
-    CONTROL_FILE,
     NEW_RECORD,
     TRAFFIC_FILE,
     load_kept,
@@ -25,6 +24,7 @@ from p2pdiloco_daemon.limits.record import (
     save_record,
 )
 from p2pdiloco_daemon.status.view import NodeState, Run, Status
+from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE
 from p2pdiloco_daemon.system import sensors
 
 PATIENCE_S = 60.0

@@ -20,7 +20,7 @@ def describe_paths(
     for peer, addresses in connections.items():
         direct = [address for address in addresses if not multiaddrs.is_relayed(address)]
         if not direct and addresses:
-            relay = name_of_relay(multiaddrs.relays_in(addresses)[0])
+            relay = _name_of_relay(multiaddrs.relays_in(addresses)[0])
             paths[peer] = PeerPath(PathKind.RELAYED, f"relayed by {relay}")
         elif direct and all(map(multiaddrs.is_tunnelled, direct)):
             paths[peer] = PeerPath(PathKind.DIRECT, "direct, by tunnel")
@@ -49,7 +49,7 @@ def describe_tunnel(tunnel: Tunnel) -> str:
     """Says where the tunnel meets others, and which relays it has set aside for which reason."""
     names_by_fault: dict[str, list[str]] = {}
     for relay, fault in tunnel.relay_faults.items():
-        names_by_fault.setdefault(fault, []).append(name_of_relay(relay))
+        names_by_fault.setdefault(fault, []).append(_name_of_relay(relay))
     faults = (f"set aside ({', '.join(names)}): {fault}" for fault, names in names_by_fault.items())
     return "; ".join((_state_of(tunnel), *faults))
 
@@ -58,7 +58,7 @@ def _state_of(tunnel: Tunnel) -> str:
     if tunnel.problem:
         return f"{TUNNEL_FAILS}: {tunnel.problem}"
     if tunnel.home_relay:
-        return f"meets others at {name_of_relay(tunnel.home_relay)}"
+        return f"meets others at {_name_of_relay(tunnel.home_relay)}"
     return "waiting for a relay" if tunnel.urls else "has no meeting point to connect to"
 
 
@@ -66,7 +66,7 @@ def reach_by_tunnel(tunnel: Tunnel | None) -> str | None:
     """Returns the status sentence for a node that peers can find by its tunnel, or else None."""
     if tunnel is None or tunnel.home_relay is None:
         return None
-    return f"{Reach.TUNNELLED}, which meets others at {name_of_relay(tunnel.home_relay)}"
+    return f"{Reach.TUNNELLED}, which meets others at {_name_of_relay(tunnel.home_relay)}"
 
 
 def why_stays_relayed(tunnel: Tunnel, connections: Mapping[str, Sequence[str]]) -> str | None:
@@ -94,5 +94,5 @@ def why_not_direct(tunnel: Tunnel) -> str:
     )
 
 
-def name_of_relay(relay: str) -> str:
+def _name_of_relay(relay: str) -> str:
     return server_of(relay) if is_url(relay) else f"the peer {short_id(relay)}"

@@ -21,9 +21,8 @@ from dataclasses import replace
 from functools import partial
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE, PEER_KEY, GenesisContent
-from p2pdiloco_bootstrap.http.peer_api import add_files, exchange_application
-from p2pdiloco_bootstrap.libp2p.discovery import Discovery
+from p2pdiloco_bootstrap.http.peer_api import GenesisContent, add_files, exchange_application
+from p2pdiloco_bootstrap.libp2p.discovery import BOOTSTRAP_ROLE, Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
@@ -70,7 +69,7 @@ from p2pdiloco_daemon.status.events import print_progress
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
-from p2pdiloco_daemon.storage.node_directory import NodeDirectory
+from p2pdiloco_daemon.storage.node_directory import PEER_KEY, NodeDirectory
 from p2pdiloco_daemon.storage.page_file import Page, note_page
 from p2pdiloco_daemon.system.awake import keeping_awake
 from p2pdiloco_daemon.system.processes.command import send_event

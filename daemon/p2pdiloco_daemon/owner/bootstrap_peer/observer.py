@@ -20,8 +20,7 @@ from p2pdiloco.optim.fragment_state import unpack_state
 from p2pdiloco.protocol.deadline import is_move
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.orders import Order
-from p2pdiloco_bootstrap.http.app import GenesisContent
-from p2pdiloco_bootstrap.http.peer_api import RecordsPage
+from p2pdiloco_bootstrap.http.peer_api import GenesisContent, RecordsPage
 from p2pdiloco_bootstrap.libp2p.transport.serving import Body
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.obstacles import Obstacles

@@ -15,7 +15,6 @@ from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.membership import FANOUT
 from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.http.app import PEER_KEY
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -28,6 +27,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import Outage
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
+from p2pdiloco_daemon.storage.node_directory import PEER_KEY
 from p2pdiloco_daemon.training.shell.interface import Expected, reason_of
 from p2pdiloco_daemon.training.shell.periodic import LEARNER_ROLE
 

@@ -84,15 +84,6 @@ def send_event(kind: EventKind, text: str = "") -> None:
         write_output(1, _RECORD_SEPARATOR + record + b"\n")
 
 
-def parse_line(line: bytes) -> tuple[str, Event | None]:
-    """Splits a line of output into its text and the event at its end, if it has one."""
-    text, separator, record = line.rpartition(_RECORD_SEPARATOR)
-    if separator:
-        with suppress(ValueError, TypeError):
-            return text.decode(errors="replace").rstrip(), Event(*json.loads(record))
-    return line.decode(errors="replace").rstrip(), None
-
-
 class WarningEvents(logging.Handler):
     """Sends the first line of each warning or error in the log as an event."""
 
@@ -126,7 +117,7 @@ class CommandOutput:
         self._take(self._unfinished_line)
 
     def _take(self, line: bytes) -> None:
-        text, event = parse_line(line)
+        text, event = _parse_line(line)
         if text and text != self.invite:  # The invite is a secret, which no log should have.
             self.last_line = text
             self._on_line(text)
@@ -200,3 +191,12 @@ def hide_secrets(command: Sequence[str]) -> None:
     # A path may have bytes that are not UTF-8, which a title cannot hold.
     setproctitle.setproctitle(" ".join(shown).encode(errors="backslashreplace").decode())
     setproctitle.setthreadtitle(name)
+
+
+def _parse_line(line: bytes) -> tuple[str, Event | None]:
+    """Splits a line of output into its text and the event at its end, if it has one."""
+    text, separator, record = line.rpartition(_RECORD_SEPARATOR)
+    if separator:
+        with suppress(ValueError, TypeError):
+            return text.decode(errors="replace").rstrip(), Event(*json.loads(record))
+    return line.decode(errors="replace").rstrip(), None

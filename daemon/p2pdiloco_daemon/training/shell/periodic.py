@@ -12,8 +12,12 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.events import TwinSeen
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.signed.credentials import Credential
-from p2pdiloco_bootstrap.http.app import BOOTSTRAP_ROLE
-from p2pdiloco_bootstrap.libp2p.discovery import Discovery, DiscoveryWarnings, credential_in
+from p2pdiloco_bootstrap.libp2p.discovery import (
+    BOOTSTRAP_ROLE,
+    Discovery,
+    DiscoveryWarnings,
+    credential_in,
+)
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.membership.key_use import KeyUse
 from p2pdiloco_daemon.system.waiting import is_set_within

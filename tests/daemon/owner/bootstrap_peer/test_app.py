@@ -28,8 +28,7 @@ from p2pdiloco.spec import (
     TensorLayout,
 )
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
-from p2pdiloco_bootstrap.http.app import GenesisContent
-from p2pdiloco_bootstrap.http.peer_api import exchange_application, state_path
+from p2pdiloco_bootstrap.http.peer_api import GenesisContent, exchange_application, state_path
 from p2pdiloco_bootstrap.libp2p.discovery import Discovery
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions

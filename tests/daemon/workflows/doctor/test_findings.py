@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from p2pdiloco.models.memory.capacity import MemoryEstimate
+from p2pdiloco.protocol.signed.credentials import Grant
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.libp2p import discovery
 from p2pdiloco_bootstrap.libp2p.nat.reachability import Reachability
-from p2pdiloco_bootstrap.membership.certificate import Grant
 from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.findings import Cause
