@@ -15,9 +15,8 @@ from typing import Any
 
 from benchmarks.harness.reporting import RESULTS, Settings, read_json, table, write_json
 from p2pdiloco.simulation.goodput import CHIPS, LEARNERS, Cell, Question, run_table
-from p2pdiloco.simulation.goodput_decoupled import Merging
+from p2pdiloco.simulation.goodput_decoupled import Merging, Mixed, run_mixed
 from p2pdiloco.simulation.goodput_failures import Cluster
-from p2pdiloco.simulation.goodput_mixed import Mixed, run_mixed
 from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, short
 

@@ -14,7 +14,7 @@ from p2pdiloco.protocol.suspicion import Suspicion
 from p2pdiloco.protocol.wire import Committed, Disputed, Heartbeat, Message
 from p2pdiloco.simulation.machine import Conduct, KeyedSigner, Machine
 from p2pdiloco.simulation.order_runs import Outcome, new_world, start_with_outages
-from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
+from p2pdiloco.simulation.recovery import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.world import World
 
 HONEST_S = 20.0

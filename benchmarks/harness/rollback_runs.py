@@ -10,9 +10,9 @@ from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import FragmentLog
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.order_runs import END_S, has_ended, new_world
+from p2pdiloco.simulation.recovery import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, Trace
 from p2pdiloco.simulation.schedule import OUTAGES, draw_schedule, inflict
-from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.world import World
 
 CASES = ("while it trains", "twice", "after its end", "after finish")

@@ -19,9 +19,9 @@ from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import State, digest, genesis_digest
 from p2pdiloco.simulation.machine import KeyedSigner, Machine, credential_for
 from p2pdiloco.simulation.order_runs import END_S, new_world, start_with_outages
+from p2pdiloco.simulation.recovery import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.runtime import RUN_ID
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until
 from p2pdiloco.simulation.world import World
 
 ATTACKS = ("builds a heavier lineage", "extends the head alone", "claims the run's end")

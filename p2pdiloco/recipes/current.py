@@ -69,7 +69,7 @@ Learners drift apart fastest when they start from random weights.
 
 TEXT_ADAPTER: Recipe = {
     # Fine-tuning learns more per example from small batches. Each member computes its own from the
-    # critical batch size and the fixed cost of its updates; see `planning/batch.py`.
+    # critical batch size and the fixed cost of its updates; see `scaling.BatchRule`.
     "inner.batch_divisor": 4,
     "inner.critical_batch_size": 32,
     # A high beta1 would hold back a slow learner's few gradients until they are stale. The second

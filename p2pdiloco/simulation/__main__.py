@@ -6,11 +6,14 @@ Usage: `python -m p2pdiloco.simulation SEED [KIND] [N]`, where KIND is a key of 
 import sys
 
 from p2pdiloco.simulation.checkers import PromiseBroken
-from p2pdiloco.simulation.lossy_gossip import simulate_lossy_gossip
-from p2pdiloco.simulation.night import simulate_night
+from p2pdiloco.simulation.night import simulate_night, simulate_split_end
 from p2pdiloco.simulation.order_runs import simulate_defaults, simulate_robust_run, simulate_train
-from p2pdiloco.simulation.split_end import simulate_split_end
-from p2pdiloco.simulation.trial import run_gossip_trial, run_trial, simulate_adaptive_rounds
+from p2pdiloco.simulation.recovery import (
+    simulate_adaptive_rounds,
+    simulate_fixed_rounds,
+    simulate_gossip,
+    simulate_lossy_gossip,
+)
 
 SIMULATIONS = {
     "defaults": simulate_defaults,
@@ -19,9 +22,9 @@ SIMULATIONS = {
     "split-end": simulate_split_end,
     "robust": simulate_robust_run,
     "adaptive": simulate_adaptive_rounds,
-    "gossip": run_gossip_trial,
+    "gossip": simulate_gossip,
     "lossy-gossip": simulate_lossy_gossip,
-    "quorum": run_trial,
+    "quorum": simulate_fixed_rounds,
 }
 
 

@@ -16,17 +16,20 @@ from statistics import median
 
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import actions, events
+from p2pdiloco.protocol.backoff import PAUSES_MAX
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.register import FragmentProgress
-from p2pdiloco.protocol.signed.lineage import Contributor, Record
+from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT, Contributor, Record
+from p2pdiloco.protocol.state import REFUSALS_KEPT, ROUNDS_KEPT, CoreState
+from p2pdiloco.protocol.state_fetcher import CATCH_UPS_MAX
 from p2pdiloco.protocol.wire import Heartbeat
 from p2pdiloco.simulation import promises
-from p2pdiloco.simulation.bounds import out_of_bounds
-from p2pdiloco.simulation.data_plane import DataPlane
-from p2pdiloco.simulation.disk import State
-from p2pdiloco.simulation.machine import Contribution, Machine
+from p2pdiloco.simulation.disk import SNAPSHOT_EVERY, SNAPSHOTS_KEPT, WRITES_MAX, State
+from p2pdiloco.simulation.handlers import DataPlane
+from p2pdiloco.simulation.machine import INBOX_MAX, Contribution, Machine
 from p2pdiloco.simulation.promises import FragmentSight, Sight
+from p2pdiloco.simulation.runtime import Runtime
 from p2pdiloco.strategies.quorum.election import term_of
 
 PACE = 0.85
@@ -38,12 +41,8 @@ SAMPLED = 16
 
 COPIES = "copies of a merge served by its synchronizer"
 
-
-def _weight(head: Record | None) -> tuple[int, ...]:
-    """Returns a lineage's sort key. It repeats the core's rule, so that a bug there is noticed."""
-    if head is None:
-        return ()
-    return head.epoch, head.tokens_witnessed, head.tokens_total, -int(head.digest, 16)
+MERGES_KEPT = (SNAPSHOTS_KEPT + 1) * SNAPSHOT_EVERY
+"""The most payloads of one fragment on disk. One extra snapshot and its merges may be pinned."""
 
 
 def sight_of(machine: Machine, now: float) -> Sight:
@@ -59,14 +58,6 @@ def sight_of(machine: Machine, now: float) -> Sight:
         settled=node.is_settled,
         steps=machine.learner.steps_total,
     )
-
-
-def _fragment_sight(register: FragmentProgress, state: State | None) -> FragmentSight | None:
-    chain = register.chain
-    if chain is None:
-        return None
-    held = state.digest if state and state.version == chain.version else None
-    return FragmentSight(chain.version, chain.digest, held, chain.tokens_total)
 
 
 class PromiseBroken(AssertionError):
@@ -251,7 +242,7 @@ class Checkers:
             self._check_ledger(machine)
         # Heartbeats are frequent, and a bound that one exceeds still shows at the next event.
         if not (isinstance(event, events.MessageArrived) and isinstance(event.message, Heartbeat)):
-            self.hold(machine.name, out_of_bounds(self.world, machine, node.state))
+            self.hold(machine.name, _out_of_bounds(self.world, machine, node.state))
 
     def _check_flagged(self, machine: Machine, node: Node) -> None:
         """Checks that an honest node flags no honest member."""
@@ -382,12 +373,12 @@ class Checkers:
 
     def spared_uplinks(self, copies_max: float) -> None:
         """Checks that no synchronizer served more than `copies_max` copies of one of its merges."""
-        most = max(self.world.errands.copies.values(), default=0.0)
+        most = max(self.world.handlers.copies.values(), default=0.0)
         self.hold("swarm", promises.at_most(COPIES, most, copies_max))
 
     def mostly_spared_uplinks(self, copies_max: float) -> None:
         """Bounds only the median, since after a fault many may need a merge that few have."""
-        usual = median(self.world.errands.copies.values())
+        usual = median(self.world.handlers.copies.values())
         self.hold("swarm", promises.at_most(COPIES, usual, copies_max))
 
     def merged_since(self, since: float) -> None:
@@ -514,6 +505,21 @@ class Checkers:
         return machine.node.state.ledger.totals()
 
 
+def _weight(head: Record | None) -> tuple[int, ...]:
+    """Returns a lineage's sort key. It repeats the core's rule, so that a bug there is noticed."""
+    if head is None:
+        return ()
+    return head.epoch, head.tokens_witnessed, head.tokens_total, -int(head.digest, 16)
+
+
+def _fragment_sight(register: FragmentProgress, state: State | None) -> FragmentSight | None:
+    chain = register.chain
+    if chain is None:
+        return None
+    held = state.digest if state and state.version == chain.version else None
+    return FragmentSight(chain.version, chain.digest, held, chain.tokens_total)
+
+
 def _is_excused_by_rest(machine: Machine, since: float) -> bool:
     """Returns whether a faulty member's learner has rested after this time, which it may do.
 
@@ -521,3 +527,36 @@ def _is_excused_by_rest(machine: Machine, since: float) -> bool:
     """
     has_rested = machine.learner.rests or machine.learner.rest_ended_at > since
     return machine.is_faulty and has_rested
+
+
+def _out_of_bounds(world: Runtime, machine: Machine, state: CoreState) -> str | None:
+    """Describes the first bound that the node, its machine or its disk exceeds, if any."""
+    num_open = num_busy = 0
+    for register, log in zip(state.registers, machine.disk.fragments, strict=True):
+        num_open += register.round is not None
+        num_busy += register.busy
+        num_records = len(register.chain.records) if register.chain else 0
+        if max(num_records, len(log.records)) > RECORDS_KEPT:
+            return promises.at_most("records", max(num_records, len(log.records)), RECORDS_KEPT)
+        if len(log.merges) > MERGES_KEPT or len(log.snapshots) > SNAPSHOTS_KEPT + 1:
+            return f"{len(log.merges)} merges and {len(log.snapshots)} snapshots are on disk"
+    open_max = world.swarm.num_fragments if world.swarm.adaptive else world.swarm.overlap_steps
+    kept = (
+        ("open rounds", num_open, open_max),
+        ("merged groups", len(machine.aggregated), num_open),
+        ("pending catch-ups", num_busy, 2 * CATCH_UPS_MAX),
+        ("rounds remembered", len(state.rounds), ROUNDS_KEPT),
+        ("members", len(state.membership.members), len(world.machines) - 1),
+        ("strikes", len(state.strikes), PAUSES_MAX),
+        ("peers in backoff", len(state.unhelpful), PAUSES_MAX),
+        ("refusals", len(state.refusals), REFUSALS_KEPT + 1),
+        ("outer gradients", len(machine.shelf), len(machine.replica)),
+        ("rounds with outer gradients", len(machine.pulled), num_open),
+        ("merges not committed", len(machine.merged), num_open),
+        ("messages in the inbox", machine.messages_waiting, INBOX_MAX),
+        ("writes that wait", machine.disk.waiting, WRITES_MAX),
+    )
+    for what, count, most in kept:
+        if count > most:
+            return promises.at_most(what, count, most)
+    return None

@@ -6,7 +6,7 @@ step counts, even if a merge overwrote its tokens; the merged tokens are reporte
 *Uptime* is the share of `RESOLUTION_S` slots in which any learner trained. `uptime_instant` counts
 every pause, however short.
 
-The data-parallel rows follow from the failure process alone (`goodput_parallel.py`). The decoupled
+The data-parallel rows follow from the failure process alone (`goodput_failures.py`). The decoupled
 rows run the production protocol under those failures (`goodput_decoupled.py`).
 """
 
@@ -17,11 +17,10 @@ from dataclasses import asdict, dataclass, field
 from statistics import fmean, stdev
 
 from p2pdiloco.errors import UserError
-from p2pdiloco.simulation.goodput_decoupled import Merging, run_decoupled
-from p2pdiloco.simulation.goodput_failures import Cluster
-from p2pdiloco.simulation.goodput_mixed import Mixed
-from p2pdiloco.simulation.goodput_parallel import (
+from p2pdiloco.simulation.goodput_decoupled import Merging, Mixed, run_decoupled
+from p2pdiloco.simulation.goodput_failures import (
     RESOLUTION_S,
+    Cluster,
     elastic_runs,
     goodput,
     rigid_runs,

@@ -1,4 +1,4 @@
-"""M learners under failures, merging by the production protocol.
+"""M learners under failures or of mixed speeds, merging by the production protocol.
 
 Each learner is an elastic job with a share of the chips, and one machine of the `World`. When its
 job stops, its node is killed; it then restarts from disk and catches up while the others keep
@@ -14,10 +14,11 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from statistics import fmean
 
-from p2pdiloco.simulation.goodput_failures import Cluster
-from p2pdiloco.simulation.goodput_parallel import (
+from p2pdiloco.simulation.goodput_failures import (
     RESOLUTION_S,
+    Cluster,
     Run,
     elastic_runs,
     stepping_s,
@@ -47,6 +48,15 @@ PAPER_SWARM = Swarm(
     overlap_steps=OVERLAP_STEPS,
     is_robust=False,  # The paper's rounds wait for no second member.
 )
+
+MIXED_STEPS_S = (1.0,) * 4 + (1.18,) * 4
+MIXED_NOISE = 0.1
+"""The relative standard deviation of a step's time."""
+WORLD_NOISE = 0.1 / 3**0.5
+"""Standard deviation of the World's own step jitter, which is uniform within 10 %."""
+MIXED_WINDOW_S = 60.0
+BARRIERS = 10_000
+GRACE_FACTOR = 0.8
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,27 +127,6 @@ def merge_under_failures(cluster: Cluster, num_chips: int, num_learners: int, se
     return meter.result(window_s, stepping_s(jobs))
 
 
-def _schedule(
-    world: World, machine: Machine, runs: Sequence[Run], shift_s: float, end: float
-) -> None:
-    """Kills and starts the node along with its job. The learner's startup overlaps the stop."""
-
-    def begin(speed: float) -> None:
-        machine.learner.slowdown = 1 / speed
-        world.start(machine)
-
-    if not runs or runs[0].start + shift_s > world.now:
-        world.crash(machine)
-    stopped_s = world.now
-    for run in runs:
-        if run.speed > 0:
-            ready_s = max(stopped_s, run.start + shift_s - LEARNER_START_S)
-            world.at(ready_s, partial(begin, run.speed))
-        stopped_s = run.end + shift_s
-        if stopped_s < end:
-            world.at(stopped_s, lambda: world.crash(machine))
-
-
 class _Meter:
     """Measures steps, merges and pauses from its creation on."""
 
@@ -179,3 +168,93 @@ class _Meter:
             processed_tokens=sum(t.processed for t in totals),
             longest_pause_s=self._longest_s,
         )
+
+
+@dataclass(frozen=True, slots=True)
+class Mixed:
+    """The result of one policy. `contributors` is the mean number of contributors per merge."""
+
+    policy: str
+    published: float
+    goodput: float
+    contributors: float
+
+
+def run_mixed(seed: int) -> tuple[Mixed, ...]:
+    """Measures the cost of stragglers in a swarm with two kinds of accelerator, for each policy.
+
+    The paper's experiment has 4 learners of one kind and 4 whose steps take 18 % longer, with 10 %
+    of noise on every step. *K = M* is the synchronous baseline, in which every learner waits for
+    the slowest at every step. *K = 1* merges with whoever reports first. *K = 1 with grace* first
+    waits for the adaptive window of the paper's Eq. 3. Both K = 1 policies run the production
+    protocol, in which no learner ever waits.
+
+    Goodput is the share of the learners' time in which they compute.
+    """
+    num_learners = float(len(MIXED_STEPS_S))
+    return (
+        Mixed("K = M, everybody waits", 0.84, synchronous_goodput(seed), num_learners),
+        Mixed("K = 1", 1.0, *_run_mixed_world(seed, grace_factor=0.0)),
+        Mixed("K = 1 with grace", 1.0, *_run_mixed_world(seed, GRACE_FACTOR)),
+    )
+
+
+def synchronous_goodput(seed: int) -> float:
+    """Returns the goodput with a barrier after every step, and a network that costs nothing."""
+    rng = random.Random(f"barriers {seed}")
+    worked_s = passed_s = 0.0
+    for _ in range(BARRIERS):
+        steps_s = [step_s * _noise(rng, MIXED_NOISE) for step_s in MIXED_STEPS_S]
+        worked_s += sum(steps_s)
+        passed_s += max(steps_s) * len(steps_s)
+    return worked_s / passed_s
+
+
+def _schedule(
+    world: World, machine: Machine, runs: Sequence[Run], shift_s: float, end: float
+) -> None:
+    """Kills and starts the node along with its job. The learner's startup overlaps the stop."""
+
+    def begin(speed: float) -> None:
+        machine.learner.slowdown = 1 / speed
+        world.start(machine)
+
+    if not runs or runs[0].start + shift_s > world.now:
+        world.crash(machine)
+    stopped_s = world.now
+    for run in runs:
+        if run.speed > 0:
+            ready_s = max(stopped_s, run.start + shift_s - LEARNER_START_S)
+            world.at(ready_s, partial(begin, run.speed))
+        stopped_s = run.end + shift_s
+        if stopped_s < end:
+            world.at(stopped_s, lambda: world.crash(machine))
+
+
+def _noise(rng: random.Random, deviation: float) -> float:
+    return max(0.5, rng.gauss(1.0, deviation))
+
+
+def _run_mixed_world(seed: int, grace_factor: float) -> tuple[float, float]:
+    """Returns the goodput and the mean contributors per merge of the production protocol."""
+    swarm = replace(PAPER_SWARM, num_machines=len(MIXED_STEPS_S), grace_factor=grace_factor)
+    world = World(seed, swarm)
+    rng = random.Random(f"noise {seed}")
+    for machine, step_s in zip(world.machines.values(), MIXED_STEPS_S, strict=True):
+        machine.learner.step_s = step_s
+        _vary(world, machine, rng)
+    world.start_all()
+    world.run(until=LEAD_S)
+    before = set(world.records)
+    computing = []
+    for sample in range(int(MIXED_WINDOW_S / LOOK_EVERY_S)):
+        world.run(until=LEAD_S + sample * LOOK_EVERY_S)
+        computing += [machine.learner.stepping for machine in world.machines.values()]
+    merges = [record for digest, record in world.records.items() if digest not in before]
+    return fmean(computing), fmean(len(record.contributors) for record in merges)
+
+
+def _vary(world: World, machine: Machine, rng: random.Random) -> None:
+    """Redraws the speed about once a step, so that the total jitter is `MIXED_NOISE`."""
+    machine.learner.slowdown = _noise(rng, (MIXED_NOISE**2 - WORLD_NOISE**2) ** 0.5)
+    world.at(world.now + machine.learner.step_s, lambda: _vary(world, machine, rng))

@@ -17,7 +17,7 @@ from statistics import fmean, median
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.ledger import Totals
 from p2pdiloco.protocol.signed.lineage import Record
-from p2pdiloco.simulation.goodput_parallel import RESOLUTION_S
+from p2pdiloco.simulation.goodput_failures import RESOLUTION_S
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.network import HOME_LINKS
 from p2pdiloco.simulation.runtime import Swarm

@@ -17,12 +17,14 @@ from math import inf, sqrt
 from p2pdiloco.planning.broadcast import HOP_S
 from p2pdiloco.protocol import actions, events
 from p2pdiloco.protocol.ids import PeerId, RoundId
-from p2pdiloco.protocol.signed.lineage import Contributor, Record, period_of
+from p2pdiloco.protocol.signed.lineage import Record, period_of
 from p2pdiloco.protocol.signed.orders import targets_of
-from p2pdiloco.simulation.audits import keep_input, merged_digest
+from p2pdiloco.simulation.defences import Audits, ModelChecks, keep_input, merged_digest
 from p2pdiloco.simulation.disk import FragmentLog, State, digest, genesis_digest
 from p2pdiloco.simulation.machine import Contribution, Machine
-from p2pdiloco.simulation.runtime import GENESIS_DONOR, STALL_S, Runtime
+from p2pdiloco.simulation.mixing import Mixings
+from p2pdiloco.simulation.network import RELAY_LINK
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, STALL_S, Runtime, Swarm, Trace
 
 MERGE_S = 0.05
 APPLY_S = 0.02
@@ -68,39 +70,6 @@ def num_chunks(num_bytes: int) -> int:
     return min(-(-num_bytes // CHUNK_BYTES), CHUNKS_MAX)
 
 
-def _has_item(machine: Machine, transfer: Transfer) -> bool:
-    """Whether the machine has the current item, in memory or on disk."""
-    record = transfer.record()
-    if record:
-        return machine.has_merge(record)
-    p = transfer.catch_up.fragment
-    info = transfer.catch_up.snapshot
-    assert info
-    return info in machine.offered(p) or any(e.has_snapshot(info) for e in machine.disk.logs_of(p))
-
-
-def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
-    """Returns the kept target of the owner's rollback, or else the fallback."""
-    assert machine.node
-    node = machine.node.state
-    disk = machine.disk
-    if fragment in node.going_back:
-        return disk.kept_log(fragment, targets_of(node.rollback)[fragment].digest)
-    return disk.fallback[fragment] if disk.fallback and node.returns_to_fallback(fragment) else None
-
-
-def _on_offer(
-    machine: Machine, round_id: RoundId, asking: PeerId
-) -> tuple[Contribution | None, PeerId | None]:
-    """Returns the machine's contribution or that of its group, and who may pull it."""
-    assert machine.node
-    register = machine.node.state.registers[round_id.fragment]
-    if register.round and register.round.upstream == asking:
-        return machine.aggregated.get(round_id), asking
-    receiver = register.offer.synchronizer if register.offer else None
-    return machine.shelf.get(round_id.fragment), receiver
-
-
 class ActionHandlers:
     """Executes the pulls, merges, commits and catch-ups of a world's nodes."""
 
@@ -110,9 +79,6 @@ class ActionHandlers:
         """For each peer, how often it has served invalid data."""
         self.copies: dict[str, float] = {}
         """For each payload digest, the number of copies that its synchronizer has served."""
-
-    def reaches(self, machine: Machine, peer: PeerId) -> Machine | None:
-        return self.world.reaches(machine, peer)
 
     # ---------------------------------------------------------------- rounds
 
@@ -141,13 +107,13 @@ class ActionHandlers:
     def pull(self, machine: Machine, round_id: RoundId, peer: PeerId) -> None:
         """Downloads a peer's contribution to a round."""
         machine.pulled.setdefault(round_id, {})
-        other = self.reaches(machine, peer)
+        other = self.world.reaches(machine, peer)
         found = _on_offer(other, round_id, machine.name)[0] if other else None
         ends = partial(self._pull_ends, machine, round_id, peer)
         self.world.download(machine, peer, ends, found.num_bytes if found else 0)
 
     def _pull_ends(self, machine: Machine, round_id: RoundId, peer: PeerId) -> None:
-        other = self.reaches(machine, peer)
+        other = self.world.reaches(machine, peer)
         found, receiver = _on_offer(other, round_id, machine.name) if other else (None, None)
         answer: events.Event
         if not other or not found or found.round != round_id:
@@ -167,16 +133,7 @@ class ActionHandlers:
             )
         self.world.handle(machine, answer)
 
-    def merge(
-        self,
-        machine: Machine,
-        round_id: RoundId,
-        parts: tuple[Contributor, ...],
-        density: float | None = None,
-        norm_limit: float = 0.0,
-        rate: float | None = None,
-    ) -> None:
-        action = actions.MergeRound(round_id, parts, density, norm_limit, rate)
+    def merge(self, machine: Machine, action: actions.MergeRound) -> None:
         self.world.compute(machine, MERGE_S, partial(self._merged, machine, action))
 
     def merge_group(self, machine: Machine, action: actions.MergeGroup) -> None:
@@ -255,7 +212,7 @@ class ActionHandlers:
     def fetch_records(self, machine: Machine, action: actions.FetchRecords) -> None:
         """Asks a peer for its merge records and snapshots."""
         peer = action.peer
-        known = self._is_file_server(peer) or self.reaches(machine, peer)
+        known = self._is_file_server(peer) or self.world.reaches(machine, peer)
         network = self.world.network
         delay_s = network.round_trip_s(machine.name, peer) if known else STALL_S
         self.world.soon(machine, delay_s, lambda: self._records_arrive(machine, action))
@@ -263,7 +220,7 @@ class ActionHandlers:
     def _records_arrive(self, machine: Machine, action: actions.FetchRecords) -> None:
         peer = action.peer
         fragment = action.fragment
-        other = self.reaches(machine, peer)
+        other = self.world.reaches(machine, peer)
         answer: events.Event
         if self._is_file_server(peer):
             snapshot = events.SnapshotInfo(0, genesis_digest(fragment))
@@ -303,7 +260,7 @@ class ActionHandlers:
         deadline = world.now + transfer.catch_up.stream_s
         parent = transfer.donors[0]
         wait_s = STALL_S
-        if self.reaches(machine, parent):
+        if self.world.reaches(machine, parent):
             chunks = range(num_chunks(self._num_bytes(transfer)))
             wait_s = max(self._carry_chunk(machine, parent, transfer) for _ in chunks)
         wait_s = min(wait_s, transfer.catch_up.stream_s)
@@ -313,7 +270,7 @@ class ActionHandlers:
         """Completes a stream once the parent has the merge. A failed stream becomes a
         plain fetch."""
         world = self.world
-        parent = self.reaches(machine, transfer.donors[0])
+        parent = self.world.reaches(machine, transfer.donors[0])
         if parent and not parent.lying and world.now < deadline:
             if _has_item(parent, transfer):
                 world.compute(machine, APPLY_S, partial(self._item_arrives, machine, transfer))
@@ -385,7 +342,7 @@ class ActionHandlers:
         is_genesis = transfer.record() is None and snapshot is not None and snapshot.version == 0
         if self._is_file_server(donor):
             return is_genesis
-        other = self.reaches(machine, donor)
+        other = self.world.reaches(machine, donor)
         if not other:
             return None
         return (is_genesis and other.is_owner) or _has_item(other, transfer)
@@ -397,7 +354,7 @@ class ActionHandlers:
 
     def _chunk_ends(self, machine: Machine, transfer: Transfer, donor: PeerId) -> None:
         """Keeps a chunk from any donor. Invalid bytes show only when the item is complete."""
-        if not (self._is_file_server(donor) or self.reaches(machine, donor)):
+        if not (self._is_file_server(donor) or self.world.reaches(machine, donor)):
             self._donor_fails(machine, transfer, donor)
             return
         if donor != GENESIS_DONOR and self.world.machines[donor].lying:
@@ -471,3 +428,48 @@ class ActionHandlers:
         fragment = transfer.catch_up.fragment
         machine.catching_up[fragment] -= 1
         self.world.handle(machine, events.CatchUpFailed(fragment, reason, diverged))
+
+
+class DataPlane(Runtime):
+    """Adds the handlers that move data to the runtime. `handlers` executes pulls and catch-ups."""
+
+    def __init__(self, seed: int, swarm: Swarm, trace: Trace | None = None):
+        super().__init__(seed, swarm, trace)
+        self.network.attach(GENESIS_DONOR, RELAY_LINK)
+        self.handlers = ActionHandlers(self)
+        self.mixings = Mixings(self)
+        self.audits = Audits(self)
+        self.model_checks = ModelChecks(self)
+
+
+def _has_item(machine: Machine, transfer: Transfer) -> bool:
+    """Whether the machine has the current item, in memory or on disk."""
+    record = transfer.record()
+    if record:
+        return machine.has_merge(record)
+    p = transfer.catch_up.fragment
+    info = transfer.catch_up.snapshot
+    assert info
+    return info in machine.offered(p) or any(e.has_snapshot(info) for e in machine.disk.logs_of(p))
+
+
+def _log_to_return_to(machine: Machine, fragment: int) -> FragmentLog | None:
+    """Returns the kept target of the owner's rollback, or else the fallback."""
+    assert machine.node
+    node = machine.node.state
+    disk = machine.disk
+    if fragment in node.going_back:
+        return disk.kept_log(fragment, targets_of(node.rollback)[fragment].digest)
+    return disk.fallback[fragment] if disk.fallback and node.returns_to_fallback(fragment) else None
+
+
+def _on_offer(
+    machine: Machine, round_id: RoundId, asking: PeerId
+) -> tuple[Contribution | None, PeerId | None]:
+    """Returns the machine's contribution or that of its group, and who may pull it."""
+    assert machine.node
+    register = machine.node.state.registers[round_id.fragment]
+    if register.round and register.round.upstream == asking:
+        return machine.aggregated.get(round_id), asking
+    receiver = register.offer.synchronizer if register.offer else None
+    return machine.shelf.get(round_id.fragment), receiver

@@ -6,7 +6,7 @@ from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import PrepareContribution
 from p2pdiloco.protocol.events import DeclineReason
 from p2pdiloco.protocol.ids import RoundId
-from p2pdiloco.simulation.data_plane import DataPlane
+from p2pdiloco.simulation.handlers import DataPlane
 from p2pdiloco.simulation.machine import ENCODE_S, Machine
 
 LEARNER_START_S = 0.5
@@ -218,6 +218,6 @@ class Training:
                 world.handle(machine, events.ContributionFailed(round_id, "installed anew"))
                 return
             learner.offered[fragment] = counters
-            world.errands.shelve(machine, round_id, held.digest, *counters)
+            world.handlers.shelve(machine, round_id, held.digest, *counters)
 
         world.compute(machine, ENCODE_S, encoded)

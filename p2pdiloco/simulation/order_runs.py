@@ -28,9 +28,9 @@ from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
+from p2pdiloco.simulation.recovery import ADAPTIVE_RESUME_S, finish, run_until, suffer
 from p2pdiloco.simulation.runtime import Swarm, Trace
 from p2pdiloco.simulation.schedule import OUTAGES, draw_pauses, draw_schedule, inflict
-from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish, run_until, suffer
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.gossip.topology import everybody, hypercube
 

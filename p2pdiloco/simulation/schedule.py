@@ -6,8 +6,7 @@ from functools import partial
 
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.simulation import faults
-from p2pdiloco.simulation.byzantine import InvalidRecordSender, InvalidSender
-from p2pdiloco.simulation.faults import Fault
+from p2pdiloco.simulation.faults import Fault, InvalidRecordSender, InvalidSender
 from p2pdiloco.simulation.network import Quality
 from p2pdiloco.simulation.world import World
 

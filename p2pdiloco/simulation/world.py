@@ -10,7 +10,7 @@ The methods before it start, stop and disturb machines, and `faults.py` calls th
 import hashlib
 import json
 import random
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import assert_never
@@ -21,22 +21,25 @@ from p2pdiloco.protocol.blocks import Spans
 from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Contributor
+from p2pdiloco.protocol.signed.orders import Order, OrderBody, OrderLog
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import Message
 from p2pdiloco.simulation.checkers import Checkers
-from p2pdiloco.simulation.data_plane import DataPlane
 from p2pdiloco.simulation.disk import State, genesis_digest
 from p2pdiloco.simulation.endings import Endings
+from p2pdiloco.simulation.handlers import DataPlane
 from p2pdiloco.simulation.learner import LEARNER_START_S, Training
 from p2pdiloco.simulation.machine import INBOX_MAX, OWNER_KEY, KeyedSigner, Machine
-from p2pdiloco.simulation.owner import Owner, order_log
-from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, Swarm, Trace
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, Runtime, Swarm, Trace
 from p2pdiloco.strategies.settings import config_from_spec
 
 ANNOUNCED_S = 60.0
 """The time for which discovery still lists a machine after it went down."""
 EPOCH_S = 1.8e9
 """The wall clock at the start of a world."""
+
+OWNER = PeerId("owner")
+COURIER_S = 5.0
 
 
 class World(DataPlane):
@@ -303,7 +306,7 @@ class World(DataPlane):
         self.checkers.woke(machine)
 
     def _carry_out(self, machine: Machine, action: actions.Action) -> None:  # noqa: C901
-        handlers = self.errands
+        handlers = self.handlers
         match action:
             case actions.Send(peer, message):
                 self.send(machine, peer, message)
@@ -316,8 +319,8 @@ class World(DataPlane):
                 machine.learner.asked.pop(fragment, None)
             case actions.PullContribution(round_id, peer):
                 handlers.pull(machine, round_id, peer)
-            case actions.MergeRound(round_id, parts, density, norm_limit, rate):
-                handlers.merge(machine, round_id, parts, density, norm_limit, rate)
+            case actions.MergeRound():
+                handlers.merge(machine, action)
             case actions.ScreenContributions():
                 self.audits.screen(machine, action)
             case actions.AuditMerge():
@@ -396,3 +399,45 @@ class World(DataPlane):
                 return
             machine.messages_waiting += 1
         self.handle(machine, event)
+
+
+class Owner:
+    """Simulates the owner, who signs orders and hands them to the bootstrap peer."""
+
+    def __init__(self, world: Runtime):
+        self.world = world
+        self.log = order_log()
+
+    def issue(self, body: OrderBody) -> Order:
+        """Signs an order and begins to deliver it."""
+        order = self.log.issue(body, self.world.now, KeyedSigner(OWNER).sign)
+        self.world.tell(OWNER, f"orders {body}")
+        self._deliver()
+        return order
+
+    def _deliver(self) -> None:
+        """Retries until one node has all orders. The other nodes learn of them by gossip.
+
+        That node is the owner's. If that is not simulated, it is any member that it would reach.
+        """
+        world = self.world
+        takers = [
+            machine
+            for machine in world.up
+            if machine.is_owner == world.swarm.has_owner
+            and world.network.connected(GENESIS_DONOR, machine.name)
+            and not self.log.revocation_of(machine.name, machine.invite)
+        ]
+        if any(machine.disk.orders == self.log.orders for machine in takers):
+            return
+        if takers:
+            world.handle(world.rng.choice(takers), events.OrdersFound(tuple(self.log.orders)))
+        world.at(world.now + COURIER_S, self._deliver)
+
+
+def order_log(orders: Iterable[Order] = ()) -> OrderLog:
+    """Returns a log of the simulated owner's orders that starts with `orders`."""
+    log = OrderLog(RUN_ID, RUN_ID, OWNER, KeyedSigner(OWNER).verify)
+    for order in orders:
+        log.add(order)
+    return log

@@ -12,7 +12,7 @@ from p2pdiloco.core_reader import CoreReader
 from p2pdiloco.node import Node
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.actions import Action
-from p2pdiloco.simulation.trial import run_gossip_trial, simulate_adaptive_rounds
+from p2pdiloco.simulation.recovery import simulate_adaptive_rounds, simulate_gossip
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.state import QuorumState
 
@@ -33,7 +33,7 @@ def read_all(node: Node) -> list[Any]:
     ]
 
 
-@pytest.mark.parametrize("simulate", [exhaustive(simulate_adaptive_rounds), run_gossip_trial])
+@pytest.mark.parametrize("simulate", [exhaustive(simulate_adaptive_rounds), simulate_gossip])
 def test_a_swarm_that_is_read_has_the_same_history_and_leaves_old_views_alone(
     simulate: Callable[[int], World], monkeypatch: pytest.MonkeyPatch
 ) -> None:

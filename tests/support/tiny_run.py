@@ -34,7 +34,7 @@ from p2pdiloco.protocol.config import NodeConfig
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.simulation.machine import OWNER_KEY, KeyedSigner
-from p2pdiloco.simulation.owner import order_log
+from p2pdiloco.simulation.world import order_log
 from p2pdiloco.spec import GenesisSpec, Manifest, ModelSpec, RunSpec, TensorLayout
 from p2pdiloco_bootstrap.http.peer_api import Contribution, RecordsPage
 from p2pdiloco_daemon.storage.node_storage import NodeStorage

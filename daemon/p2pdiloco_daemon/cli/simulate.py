@@ -21,9 +21,8 @@ from rich.table import Table
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.simulation.goodput import CHIPS, LEARNERS, RIGID, Cell, Question, run_table, to_json
-from p2pdiloco.simulation.goodput_failures import YEAR_S, Cluster
-from p2pdiloco.simulation.goodput_mixed import Mixed, run_mixed
-from p2pdiloco.simulation.goodput_parallel import RESOLUTION_S
+from p2pdiloco.simulation.goodput_decoupled import Mixed, run_mixed
+from p2pdiloco.simulation.goodput_failures import RESOLUTION_S, YEAR_S, Cluster
 from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, require_plot, short
 from p2pdiloco_daemon.system.number_arguments import positive_number_of

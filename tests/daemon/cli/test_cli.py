@@ -16,7 +16,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco.installation import advice_to_update
 from p2pdiloco.protocol.signed.credentials import NEVER
-from p2pdiloco.simulation.goodput_mixed import Mixed
+from p2pdiloco.simulation.goodput_decoupled import Mixed
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
 from p2pdiloco_bootstrap.membership.identity import Identity

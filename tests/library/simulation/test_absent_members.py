@@ -21,7 +21,7 @@ from p2pdiloco.protocol.signed.orders import (
     RosterEntry,
     Start,
 )
-from p2pdiloco.simulation import model_checks
+from p2pdiloco.simulation import defences
 from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, Swarm
 from p2pdiloco.simulation.world import World
@@ -320,7 +320,7 @@ def test_a_lone_partner_may_forget_our_data_only_if_it_is_the_owner(
         return evaluation
 
     monkeypatch.setattr(world.model_checks, "_evaluate", on_own_data)
-    monkeypatch.setattr(model_checks, "RUINED_LOSS", 20.0)  # beyond the limit for own data
+    monkeypatch.setattr(defences, "RUINED_LOSS", 20.0)  # beyond the limit for own data
     friends.start(bert)
     friends.run(60)
     assert bool(bert.node.state.trial.refusal) != is_owners

@@ -11,8 +11,8 @@ from p2pdiloco.protocol.ids import RoundId
 from p2pdiloco.protocol.register import Offer
 from p2pdiloco.recipes import current
 from p2pdiloco.simulation.network import Link
+from p2pdiloco.simulation.recovery import simulate_adaptive_rounds
 from p2pdiloco.simulation.runtime import Swarm
-from p2pdiloco.simulation.trial import simulate_adaptive_rounds
 from p2pdiloco.simulation.world import World
 
 UNSCALED = {"autoscales": False}
@@ -106,7 +106,7 @@ def test_large_merges_have_several_synchronizers_and_are_passed_on() -> None:
     world = trained(135, [1] * 6, [5] * 6, seconds=200)
     makers = {(record.version, record.synchronizer) for record in world.records.values()}
     assert len(makers) > len({version for version, _ in makers})
-    assert mean(world.errands.copies.values()) < 3.5  # of five
+    assert mean(world.handlers.copies.values()) < 3.5  # of five
     assert min(register.version for register in world.up[0].node.state.registers) >= 3
 
 
@@ -114,7 +114,7 @@ def test_large_merges_have_several_synchronizers_and_are_passed_on() -> None:
 def test_with_four_fragments_most_merges_are_served_at_most_three_times(monkeypatch) -> None:
     monkeypatch.setattr(current, "NEW_MODEL_STEPS", 4)
     world = trained(135, [1] * 6, [5] * 6, seconds=200)
-    assert median(world.errands.copies.values()) <= 3  # of five
+    assert median(world.handlers.copies.values()) <= 3  # of five
 
 
 @pytest.mark.slow

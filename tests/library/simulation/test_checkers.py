@@ -19,7 +19,7 @@ from p2pdiloco.protocol.wire import Head, RoundOpened
 from p2pdiloco.simulation import disk
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.network import HOME_LINKS, Quality
-from p2pdiloco.simulation.trial import run_large_trial, run_trial
+from p2pdiloco.simulation.recovery import simulate_fixed_rounds, simulate_large_swarm
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.strategies.quorum import contributor, election, follower
 from p2pdiloco.strategies.quorum.follower import Follower
@@ -151,7 +151,7 @@ def test_a_planted_bug_is_caught(
     plant(monkeypatch)
     with pytest.raises(PromiseBroken, match=promise) as caught:
         for seed in SEEDS:
-            run_trial(seed)
+            simulate_fixed_rounds(seed)
     assert "python -m p2pdiloco.simulation" in str(caught.value)
 
 
@@ -174,7 +174,7 @@ def test_a_maker_that_everybody_asks_first_serves_too_much(monkeypatch: pytest.M
     world = World(1, swarm)
     world.start_all()
     world.run(until=20.0)
-    world.errands.copies.clear()
+    world.handlers.copies.clear()
     world.run(until=40.0)
     with pytest.raises(PromiseBroken, match="copies of a merge"):
         world.checkers.spared_uplinks(copies_max=ALL_TO_ALL_MAX)
@@ -183,7 +183,7 @@ def test_a_maker_that_everybody_asks_first_serves_too_much(monkeypatch: pytest.M
 def test_it_does_so_under_faults_too(monkeypatch: pytest.MonkeyPatch) -> None:
     makers_are_asked_first(monkeypatch)
     with pytest.raises(PromiseBroken, match="copies of a merge"):
-        run_large_trial(0)
+        simulate_large_swarm(0)
 
 
 def test_one_who_synchronizes_for_ever_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +199,7 @@ def test_a_broken_promise_names_the_seed(monkeypatch: pytest.MonkeyPatch) -> Non
     nothing_is_settled(monkeypatch)
     with pytest.raises(PromiseBroken) as caught:
         for seed in SEEDS:
-            run_trial(seed)
+            simulate_fixed_rounds(seed)
     assert f"seed {seed}, " in str(caught.value)
     assert f"python -m p2pdiloco.simulation {seed}" in str(caught.value)
 

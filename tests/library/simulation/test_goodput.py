@@ -9,10 +9,14 @@ import pytest
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.simulation.goodput import PUBLISHED, Question, half_width, run_table, to_json
-from p2pdiloco.simulation.goodput_failures import YEAR_S, Cluster, Failures, Standby, delay_s
-from p2pdiloco.simulation.goodput_mixed import synchronous_goodput
-from p2pdiloco.simulation.goodput_parallel import (
+from p2pdiloco.simulation.goodput_decoupled import synchronous_goodput
+from p2pdiloco.simulation.goodput_failures import (
+    YEAR_S,
+    Cluster,
+    Failures,
     Run,
+    Standby,
+    delay_s,
     elastic_runs,
     goodput,
     rigid_runs,

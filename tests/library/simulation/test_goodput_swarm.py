@@ -4,9 +4,8 @@ import pytest
 from cases import exhaustive
 
 from p2pdiloco.simulation.goodput import Question, run_table
-from p2pdiloco.simulation.goodput_decoupled import merge_under_failures
+from p2pdiloco.simulation.goodput_decoupled import merge_under_failures, run_mixed
 from p2pdiloco.simulation.goodput_failures import YEAR_S, Cluster
-from p2pdiloco.simulation.goodput_mixed import run_mixed
 from p2pdiloco.simulation.goodput_volunteers import run_volunteers
 
 

@@ -13,8 +13,8 @@ from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.simulation.faults import Crash, Partition
 from p2pdiloco.simulation.network import Quality
+from p2pdiloco.simulation.recovery import finish, finish_gossip, simulate_gossip, suffer
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.trial import finish, finish_gossip, run_gossip_trial, suffer
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube, ring
 
@@ -57,7 +57,7 @@ def count(world: World) -> int:
 
 @pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_the_promises_hold_under_drawn_faults(seed: int) -> None:
-    run_gossip_trial(seed)
+    simulate_gossip(seed)
 
 
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
@@ -74,7 +74,7 @@ def test_the_promises_hold_under_drawn_faults_in_a_mix2_with_partners(seed: int)
 
 
 def test_one_seed_gives_one_history() -> None:
-    assert run_gossip_trial(3).history() == run_gossip_trial(3).history()
+    assert simulate_gossip(3).history() == simulate_gossip(3).history()
 
 
 # -------------------------------------------------------------------- nothing goes wrong

@@ -5,8 +5,8 @@ from seeds import seeds
 
 from p2pdiloco.protocol.mixing_plan import GossipPlan
 from p2pdiloco.simulation.checkers import PromiseBroken
-from p2pdiloco.simulation.lossy_gossip import SIZES, simulate_lossy_gossip
 from p2pdiloco.simulation.mixing import VectorLoss
+from p2pdiloco.simulation.recovery import LOSSY_SIZES, simulate_lossy_gossip
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.strategies.gossip.pair_exchange import IMBALANCE_MAX, LinkHistory, PairExchanges
 from p2pdiloco.strategies.gossip.topology import everybody
@@ -18,7 +18,7 @@ def test_the_promises_hold_under_drawn_losses(seed: int) -> None:
 
 
 def pair_with_a_one_way_link() -> World:
-    plan = GossipPlan(mix1=everybody, mix2=None, seed="a", sizes=SIZES)
+    plan = GossipPlan(mix1=everybody, mix2=None, seed="a", sizes=LOSSY_SIZES)
     world = World(1, Swarm(num_machines=2, num_fragments=1, inner_steps=2, gossip=plan))
     first, second = world.machines
     world.mixings.losses.append(VectorLoss((first,), (second,), 1.0))

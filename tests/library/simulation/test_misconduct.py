@@ -20,8 +20,8 @@ from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.faults import Crash, Partition
 from p2pdiloco.simulation.machine import Conduct, Machine
 from p2pdiloco.simulation.order_runs import new_world
+from p2pdiloco.simulation.recovery import ADAPTIVE_RESUME_S, finish
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.trial import ADAPTIVE_RESUME_S, finish
 from p2pdiloco.simulation.world import World
 
 

@@ -85,7 +85,7 @@ def test_one_failed_download_leaves_no_unwitnessed_work(
     who: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world, *members = evening()
-    before, pull = set(world.records), world.errands.pull
+    before, pull = set(world.records), world.handlers.pull
     failed: list[RoundId] = []
 
     def fail_once(machine: Machine, round_id: RoundId, peer: PeerId) -> None:
@@ -95,7 +95,7 @@ def test_one_failed_download_leaves_no_unwitnessed_work(
             failed.append(round_id)
             world.handle(machine, PullFailed(round_id, peer, "the connection was reset"))
 
-    monkeypatch.setattr(world.errands, "pull", fail_once)
+    monkeypatch.setattr(world.handlers, "pull", fail_once)
     world.run(world.now + 100)
     made = [record for digest, record in world.records.items() if digest not in before]
     (round_id,) = failed

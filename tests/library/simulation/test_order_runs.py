@@ -21,9 +21,9 @@ from p2pdiloco.simulation.order_runs import (
     simulate_revocation,
     simulate_robust_run,
 )
+from p2pdiloco.simulation.recovery import run_until
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
 
 FIRST = PeerId("machine-000")

@@ -16,8 +16,8 @@ from p2pdiloco.simulation.order_runs import (
     has_ended,
     simulate_train,
 )
+from p2pdiloco.simulation.recovery import run_until
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, STEP_TOKENS, Swarm
-from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
 
 RARE_S = 10.0

@@ -17,12 +17,13 @@ from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import Left
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco.simulation.byzantine import InvalidRecordSender, InvalidSender
 from p2pdiloco.simulation.checkers import PromiseBroken
 from p2pdiloco.simulation.disk import State
 from p2pdiloco.simulation.faults import (
     ClockJump,
     Crash,
+    InvalidRecordSender,
+    InvalidSender,
     Leave,
     OneWay,
     Partition,
@@ -32,8 +33,8 @@ from p2pdiloco.simulation.faults import (
 from p2pdiloco.simulation.machine import INBOX_MAX, RUN_ID, Machine
 from p2pdiloco.simulation.network import HOME_LINKS, LinkKind, Quality
 from p2pdiloco.simulation.order_runs import simulate_defaults
+from p2pdiloco.simulation.recovery import finish, simulate_fixed_rounds, simulate_large_swarm
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.trial import finish, run_large_trial, run_trial
 from p2pdiloco.simulation.world import Swarm, World
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.quorum import timing
@@ -184,12 +185,12 @@ def test_members_agree_after_convicting_one_that_made_most_merges_alone() -> Non
 
 @pytest.mark.parametrize("seed", seeds(5, quick=1))
 def test_they_hold_in_fixed_rounds(seed: int) -> None:
-    run_trial(seed)
+    simulate_fixed_rounds(seed)
 
 
 @pytest.mark.parametrize("seed", seeds(1, quick=0))
 def test_they_hold_in_a_large_swarm_which_spares_uplinks(seed: int) -> None:
-    run_large_trial(seed)
+    simulate_large_swarm(seed)
 
 
 @pytest.mark.slow
@@ -262,9 +263,9 @@ def test_news_spreads_through_a_large_swarm() -> None:
 def test_a_synchronizer_on_a_home_link_serves_its_merge_to_a_few_who_serve_the_others() -> None:
     world = world_of(16, links=HOME_LINKS, num_fragments=1, inner_steps=20, payload_bytes=10**6)
     world.run(until=20.0)
-    world.errands.copies.clear()
+    world.handlers.copies.clear()
     world.run(until=60.0)
-    assert len(world.errands.copies) >= 3
+    assert len(world.handlers.copies) >= 3
     world.checkers.spared_uplinks(copies_max=ALL_TO_ALL_MAX)
     world.checkers.one_lineage()
 

@@ -7,8 +7,8 @@ from benchmarks.harness.rollback_runs import keep_state, rollback_world, simulat
 from p2pdiloco.protocol.signed.lineage import RECORDS_KEPT
 from p2pdiloco.protocol.signed.orders import Amendment, amendment_of
 from p2pdiloco.simulation.machine import Machine
+from p2pdiloco.simulation.recovery import run_until
 from p2pdiloco.simulation.runtime import GENESIS_DONOR
-from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
 
 

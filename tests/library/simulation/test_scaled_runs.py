@@ -12,8 +12,8 @@ from p2pdiloco.protocol.signed.orders import Finish
 from p2pdiloco.protocol.wire import RoundOpened
 from p2pdiloco.simulation.network import Link
 from p2pdiloco.simulation.order_runs import has_ended
+from p2pdiloco.simulation.recovery import run_until
 from p2pdiloco.simulation.runtime import Swarm
-from p2pdiloco.simulation.trial import run_until
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum import contributor, election, state
 

@@ -5,7 +5,7 @@ from seeds import seeds
 
 from p2pdiloco.protocol.ending import Ending
 from p2pdiloco.simulation.checkers import PromiseBroken
-from p2pdiloco.simulation.split_end import simulate_split_end
+from p2pdiloco.simulation.night import simulate_split_end
 from p2pdiloco.strategies.quorum.lineage_change import LineageChanges
 
 

@@ -18,11 +18,11 @@ from p2pdiloco.protocol.signed.credentials import NEVER
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import Revocation
 from p2pdiloco.protocol.wire import Heartbeat, Message, RoundOpened, head_of
-from p2pdiloco.simulation import model_checks
+from p2pdiloco.simulation import defences
 from p2pdiloco.simulation.faults import FullDisk, Partition
 from p2pdiloco.simulation.machine import Conduct, Machine, credential_for
+from p2pdiloco.simulation.recovery import finish
 from p2pdiloco.simulation.schedule import inflict
-from p2pdiloco.simulation.trial import finish
 from p2pdiloco.simulation.world import EPOCH_S, World
 from p2pdiloco.strategies.quorum import auditor, unwitnessed_work
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
@@ -107,7 +107,7 @@ def test_who_returns_to_a_sealed_run_leaves_with_its_model_however_slowly_it_sco
 ) -> None:
     world, alone, (other, *_) = left_alone(WITH_BOOTSTRAP_PEER, end_tokens=40_000)
     world.run(until=300.0)
-    monkeypatch.setattr(model_checks, "EVALUATION_S", 10.0)
+    monkeypatch.setattr(defences, "EVALUATION_S", 10.0)
     world.start(other)
     world.run(until=360.0)
     assert world.final_models[other.name] == world.final_models[alone.name]
@@ -146,7 +146,7 @@ def test_a_refusal_is_shown_until_two_members_merge() -> None:
 def test_the_bootstrap_peer_scores_a_lone_member_for_a_tenth_of_the_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(model_checks, "EVALUATION_S", 10.0)
+    monkeypatch.setattr(defences, "EVALUATION_S", 10.0)
     world, *_ = left_alone(WITH_BOOTSTRAP_PEER)
     world.run(until=300.0)
     assert 2 <= world.model_checks.num_trials <= 3

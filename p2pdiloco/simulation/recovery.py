@@ -1,16 +1,21 @@
 """Simulation runs that inject faults drawn from a seed, and check that the swarm recovers."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from p2pdiloco.planning.adaptive import Payloads
+from p2pdiloco.planning.gossip import MixSizes
+from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.simulation.checkers import PromiseBroken
+from p2pdiloco.simulation.faults import Fault, LostVectors
+from p2pdiloco.simulation.mixing import VectorLoss
 from p2pdiloco.simulation.network import HALL_LINKS, HOME_LINKS
 from p2pdiloco.simulation.runtime import Swarm, Trace
-from p2pdiloco.simulation.schedule import draw_pauses, draw_schedule, inflict
+from p2pdiloco.simulation.schedule import KINDS, draw_pauses, draw_schedule, inflict
 from p2pdiloco.simulation.world import World
+from p2pdiloco.strategies.gossip.pair_exchange import IMBALANCE_MAX
 from p2pdiloco.strategies.gossip.topology import PAIRS, everybody, hypercube
 
 FAULTS_BEGIN_S = 8.0
@@ -35,8 +40,55 @@ may win them all by chance."""
 STEP_S = 1.0
 """The interval between recovery checks, which let a simulation run end before its time limit."""
 
+LARGE = Swarm(
+    num_machines=16,
+    num_fragments=2,
+    inner_steps=10,
+    links=HOME_LINKS,
+    payload_bytes=200_000,
+    state_bytes=1_600_000,
+)
+"""A swarm large enough to relay merges. In a smaller one, all members ask the synchronizer."""
+COPIES_MAX = 10
+"""Limit on the median copies that a synchronizer serves: normally 4-8, or 14-15 if all ask it."""
 
-def run_trial(seed: int, trace: Trace | None = None) -> World:
+MIXES: tuple[tuple[Topology, Topology | None, bool], ...] = (
+    (PAIRS, None, False),
+    (hypercube, None, False),
+    (everybody, None, False),
+    (everybody, PAIRS, False),
+    (hypercube, everybody, True),
+)
+"""The gossip variants: the topologies of Mix1 and Mix2, and whether Mix2 ends by a quorum."""
+MIXED_S = 60.0
+"""Time allowed after the last fault until every node has mixed again. It spans several rounds,
+since a partner may be in cooldown or missing (one of five in a hypercube mixes only every third
+round)."""
+ONE_SIDED_MAX = 0.25
+"""The largest share of exchanges that only one partner counts, in a run with faults."""
+SPREAD_MAX = 60.0
+"""Limit on disagreement after the last fault, in units of one round's drift. Pairs settle at 3 (a
+tenth of seeds exceed 6), and a node back from a long absence is further off for some rounds."""
+
+LOSSY_S = 60.0
+"""The time in which only vectors are lost. It is long enough to reach `IMBALANCE_MAX`."""
+ROUND_MAX_S = 8.0
+"""The limit on the mean duration of a round in that time. It is below the transport's timeout."""
+LOSSY_FAULTS_S = 30.0
+LOSS_WEIGHT = 12
+"""The weight of lost vectors among `KINDS`, which makes them about a third of the faults."""
+LOSSY_SIZES = MixSizes(
+    mix="hypercube",
+    group_max=16,
+    num_values=30_000,
+    whole_bytes=30_000,
+    difference_bytes=None,
+    last_bytes=30_000,
+    outer_wait_share=0.3,
+)
+
+
+def simulate_fixed_rounds(seed: int, trace: Trace | None = None) -> World:
     """Runs one seed with fixed rounds, and returns the world at its end or raises PromiseBroken."""
     rng = random.Random(seed)
     payload_bytes = rng.choice((30_000, 200_000))
@@ -82,20 +134,7 @@ def simulate_adaptive_rounds(seed: int, trace: Trace | None = None) -> World:
     return world
 
 
-LARGE = Swarm(
-    num_machines=16,
-    num_fragments=2,
-    inner_steps=10,
-    links=HOME_LINKS,
-    payload_bytes=200_000,
-    state_bytes=1_600_000,
-)
-"""A swarm large enough to relay merges. In a smaller one, all members ask the synchronizer."""
-COPIES_MAX = 10
-"""Limit on the median copies that a synchronizer serves: normally 4-8, or 14-15 if all ask it."""
-
-
-def run_large_trial(seed: int) -> World:
+def simulate_large_swarm(seed: int) -> World:
     """Runs one seed on a large swarm, and also checks the load on the synchronizers' uplinks."""
     rng = random.Random(seed)
     world = World(seed, LARGE)
@@ -138,26 +177,7 @@ def finish(world: World, resume_s: float = RESUME_S) -> None:
     checkers.ledgers_meet_lineages()
 
 
-MIXES: tuple[tuple[Topology, Topology | None, bool], ...] = (
-    (PAIRS, None, False),
-    (hypercube, None, False),
-    (everybody, None, False),
-    (everybody, PAIRS, False),
-    (hypercube, everybody, True),
-)
-"""The gossip variants: the topologies of Mix1 and Mix2, and whether Mix2 ends by a quorum."""
-MIXED_S = 60.0
-"""Time allowed after the last fault until every node has mixed again. It spans several rounds,
-since a partner may be in cooldown or missing (one of five in a hypercube mixes only every third
-round)."""
-ONE_SIDED_MAX = 0.25
-"""The largest share of exchanges that only one partner counts, in a run with faults."""
-SPREAD_MAX = 60.0
-"""Limit on disagreement after the last fault, in units of one round's drift. Pairs settle at 3 (a
-tenth of seeds exceed 6), and a node back from a long absence is further off for some rounds."""
-
-
-def run_gossip_trial(seed: int, trace: Trace | None = None) -> World:
+def simulate_gossip(seed: int, trace: Trace | None = None) -> World:
     rng = random.Random(seed)
     mix1, mix2, by_quorum = rng.choice(MIXES)
     swarm = Swarm(
@@ -205,3 +225,55 @@ def run_until(world: World, limit: float, holds: Callable[[], None]) -> None:
             return holds()
     world.run(until=limit)
     holds()
+
+
+def simulate_lossy_gossip(seed: int, trace: Trace | None = None) -> World:
+    """Runs one seed of gossip over links that lose vectors, without and then with other faults."""
+    rng = random.Random(seed)
+    world = World(seed, _draw_lossy_swarm(rng), trace)
+    world.checkers.replay_command = f"python -m p2pdiloco.simulation {seed} lossy-gossip"
+    names = list(world.machines)
+    world.start_all()
+
+    losses = [(FAULTS_BEGIN_S, fault) for fault in _draw_losses(rng, names, LOSSY_S)]
+    world.run(until=inflict(world, losses))
+    world.checkers.reached_round(int(world.now / ROUND_MAX_S))
+    world.checkers.mixed_evenly(IMBALANCE_MAX + 2)  # The count decays, and reports get lost.
+
+    kinds = (*KINDS, (LOSS_WEIGHT, _draw_losses))
+    schedule = draw_schedule(
+        rng, names, world.now, world.now + LOSSY_FAULTS_S, rng.randint(3, 8), kinds
+    )
+    world.run(until=inflict(world, schedule))
+    finish_gossip(world)
+    return world
+
+
+def _draw_lossy_swarm(rng: random.Random) -> Swarm:
+    mix1, mix2, by_quorum = rng.choice(MIXES)
+    sizes = rng.choice((LOSSY_SIZES, LOSSY_SIZES, None))
+    plan = GossipPlan(
+        mix1=mix1,
+        mix2=mix2,
+        seed="lossy",
+        by_quorum=by_quorum,
+        sizes=sizes,
+    )
+    return Swarm(
+        num_machines=rng.randint(3, 5),
+        num_fragments=2,
+        inner_steps=3 if sizes else 6,
+        payload_bytes=LOSSY_SIZES.whole_bytes,
+        state_bytes=400_000,
+        gossip=plan,
+    )
+
+
+def _draw_losses(rng: random.Random, names: Sequence[PeerId], duration_s: float) -> Sequence[Fault]:
+    """Draws losses on all links, or of everything that one machine sends or receives."""
+    one = (names[0],)
+    everybody = tuple(names)
+    cases = ((everybody, everybody, 0.3), (one, everybody, 1.0), (everybody, one, 1.0))
+    senders, receivers, share = rng.choice(cases)
+    loss = VectorLoss(senders, receivers, share, is_silent=rng.random() < 0.5)
+    return [LostVectors(loss, duration_s)]
