@@ -29,7 +29,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.control import request_headers
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE, PEER_KEY
 from p2pdiloco_daemon.storage.page_file import noted_page
 from p2pdiloco_daemon.training.learner.handshake import SOCKET_OWNER

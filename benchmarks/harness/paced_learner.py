@@ -22,10 +22,11 @@ from p2pdiloco.optim.fragments import Fragment, fragments_of
 from p2pdiloco.protocol.blocks import Span
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.tasks.base import Score
+from p2pdiloco_daemon.storage.layout import INNER_CHECKPOINT_FILE
 from p2pdiloco_daemon.system.processes.shared_memory import SharedTensors
 from p2pdiloco_daemon.training.learner.child.control import LearnerSocket
 from p2pdiloco_daemon.training.learner.child.loop import LearnerProcess
-from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME, receive_start
+from p2pdiloco_daemon.training.learner.child.process import receive_start
 from p2pdiloco_daemon.training.learner.messages import Ready
 
 Vector = npt.NDArray[np.float32]
@@ -132,7 +133,7 @@ def run_learner(control_fd: int, memory_fd: int, step_s: float = STEP_S) -> None
     memory = SharedTensors(memory_fd, [fragment.size for fragment in fragments])
     control.post(Ready(sum(f.size for f in fragments), start.device, 0))
     trainer, judge = PacedTrainer(fragments, step_s, step_tokens), NoJudge()
-    checkpoint = Path(start.directory) / CHECKPOINT_NAME
+    checkpoint = Path(start.directory) / INNER_CHECKPOINT_FILE
     LearnerProcess(control, memory, trainer, judge, checkpoint).run()
 
 

@@ -25,7 +25,7 @@ from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.store import Store
 

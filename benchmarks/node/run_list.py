@@ -21,8 +21,8 @@ from pathlib import Path
 from benchmarks.harness.reporting import RESULTS, machine, table, write
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, sign_spec
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.storage.local_runs import named_run
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.processes.command import cli_command
 
 NUM_REPEATS = 9

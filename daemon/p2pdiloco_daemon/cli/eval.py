@@ -16,6 +16,7 @@ from p2pdiloco_daemon.cli.options.reading_flags import add_reading_flags
 from p2pdiloco_daemon.cli.peers.saving import ask_to_save
 from p2pdiloco_daemon.owner.drafting.locations import data_of, hub_name_in
 from p2pdiloco_daemon.status.figures import plural
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.storage.local_runs import (
     LocalRun,
     Need,
@@ -23,7 +24,6 @@ from p2pdiloco_daemon.storage.local_runs import (
     choose_run,
     run_of,
 )
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.workflows.evaluate.ancestry import run_exported_to

@@ -15,8 +15,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates, best_of
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.local_runs import Purpose
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.save_request import SaveRequest
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.succession import earlier_folders

@@ -37,8 +37,8 @@ from p2pdiloco_daemon.service.systemd import Systemd
 from p2pdiloco_daemon.storage.directories import data_directory, relay_directory
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node
 from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.local_runs import Need, take_directory
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER, RELAY_FILE
 from p2pdiloco_daemon.storage.peer_options import flag_of

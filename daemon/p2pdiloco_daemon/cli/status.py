@@ -30,8 +30,8 @@ from p2pdiloco_daemon.cli.peers.node_client import (
 )
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
+from p2pdiloco_daemon.storage.layout import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.local_runs import LocalRun, Need, Purpose, choose_run, run_of
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import Page, running_page
 

@@ -35,7 +35,7 @@ from p2pdiloco.protocol.names import shown_name
 from p2pdiloco_daemon.limits.obstacles import FailedStart
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause
 from p2pdiloco_daemon.storage.files import lock_directory, write_whole
-from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE, is_undelivered
+from p2pdiloco_daemon.storage.layout import CONTROL_FILE, is_undelivered
 from p2pdiloco_daemon.system.sensors import is_on_battery, this_machine
 
 logger = logging.getLogger(__name__)

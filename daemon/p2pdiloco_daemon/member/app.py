@@ -111,23 +111,6 @@ async def run_node(options: NodeOptions, inherited: InheritedFds, control: Contr
     return control.comes_back and not signalled.is_set()
 
 
-def last_words(ending: str, status: Status, options: JoinOptions, is_final: bool) -> str:
-    """Returns `ending`, which says how the run has ended, with the scores and the next step."""
-    result = status.result
-    scores = [result.comparison, result.earlier_model] if result else []
-    # This node's own losses are of other examples, and would only confuse beside the run's.
-    losses = [] if any(scores) else [f"this node ends with {each}" for each in losses_of(status)]
-    lines = [*losses, ending]
-    lines += sample_lines((), status.general, "", shutil.get_terminal_size().columns)
-    lines += map(printable, [*filter(None, scores), *general_lines(status.general)])
-    lines += result_lines(status.results)
-    if is_final and not (result or options.attach):
-        lines.append(NO_RESULT)
-    if is_final and status.ollama and not status.ollama.is_automatic:
-        lines.append(f"to get it into Ollama: {status.ollama.command}")
-    return "\n".join(lines)
-
-
 async def _until_stopped[T](wanted: Awaitable[T], stop: asyncio.Event) -> T | None:
     """Returns the result, or None if `stop` is set first."""
     finding = asyncio.ensure_future(wanted)
@@ -299,7 +282,7 @@ async def _until_finished(context: NodeContext, run: RunContext) -> None:
         is_final = run.node.shell.node.read.progress().is_final
         status = context.status.build()
         print_result(status, {})
-        say(last_words(words, status, flags, is_final))
+        say(_last_words(words, status, flags, is_final))
 
     async def until_result() -> bool:
         if run.learning.result:
@@ -313,6 +296,23 @@ async def _until_finished(context: NodeContext, run: RunContext) -> None:
     context.control.note_finished()
     if stays and flags.ollama:  # Any other node first frees its memory; see `process.py`.
         await put_into_ollama(flags)
+
+
+def _last_words(ending: str, status: Status, options: JoinOptions, is_final: bool) -> str:
+    """Returns `ending`, which says how the run has ended, with the scores and the next step."""
+    result = status.result
+    scores = [result.comparison, result.earlier_model] if result else []
+    # This node's own losses are of other examples, and would only confuse beside the run's.
+    losses = [] if any(scores) else [f"this node ends with {each}" for each in losses_of(status)]
+    lines = [*losses, ending]
+    lines += sample_lines((), status.general, "", shutil.get_terminal_size().columns)
+    lines += map(printable, [*filter(None, scores), *general_lines(status.general)])
+    lines += result_lines(status.results)
+    if is_final and not (result or options.attach):
+        lines.append(NO_RESULT)
+    if is_final and status.ollama and not status.ollama.is_automatic:
+        lines.append(f"to get it into Ollama: {status.ollama.command}")
+    return "\n".join(lines)
 
 
 async def _leave_if_too_late(context: NodeContext, is_stranded: Callable[[], bool]) -> None:

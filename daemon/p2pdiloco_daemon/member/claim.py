@@ -58,13 +58,14 @@ from p2pdiloco_daemon.storage.directories import (
 from p2pdiloco_daemon.storage.files import disk_access, lock_directory
 from p2pdiloco_daemon.storage.followed_runs import newest_node
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
-from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, Purpose, take_directory
-from p2pdiloco_daemon.storage.lock_probe import (
+from p2pdiloco_daemon.storage.layout import (
     CERTIFICATE_FILE,
+    INNER_CHECKPOINT_FILE,
     NODE_FILE,
     is_in_use,
     is_undelivered,
 )
+from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, Purpose, take_directory
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
     JOIN_FILE,
@@ -81,7 +82,7 @@ from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.rollout_backends import require_backend
 
 _ENDED = {"left": "this node has left its run", "finished": "this node's run is finished"}
-_FILES_OF_A_KEY = (NODE_FILE, "inner.safetensors", IDENTITY_FILE)
+_FILES_OF_A_KEY = (NODE_FILE, INNER_CHECKPOINT_FILE, IDENTITY_FILE)
 """The files that are removed with the key. The ledger and the learner's place in the data belong to
 the machine that keeps the old key."""
 

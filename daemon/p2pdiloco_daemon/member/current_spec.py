@@ -42,7 +42,7 @@ from p2pdiloco_daemon.network.client import Exchange, ExchangeError
 from p2pdiloco_daemon.network.network import Network
 from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.problems import HOW_TO_GET_IN
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import Changes, in_background, watching_with

@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, is_in_use
+from p2pdiloco_daemon.storage.layout import UNDELIVERED_FILE, is_in_use
 
 SERVE_HOURS = 24.0
 """The default length of a lease, which covers the rest of a night and a working day."""

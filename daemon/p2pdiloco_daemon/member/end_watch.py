@@ -16,8 +16,8 @@ from p2pdiloco.node import Node
 from p2pdiloco.protocol.ending import ABSENT_S
 from p2pdiloco.protocol.state import Condition
 from p2pdiloco.protocol.wire import MESSAGE_BYTES_MAX, SEAL, Seal
-from p2pdiloco_daemon.member.saved_progress import SEAL_FILE
 from p2pdiloco_daemon.network.client import Exchange
+from p2pdiloco_daemon.storage.layout import SEAL_FILE
 from p2pdiloco_daemon.storage.node_storage import NodeStorage
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.training.shell.finish import HOW_TO_FETCH

@@ -59,7 +59,7 @@ from p2pdiloco_daemon.member.owners_rows import complete_deletion
 from p2pdiloco_daemon.member.standby import StandbyOutcome, build_standby
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.storage.page_file import note_page

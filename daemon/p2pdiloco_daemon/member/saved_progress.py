@@ -15,16 +15,13 @@ from p2pdiloco.protocol.unchecked_work import UncheckedWork
 from p2pdiloco.protocol.wire import SEAL
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.limits.record import load_record
+from p2pdiloco_daemon.storage.layout import NODE_FILE, SEAL_FILE, is_undelivered
 from p2pdiloco_daemon.storage.local_runs import DAMAGE, LocalPeer
-from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_orders
 from p2pdiloco_daemon.storage.replay import SavedHead, saved_heads
 from p2pdiloco_daemon.upgrade.old_log import OldLog
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec
-
-SEAL_FILE = "seal.json"
-"""The file in which `end_watch.py` keeps the seal."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

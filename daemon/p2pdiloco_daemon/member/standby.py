@@ -30,7 +30,7 @@ from p2pdiloco_daemon.member.saved_progress import node_progress
 from p2pdiloco_daemon.status import view
 from p2pdiloco_daemon.status.api_routes import api_error
 from p2pdiloco_daemon.status.app import build_app, serving_page
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.system.imports import import_lasting
 from p2pdiloco_daemon.system.log_file import close_log_file

@@ -34,8 +34,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec, with_unsigned_keys
 from p2pdiloco_daemon.storage.directories import bootstrap_directory
 from p2pdiloco_daemon.storage.files import disk_access, read_json, write_whole
+from p2pdiloco_daemon.storage.layout import SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE, is_in_use
 
 _GIVEN_FILE = "genesis/given-keys.txt"
 """The file that lists the keys that the draft set itself when the run started.

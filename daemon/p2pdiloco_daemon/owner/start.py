@@ -61,7 +61,7 @@ from p2pdiloco_daemon.storage.directories import (
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.join_options import remember_options
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.system.imports import freeze_objects, import_lasting
 from p2pdiloco_daemon.system.log import configure_logging
 from p2pdiloco_daemon.system.log_file import open_log_file

@@ -20,7 +20,7 @@ from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse
 from p2pdiloco_daemon.storage.admission import open_gate
 from p2pdiloco_daemon.storage.files import lock_directory, read_small, write_whole
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
+from p2pdiloco_daemon.storage.layout import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
     JOIN_FILE,

@@ -20,7 +20,7 @@ from pathlib import Path
 from p2pdiloco_daemon.service.job import NODE, Job
 from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.system.private_text import redacted
 from p2pdiloco_daemon.system.processes.command import SupervisedCommand, cli_command, hide_secrets
 from p2pdiloco_daemon.system.signals import interruptible

@@ -22,7 +22,7 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import read_invite
 from p2pdiloco_daemon.storage.files import read_small, write_whole
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
+from p2pdiloco_daemon.storage.layout import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.waiting import watching_with
 

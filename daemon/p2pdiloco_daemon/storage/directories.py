@@ -17,8 +17,9 @@ from pathlib import Path
 from platformdirs import user_data_path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.storage.lock_probe import (
+from p2pdiloco_daemon.storage.layout import (
     JOIN_FILE,
+    LOCK_FILE,
     OPTIONS_FILE,
     REMOVED_FILE,
     REMOVING_FILE,
@@ -218,7 +219,7 @@ def _started_at(directory: Path) -> float:
 
     A peer whose disk was full, or whose start failed, has left only its lock to go by.
     """
-    return _modified_at(directory / OPTIONS_FILE) or _modified_at(directory / "lock")
+    return _modified_at(directory / OPTIONS_FILE) or _modified_at(directory / LOCK_FILE)
 
 
 def _modified_at(path: Path) -> float:

@@ -33,7 +33,7 @@ from pydantic import BaseModel, ValidationError
 
 from p2pdiloco.errors import DirectoryInUseError, StoreError, UserError
 from p2pdiloco.optim.paging import Buffer, pieces
-from p2pdiloco_daemon.storage.lock_probe import REMOVING_FILE
+from p2pdiloco_daemon.storage.layout import LOCK_FILE, REMOVING_FILE
 from p2pdiloco_daemon.storage.ownership import TEMPORARY_NAMES, claim_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
 
@@ -102,7 +102,7 @@ def lock_directory(directory: Path, *, to_remove: bool = False) -> BinaryIO:
     """
     with disk_access(directory):
         claim_directory(directory)
-        file = (directory / "lock").open("a+b", buffering=0)
+        file = (directory / LOCK_FILE).open("a+b", buffering=0)
         try:
             _take_lock(file, directory)
             if (directory / REMOVING_FILE).exists() and not to_remove:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
+from p2pdiloco_daemon.storage.layout import JOIN_FILE
 
 FOLLOW_FILE = "follow.json"
 FOLLOW_FLAG = "--follow"

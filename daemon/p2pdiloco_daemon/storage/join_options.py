@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.files import logging_store_errors, write_whole
-from p2pdiloco_daemon.storage.lock_probe import OPTIONS_FILE as OPTIONS_FILE
+from p2pdiloco_daemon.storage.layout import OPTIONS_FILE as OPTIONS_FILE
 
 
 def remember_options(directory: Path, words: Sequence[str], name: str = OPTIONS_FILE) -> None:

@@ -32,7 +32,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco.run_id import named_membership_id
 from p2pdiloco.run_id import run_id as id_of_run
 from p2pdiloco_daemon.storage.directories import keep_private, known_directories, last_node
-from p2pdiloco_daemon.storage.lock_probe import (
+from p2pdiloco_daemon.storage.layout import (
     JOIN_FILE,
     LEARNER_OPTIONS_FILE,
     OPTIONS_FILE,

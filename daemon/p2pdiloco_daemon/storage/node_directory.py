@@ -27,8 +27,8 @@ from p2pdiloco_bootstrap.membership.relay_urls import known_relay_names
 from p2pdiloco_bootstrap.membership.rendezvous import Rendezvous, valid_rendezvous
 from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE as JOIN_FILE
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE as SPEC_FILE
+from p2pdiloco_daemon.storage.layout import JOIN_FILE as JOIN_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE as SPEC_FILE
 
 LISTEN_FILE = "listen.json"
 IDENTITY_FILE = "identity.key"

@@ -21,7 +21,13 @@ import msgpack
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.directories import is_open_to_others, make_private
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
+from p2pdiloco_daemon.storage.layout import (
+    EARLIER_RUN_MARKER,
+    JOIN_FILE,
+    SPEC_FILE,
+    STAGED_RUN_FOLDER,
+    STAGING_FOLDER,
+)
 from p2pdiloco_daemon.system.log_file import LOG_FILE, OLDER_LOG_FILE
 
 MARKER = ".p2pdiloco"
@@ -59,9 +65,6 @@ OWNERS_FOLDER = "first-peer"
 
 _MEMBER_RECORDS = ("owner.json", "members.json", "issued.log")
 """The files of the owner's folder that stay, together with the keys."""
-_STAGED = (".p2pdiloco-next", ".p2pdiloco-next.tmp")
-_EARLIER_RUNS = "before*/.p2pdiloco-before"
-"""These are the folders of `succession.py`."""
 
 
 logger = logging.getLogger(__name__)
@@ -119,9 +122,10 @@ def run_paths(directory: Path) -> list[Path]:
     names = []
     with suppress(OSError):
         names = sorted(os.listdir(directory))
-    paths = [directory / name for name in names if name in (*_REMOVABLE_NAMES, *_STAGED)]
+    removable = (*_REMOVABLE_NAMES, STAGED_RUN_FOLDER, STAGING_FOLDER)
+    paths = [directory / name for name in names if name in removable]
     if any(name.startswith("before") for name in names):
-        paths += [marker.parent for marker in directory.glob(_EARLIER_RUNS)]
+        paths += [marker.parent for marker in directory.glob(f"before*/{EARLIER_RUN_MARKER}")]
     owners = directory / OWNERS_FOLDER
     if OWNERS_FOLDER in names and not owners.is_symlink():
         with suppress(OSError):

@@ -17,7 +17,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.layout import LOCK_FILE, is_in_use
 
 PAGE_FILE = "node-page.json"
 TOKEN_BYTES = 16
@@ -94,7 +94,7 @@ def runs_other_version(directory: Path) -> bool:
         note = json.loads((directory / PAGE_FILE).read_bytes())
         match note:
             case {"pid": int(pid), "port": int(port)} if note.get("version") != _VERSION:
-                is_last = pid == int((directory / "lock").read_bytes())
+                is_last = pid == int((directory / LOCK_FILE).read_bytes())
                 return (
                     is_last and 0 < port < 1 << 16 and is_listening(port) and is_in_use(directory)
                 )
@@ -105,7 +105,7 @@ def noted_page(directory: Path) -> Page | None:
     """Returns the page of the process that locked the directory last, which may have ended."""
     with suppress(OSError, ValueError):
         match _read_note(directory / PAGE_FILE):
-            case (pid, page) if page.port and pid == int((directory / "lock").read_bytes()):
+            case (pid, page) if page.port and pid == int((directory / LOCK_FILE).read_bytes()):
                 return page
     return None
 

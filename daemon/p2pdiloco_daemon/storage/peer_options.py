@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar, Self, get_args
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.storage.join_options import remembered_options
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, OPTIONS_FILE
+from p2pdiloco_daemon.storage.layout import JOIN_FILE, OPTIONS_FILE
 
 NOT_IN_ARGV = "not in argv"
 """The annotation of a field that is never written to a command line."""

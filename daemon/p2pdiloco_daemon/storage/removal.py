@@ -21,8 +21,8 @@ from p2pdiloco_daemon.storage.files import (
     remove_killed_exports,
     sync_folder,
 )
+from p2pdiloco_daemon.storage.layout import REMOVED_FILE, REMOVING_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
-from p2pdiloco_daemon.storage.lock_probe import REMOVED_FILE, REMOVING_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE
 from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER, files_in, run_paths
 

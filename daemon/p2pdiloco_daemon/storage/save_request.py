@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.layout import is_in_use
 
 SAVE_S = 120.0
 """The timeout of a request. A hard disk writes the states of 3 B parameters in this time."""

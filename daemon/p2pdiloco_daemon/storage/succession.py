@@ -17,27 +17,31 @@ from pathlib import Path
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_daemon.storage.files import disk_access, files_below, sync_folder, write_whole
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, NODE_FILE, SPEC_FILE
+from p2pdiloco_daemon.storage.layout import (
+    EARLIER_RUN_MARKER,
+    INNER_CHECKPOINT_FILE,
+    JOIN_FILE,
+    NODE_FILE,
+    SEAL_FILE,
+    SPEC_FILE,
+    STAGED_RUN_FOLDER,
+    STAGING_FOLDER,
+)
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, load_revocations, write_orders
 
 BEFORE = "before"
 
-_NEXT = ".p2pdiloco-next"
-"""The folder of the next run's files, once they are complete."""
-_UNFINISHED = ".p2pdiloco-next.tmp"
 _DESTINATION = "destination"
-"""The file among them that names the folder for the earlier run."""
+"""The file among the next run's that names the folder for the earlier run."""
 
-_MARKER = ".p2pdiloco-before"
-"""The empty file that tells an earlier run's folder from one that the user has given its name."""
 
 _OF_ONE_RUN = (
     "fragments",
     "genesis/*.state",
     NODE_FILE,
     ORDERS_FILE,
-    "inner.safetensors",
-    "seal.json",
+    INNER_CHECKPOINT_FILE,
+    SEAL_FILE,
     "losses.json",
     "first-peer/best.model",
     "first-peer/issued.log",
@@ -54,14 +58,14 @@ def staging(directory: Path) -> Iterator[Path]:
 
     They have the same paths as in the directory, and must include the spec.
     """
-    folder = directory / _UNFINISHED
+    folder = directory / STAGING_FOLDER
     shutil.rmtree(folder, ignore_errors=True)
     try:
         with disk_access(directory):
             folder.mkdir()
             yield folder
             write_whole(folder / _DESTINATION, _unused_name(directory).encode(), ())
-            folder.rename(directory / _NEXT)
+            folder.rename(directory / STAGED_RUN_FOLDER)
             sync_folder(directory)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
@@ -76,12 +80,12 @@ def stage_spec(directory: Path, signed: SignedSpec) -> None:
 
 
 def has_staged_run(directory: Path) -> bool:
-    return (directory / _NEXT).is_dir()
+    return (directory / STAGED_RUN_FOLDER).is_dir()
 
 
 def is_changing_run(directory: Path) -> bool:
     """Returns whether the next run's files are being written or moved in, or were at a crash."""
-    return (directory / _UNFINISHED).is_dir() or has_staged_run(directory)
+    return (directory / STAGING_FOLDER).is_dir() or has_staged_run(directory)
 
 
 def enter_staged_run(directory: Path) -> Path | None:
@@ -89,7 +93,7 @@ def enter_staged_run(directory: Path) -> Path | None:
 
     Returns None if no change is under way.
     """
-    staged = directory / _NEXT
+    staged = directory / STAGED_RUN_FOLDER
     before = None
     with disk_access(directory):
         if _matches(staged, SPEC_FILE):
@@ -105,13 +109,13 @@ def enter_staged_run(directory: Path) -> Path | None:
 def run_files_of(directory: Path) -> RunFiles:
     """Returns the run files of a peer's directory, which its earlier runs share."""
     own = RunFiles.in_directory(directory)
-    is_set_aside = (directory / _MARKER).exists()
+    is_set_aside = (directory / EARLIER_RUN_MARKER).exists()
     return RunFiles.in_directory(directory.resolve().parent) if is_set_aside else own
 
 
 def earlier_folders(directory: Path) -> list[Path]:
     """Returns the folders of the directory's earlier runs, oldest first."""
-    folders = (path.parent for path in directory.glob(f"{BEFORE}*/{_MARKER}"))
+    folders = (path.parent for path in directory.glob(f"{BEFORE}*/{EARLIER_RUN_MARKER}"))
     return sorted(folders, key=lambda folder: (len(folder.name), folder.name))
 
 
@@ -123,7 +127,7 @@ def _unused_name(directory: Path) -> str:
 def _set_aside(directory: Path, before: Path) -> None:
     """Moves the earlier run's files. Its spec is copied last, and so says that all have moved."""
     before.mkdir(exist_ok=True)
-    (before / _MARKER).touch()
+    (before / EARLIER_RUN_MARKER).touch()
     for pattern in _OF_ONE_RUN:
         for path in _matches(directory, pattern):
             _move(path, before / path.relative_to(directory))

@@ -32,7 +32,7 @@ from p2pdiloco_daemon.storage.files import (
     write_json,
     write_whole,
 )
-from p2pdiloco_daemon.storage.lock_probe import RESULT_FILE as RESULT_FILE
+from p2pdiloco_daemon.storage.layout import RESULT_FILE as RESULT_FILE
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.replay import saved_heads
 

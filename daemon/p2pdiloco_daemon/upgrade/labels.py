@@ -28,7 +28,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile
 from p2pdiloco_daemon.owner.bootstrap_peer.members.tally import begin_tally
 from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import logging_store_errors, read_json, write_json, write_whole
-from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
+from p2pdiloco_daemon.storage.layout import NODE_FILE
 
 _START = (0, 0)
 """The epoch and the number of merges of a run's genesis."""

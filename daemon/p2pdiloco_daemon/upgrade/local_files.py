@@ -27,7 +27,7 @@ from p2pdiloco_daemon.owner.preflight.input_record import (
     with_digests,
 )
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 
 _JOIN_FILE = "join.json"
 _OPTIONS_FILE = "join-options.json"

@@ -44,8 +44,8 @@ from p2pdiloco_daemon.storage.files import (
     versions_in,
 )
 from p2pdiloco_daemon.storage.kept_states import KeptState
+from p2pdiloco_daemon.storage.layout import NODE_FILE
 from p2pdiloco_daemon.storage.local_runs import DAMAGE
-from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
 from p2pdiloco_daemon.storage.replay import SavedHead
 from p2pdiloco_daemon.storage.succession import earlier_folders
 from p2pdiloco_daemon.upgrade.old_spec import OldSpec, Values, read_old_spec

@@ -17,7 +17,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco.spec.toml import describe_errors
 from p2pdiloco_bootstrap.membership.identity import verify_with_key
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.upgrade.run_file import without_retired_keys
 
 type Values = dict[str, Any]

@@ -43,8 +43,8 @@ from p2pdiloco_daemon.storage.directories import (
 )
 from p2pdiloco_daemon.storage.files import read_json, write_json, write_whole
 from p2pdiloco_daemon.storage.join_options import remembered_options
+from p2pdiloco_daemon.storage.layout import CONTROL_FILE, LEARNER_OPTIONS_FILE, is_in_use
 from p2pdiloco_daemon.storage.local_runs import OWNER_FILE, LocalPeer
-from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE, LEARNER_OPTIONS_FILE, is_in_use
 from p2pdiloco_daemon.system.terminal import say
 
 _MARKER = ".p2pdiloco-train"

@@ -39,7 +39,7 @@ from p2pdiloco_daemon.storage.average_files import AverageFiles, Label, digest_o
 from p2pdiloco_daemon.storage.files import write_whole
 from p2pdiloco_daemon.storage.genesis_states import genesis_state, write_base, write_genesis
 from p2pdiloco_daemon.storage.kept_states import KeptState, KeptStates
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.storage.order_file import ORDERS_FILE, write_orders
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.store import Store

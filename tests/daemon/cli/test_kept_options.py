@@ -20,7 +20,7 @@ from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
 from p2pdiloco_daemon.member.process import _train
 from p2pdiloco_daemon.member.standby import StandbyOutcome
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.layout import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.page_file import noted_page
 
 Join = Callable[[str], set[str]]

@@ -21,8 +21,8 @@ from p2pdiloco_daemon.status.whole_run import Overview
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.layout import LEARNER_OPTIONS_FILE, OPTIONS_FILE, UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, local_peers, take_directory
-from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE, OPTIONS_FILE, UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.page_file import note_page
 from tests.daemon.status.test_view import status as page_status
 

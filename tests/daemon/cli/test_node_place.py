@@ -16,7 +16,7 @@ from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.member import claim as node_claim
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.storage.directories import node_directory
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.layout import UNDELIVERED_FILE
 from p2pdiloco_daemon.system.sensors import this_machine
 
 RUN = SavedRun.named("chats")

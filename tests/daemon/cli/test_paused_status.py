@@ -16,7 +16,7 @@ from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.member.standby import build_standby
 from p2pdiloco_daemon.status.figures import JsonObject
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.layout import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.page_file import note_page
 
 pytestmark = pytest.mark.usefixtures("data")

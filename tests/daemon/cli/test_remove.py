@@ -20,8 +20,8 @@ from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, Job
 from p2pdiloco_daemon.storage.exports import Export, note_export
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FILE, FollowedRuns, newest_node
+from p2pdiloco_daemon.storage.layout import UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, Need, Purpose, take_directory
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
 from p2pdiloco_daemon.workflows.export import ollama
 
 Output = pytest.CaptureFixture[str]

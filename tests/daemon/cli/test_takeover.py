@@ -23,7 +23,7 @@ from p2pdiloco_daemon.member import process as node_process
 from p2pdiloco_daemon.member.delivery_lease import grant_lease, has_lease, revoke_lease
 from p2pdiloco_daemon.member.standby import StandbyOutcome
 from p2pdiloco_daemon.storage.join_options import remember_options
-from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE, UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.layout import CONTROL_FILE, UNDELIVERED_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.sensors import this_machine
 from p2pdiloco_daemon.system.terminal import is_essential

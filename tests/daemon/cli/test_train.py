@@ -18,7 +18,7 @@ from p2pdiloco_daemon.cli import train
 from p2pdiloco_daemon.cli.main import build_parser, main
 from p2pdiloco_daemon.owner.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
-from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
+from p2pdiloco_daemon.storage.layout import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.workflows.train import job as train_job
 from p2pdiloco_daemon.workflows.train.spec import spec_file_for
 

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.limits.record import (
     save_record,
 )
 from p2pdiloco_daemon.status.view import NodeState, Run, Status
-from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE
+from p2pdiloco_daemon.storage.layout import CONTROL_FILE
 from p2pdiloco_daemon.system import sensors
 
 PATIENCE_S = 60.0

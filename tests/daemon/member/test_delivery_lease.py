@@ -12,7 +12,7 @@ import pytest
 from p2pdiloco_daemon.cli import join
 from p2pdiloco_daemon.member import process
 from p2pdiloco_daemon.member.delivery_lease import grant_lease, has_lease, lease_ended, revoke_lease
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE, is_undelivered
+from p2pdiloco_daemon.storage.layout import UNDELIVERED_FILE, is_undelivered
 
 
 @pytest.fixture

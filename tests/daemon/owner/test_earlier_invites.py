@@ -18,7 +18,7 @@ from p2pdiloco_daemon.owner.run_file import (
     move_unsigned_run,
 )
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 
 ADDRESS = f"/ip4/127.0.0.1/tcp/1/p2p/{Identity.generate().peer_id}"
 RECIPES = DataSpec(source="files", paths=("notes-1.jsonl",))

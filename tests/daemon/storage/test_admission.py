@@ -18,7 +18,7 @@ from p2pdiloco_bootstrap.membership.gate import Gate
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
 from p2pdiloco_daemon.storage.admission import keeping_membership, open_gate
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
+from p2pdiloco_daemon.storage.layout import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import open_directory
 
 ME, OWNER = Identity.generate(), Owner()

@@ -38,8 +38,8 @@ from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.genesis_states import base_anchors, genesis_anchors
 from p2pdiloco_daemon.storage.join_options import remember_options, remembered_options
 from p2pdiloco_daemon.storage.kept_states import KeptStates
+from p2pdiloco_daemon.storage.layout import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.storage.local_runs import Need, NoRunError, Purpose, choose_run, run_of
-from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.storage.succession import earlier_folders

@@ -19,7 +19,7 @@ from p2pdiloco_daemon.owner.preflight.draft_check import try_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.signing import prepare_run
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.system.private_text import unmarked
 
 pytestmark = pytest.mark.loopback

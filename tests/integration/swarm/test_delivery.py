@@ -19,7 +19,7 @@ from benchmarks.harness.small_run import SPEC
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member.delivery_lease import revoke_lease
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from tests.integration.swarm.test_bootstrap_peer_run import exported, finished, tokens_merged
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.exhaustive]

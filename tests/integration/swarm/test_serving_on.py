@@ -17,7 +17,7 @@ from benchmarks.harness.daemons import (
 from benchmarks.harness.launchers import Executed
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member.delivery_lease import revoke_lease
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from tests.integration.swarm.test_bootstrap_peer_run import exported, tokens_merged
 from tests.integration.swarm.test_delivery import (
     ENDING,

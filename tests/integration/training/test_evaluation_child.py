@@ -38,7 +38,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.held_out_evaluation import
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors, genesis_path
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.training.learner.answers import sample_prompts
 from p2pdiloco_daemon.training.learner.supervision.local_evaluations import LocalEvaluations
 

@@ -25,10 +25,10 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.protocol.blocks import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
+from p2pdiloco_daemon.storage.layout import INNER_CHECKPOINT_FILE
 from p2pdiloco_daemon.system.kernel import NICENESS
 from p2pdiloco_daemon.system.libraries import KERNELS_NAME
 from p2pdiloco_daemon.system.processes.shared_memory import open_memory_file
-from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME
 from p2pdiloco_daemon.training.learner.messages import (
     Alive,
     CheckpointFailed,
@@ -335,7 +335,7 @@ def test_a_stop_leaves_only_the_checkpoint(
     elsewhere = tmp_path_factory.mktemp("elsewhere")
     monkeypatch.setenv("TMPDIR", str(elsewhere))
     asyncio.run(train_and_stop(tmp_path, is_forked=False))
-    assert [path.name for path in tmp_path.iterdir()] == [CHECKPOINT_NAME]
+    assert [path.name for path in tmp_path.iterdir()] == [INNER_CHECKPOINT_FILE]
     assert not list(elsewhere.iterdir())
 
 
@@ -356,14 +356,14 @@ def test_a_learner_reads_what_it_is_dealt_and_says_so(tmp_path: Path) -> None:
 
 
 def test_a_damaged_checkpoint_is_reported_and_done_without(tmp_path: Path) -> None:
-    (tmp_path / CHECKPOINT_NAME).write_bytes(b"\x00" * 100)
+    (tmp_path / INNER_CHECKPOINT_FILE).write_bytes(b"\x00" * 100)
 
     async def life() -> list[LearnerEvent]:
         async with open_stage(tmp_path, SPEC) as stage:
             return stage.events
 
     failed, ready, *_ = (each for each in asyncio.run(life()) if not isinstance(each, Alive))
-    assert isinstance(failed, CheckpointFailed) and CHECKPOINT_NAME in failed.reason
+    assert isinstance(failed, CheckpointFailed) and INNER_CHECKPOINT_FILE in failed.reason
     assert isinstance(ready, Ready) and ready.step == 0
 
 

@@ -13,7 +13,7 @@ from learner_stage import open_stage
 from benchmarks.harness.unsigned_run import made_up_spec
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.spec import DataSpec, RunSpec
-from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME
+from p2pdiloco_daemon.storage.layout import INNER_CHECKPOINT_FILE
 from p2pdiloco_daemon.training.learner.messages import Fitted, Ready, StepsDone
 from p2pdiloco_daemon.training.learner.supervision.learner import (
     Died,
@@ -79,7 +79,7 @@ def test_a_half_applied_step_is_not_saved_and_the_next_learner_is_smaller(
             stage.install_all(version=0)
             died = await stage.next((Died, StepsDone))
             assert isinstance(died, Died) and "out of memory in InnerOptimizer.step" in died.reason
-            assert not (tmp_path / CHECKPOINT_NAME).exists()
+            assert not (tmp_path / INNER_CHECKPOINT_FILE).exists()
             since = stage.events.index(died)
             await stage.next(Ready, since)
             stage.install_all(version=0)

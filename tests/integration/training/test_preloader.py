@@ -19,9 +19,9 @@ from p2pdiloco.recipes import fine_tuning, with_defaults
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest, Hardware, check_draft
+from p2pdiloco_daemon.storage.layout import INNER_CHECKPOINT_FILE
 from p2pdiloco_daemon.training.compute_options import ComputeOptions
 from p2pdiloco_daemon.training.learner.child.preloaded import Preloaded
-from p2pdiloco_daemon.training.learner.child.process import CHECKPOINT_NAME
 from p2pdiloco_daemon.training.learner.messages import Ready, StepsDone
 from p2pdiloco_daemon.training.learner.supervision.learner import (
     Died,
@@ -59,7 +59,7 @@ async def checked(folder: Path, precision: Precision, *, is_forked: bool = True)
 
 async def first_steps(options: LearnerOptions) -> list[float]:
     """Starts a learner, and returns the loss and the gradient's norm of its first steps."""
-    (options.directory / CHECKPOINT_NAME).unlink(missing_ok=True)
+    (options.directory / INNER_CHECKPOINT_FILE).unlink(missing_ok=True)
     stage = Stage(options)
     steps: list[StepsDone] = []
     with ThreadPoolExecutor(1) as executor:

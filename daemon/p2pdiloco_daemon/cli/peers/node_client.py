@@ -27,8 +27,8 @@ from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause, request_
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.followed_runs import newest_node
+from p2pdiloco_daemon.storage.layout import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, choose_run, local_peers
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import Page, running_page
 

@@ -26,8 +26,8 @@ from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.directories import keep_private
 from p2pdiloco_daemon.storage.files import lock_directory
+from p2pdiloco_daemon.storage.layout import SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, take_directory
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 
 CHECK_POLL_S = 0.25

@@ -9,8 +9,8 @@ from p2pdiloco_daemon.member.saved_progress import SavedProgress
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
 from p2pdiloco_daemon.status.figures import JsonObject, plural
 from p2pdiloco_daemon.storage.exports import export_command
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import how_to_confirm
 from p2pdiloco_daemon.storage.succession import is_changing_run
 from p2pdiloco_daemon.training.run_result import Result, saved_result

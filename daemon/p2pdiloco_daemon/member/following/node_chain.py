@@ -34,8 +34,8 @@ from p2pdiloco_daemon.storage.files import (
 )
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FILE, FollowedRuns
 from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.layout import INNER_CHECKPOINT_FILE, is_undelivered
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.order_file import load_revocations
 from p2pdiloco_daemon.storage.store import Store
@@ -105,7 +105,7 @@ def drop_leftovers(directory: Path) -> None:
     num_fragments = signed.spec.sync.num_fragments
     with logging_store_errors():
         with disk_access(directory):
-            (directory / "inner.safetensors").unlink(missing_ok=True)
+            (directory / INNER_CHECKPOINT_FILE).unlink(missing_ok=True)
         with Store(directory, num_fragments, is_locked=True, has_scratch_files=False) as store:
             for fragment in range(num_fragments):
                 store.drop_past(fragment)

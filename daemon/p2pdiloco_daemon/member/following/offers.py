@@ -20,8 +20,8 @@ from p2pdiloco_daemon.limits.obstacles import failed_start
 from p2pdiloco_daemon.limits.record import ControlState, SetAside, why_ended
 from p2pdiloco_daemon.storage.directories import node_directory
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
+from p2pdiloco_daemon.storage.layout import JOIN_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.local_runs import ID_DIGITS, LocalPeer
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.private_text import redacted
 from p2pdiloco_daemon.training.run_result import has_result

@@ -24,7 +24,7 @@ from p2pdiloco_bootstrap.membership.rendezvous import (
 )
 from p2pdiloco_bootstrap.tunnel.supervisor import Tunnel, running_tunnel
 from p2pdiloco_daemon.member.options import JoinOptions
-from p2pdiloco_daemon.storage.lock_probe import CERTIFICATE_FILE
+from p2pdiloco_daemon.storage.layout import CERTIFICATE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 
 PROBE_TIMEOUT_S = 2.0

@@ -27,7 +27,7 @@ from p2pdiloco_daemon.member.parts import NodeParts
 from p2pdiloco_daemon.member.provision.hub_files import cached_paths
 from p2pdiloco_daemon.member.provision.store import FileStore
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
-from p2pdiloco_daemon.storage.lock_probe import NODE_FILE, is_undelivered
+from p2pdiloco_daemon.storage.layout import NODE_FILE, is_undelivered
 from p2pdiloco_daemon.training.memory.estimates import first_files, fragment_states_bytes
 
 ANSWERS_NEEDED = 2

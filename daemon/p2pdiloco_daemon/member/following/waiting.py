@@ -15,7 +15,7 @@ from p2pdiloco_daemon.member.following.offers import next_run, offered_runs, pas
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.view import Status
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, open_directory
 from p2pdiloco_daemon.system.disk import advice_for_space
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, say

@@ -45,11 +45,12 @@ from p2pdiloco_daemon.training.shell.interface import Expected
 RETRY_S = (2.0, 30.0)
 """The first and the longest pause after a failure. The pause doubles each time."""
 
+FETCH_POLL_S = 0.5
+
 FETCHING_FILES = "Fetching the files that the first step needs."
 
 Fetch = Callable[[str], Awaitable[None]]
 """Fetches the run's files whose names have this prefix, and keeps trying until it has them."""
-PROGRESS_S = 0.5
 
 
 class Provisioner:
@@ -245,15 +246,15 @@ async def prepare_while_serving(
 async def show_fetches(replica: Replica, exchange: Exchange, report: ProvisionReport) -> None:
     """Shows a bar while a fragment is missing or its state is being fetched. Runs for ever."""
     while True:
-        missing = _missing(replica)
+        missing = _missing_fragments(replica)
         if missing:
-            await _show("Fetching the current weights", missing, replica, exchange, report)
-        elif _arriving(exchange):
-            await _show("Catching up with the run", set(), replica, exchange, report)
-        await asyncio.sleep(PROGRESS_S)
+            await _show_bar("Fetching the current weights", missing, replica, exchange, report)
+        elif _arriving_states(exchange):
+            await _show_bar("Catching up with the run", set(), replica, exchange, report)
+        await asyncio.sleep(FETCH_POLL_S)
 
 
-async def _show(
+async def _show_bar(
     what: str, missing: set[int], replica: Replica, exchange: Exchange, report: ProvisionReport
 ) -> None:
     """Shows one progress bar until no state is missing or arriving.
@@ -265,8 +266,8 @@ async def _show(
     done: dict[int, int] = {}
     with report.working(what, is_transfer=True) as progress:
         while True:
-            arriving = _arriving(exchange)
-            lacking = _missing(replica) | set(arriving)
+            arriving = _arriving_states(exchange)
+            lacking = _missing_fragments(replica) | set(arriving)
             if not lacking:
                 return
             for p, body in arriving.items():
@@ -274,14 +275,14 @@ async def _show(
                 sizes[p] = body.num_bytes_wanted
             done_bytes = sum(done.get(p, 0) if p in lacking else size for p, size in sizes.items())
             progress(done_bytes, sum(sizes.values()))
-            await asyncio.sleep(PROGRESS_S)
+            await asyncio.sleep(FETCH_POLL_S)
 
 
-def _missing(replica: Replica) -> set[int]:
+def _missing_fragments(replica: Replica) -> set[int]:
     return {p for p in range(len(replica.fragments)) if replica.state(p) is None}
 
 
-def _arriving(exchange: Exchange) -> dict[int, Download]:
+def _arriving_states(exchange: Exchange) -> dict[int, Download]:
     """Returns the downloads of states that are under way, by fragment."""
     downloads = {}
     for path, body in exchange.arriving.items():

@@ -32,7 +32,7 @@ from p2pdiloco_daemon.member.provision.child_calls import (
     batched_progress,
 )
 from p2pdiloco_daemon.storage.files import disk_access, write_whole
-from p2pdiloco_daemon.storage.lock_probe import JOIN_FILE
+from p2pdiloco_daemon.storage.layout import JOIN_FILE
 from p2pdiloco_daemon.system.kernel import work_in_background
 from p2pdiloco_daemon.system.processes.call import displayable, serve
 from p2pdiloco_daemon.system.processes.worker_pool import WorkerPool

@@ -28,7 +28,7 @@ from p2pdiloco_daemon.owner.preflight.launch import (
 )
 from p2pdiloco_daemon.owner.preflight.report import Report
 from p2pdiloco_daemon.storage.files import write_whole
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.training.learner.supervision.preloader import Preloader
 from p2pdiloco_daemon.upgrade.old_spec import read_old_spec

@@ -31,7 +31,7 @@ from p2pdiloco_daemon.status.findings import Cause
 from p2pdiloco_daemon.status.metrics import Counters, ledger_totals, totals_of
 from p2pdiloco_daemon.status.stages import MemberStage, StageReport
 from p2pdiloco_daemon.status.whole_run import ResultRow
-from p2pdiloco_daemon.storage.lock_probe import NODE_FILE
+from p2pdiloco_daemon.storage.layout import NODE_FILE
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory
 from p2pdiloco_daemon.system.progress import Meter
 from p2pdiloco_daemon.training.isolation import Isolation

@@ -17,7 +17,7 @@ from pathlib import Path
 from p2pdiloco_daemon.network.client import Refused
 from p2pdiloco_daemon.storage.exports import export_command
 from p2pdiloco_daemon.storage.files import disk_access, logging_store_errors
-from p2pdiloco_daemon.storage.lock_probe import UNDELIVERED_FILE
+from p2pdiloco_daemon.storage.layout import UNDELIVERED_FILE
 from p2pdiloco_daemon.training.shell.interface import Expected
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 

@@ -28,7 +28,7 @@ from p2pdiloco_bootstrap.libp2p.p2pd.control_sockets import remove_leftovers
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.status.view import JsonObject
 from p2pdiloco_daemon.storage.files import lock_directory
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.storage.ownership import claim_directory, is_ours, require_absent
 from p2pdiloco_daemon.storage.page_file import note_page, running_page

@@ -22,8 +22,8 @@ import msgpack
 
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import HISTORY_FILE, MEMBERS_FILE
 from p2pdiloco_daemon.storage.exports import Export, exports_of, known_exports
+from p2pdiloco_daemon.storage.layout import CONTROL_FILE, RESULT_FILE, is_undelivered
 from p2pdiloco_daemon.storage.local_runs import DAMAGE, LocalPeer, LocalRun, Need, local_runs
-from p2pdiloco_daemon.storage.lock_probe import CONTROL_FILE, RESULT_FILE, is_undelivered
 from p2pdiloco_daemon.storage.ownership import files_in, own_bytes, run_paths
 
 type State = Literal["running", "finished", "stopped", "partly removed"]

@@ -21,8 +21,8 @@ from p2pdiloco_daemon.storage.exports import (
     shown_path,
 )
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from p2pdiloco_daemon.storage.local_runs import LocalRun, local_peers
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
 from p2pdiloco_daemon.storage.ownership import files_in, own_bytes, run_paths
 from p2pdiloco_daemon.storage.removal import linked_files
 from p2pdiloco_daemon.storage.replay import saved_heads

@@ -9,8 +9,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, 
 from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import read_json
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.local_runs import run_of
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.train.export_note import ExportNote
 

@@ -46,8 +46,8 @@ from p2pdiloco_daemon.owner.start import (
     signed_run,
 )
 from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.layout import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.storage.local_runs import run_of
-from p2pdiloco_daemon.storage.lock_probe import LEARNER_OPTIONS_FILE
 from p2pdiloco_daemon.system.processes.forkserver import (
     COMMANDS,
     Forkserver,

@@ -38,8 +38,8 @@ from p2pdiloco_daemon.owner.run_file import (
     read_owner,
 )
 from p2pdiloco_daemon.storage.files import logging_store_errors
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, name_from
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail, say

@@ -47,7 +47,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import read_members
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.storage.genesis_states import genesis_path, write_genesis
-from p2pdiloco_daemon.storage.lock_probe import SPEC_FILE
+from p2pdiloco_daemon.storage.layout import SPEC_FILE
 from p2pdiloco_daemon.training.memory import resources
 from p2pdiloco_daemon.training.shell.node_shell import NodeShell
 

@@ -16,7 +16,7 @@ from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.ledger import AFTER_END
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.network.client import Refused, Unreachable
-from p2pdiloco_daemon.storage.lock_probe import is_undelivered
+from p2pdiloco_daemon.storage.layout import is_undelivered
 from p2pdiloco_daemon.training.shell.finish import deliver, final_model_saved, leave_when_finished
 
 END_TOKENS = 100 * TOKENS_PER_STEP

@@ -49,8 +49,8 @@ from p2pdiloco_daemon.storage.files import (
     read_json,
     write_json,
 )
+from p2pdiloco_daemon.storage.layout import REMOVED_FILE
 from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
-from p2pdiloco_daemon.storage.lock_probe import REMOVED_FILE
 from p2pdiloco_daemon.storage.order_file import (
     add_saved_orders,
     empty_log,

@@ -29,8 +29,8 @@ from p2pdiloco_daemon.storage.files import (
     write_json,
     write_whole,
 )
+from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
-from p2pdiloco_daemon.storage.lock_probe import is_in_use
 from p2pdiloco_daemon.storage.node_directory import (
     IDENTITY_FILE,
     LISTEN_FILE,

@@ -45,6 +45,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
+from p2pdiloco_daemon.storage.layout import INNER_CHECKPOINT_FILE
 from p2pdiloco_daemon.system.kernel import work_in_background
 from p2pdiloco_daemon.system.libraries import keep_kernels_in, quiet_libraries, unmap_large_blocks
 from p2pdiloco_daemon.system.processes.channel import ChannelError
@@ -80,10 +81,6 @@ from p2pdiloco_daemon.training.learner.child.task_evaluator import (
 from p2pdiloco_daemon.training.learner.fitting import Choice, choose_fit
 from p2pdiloco_daemon.training.learner.messages import Start
 from p2pdiloco_daemon.training.learner.rank_processes import OVERFLOW_CODE, running_ranks
-
-CHECKPOINT_NAME = "inner.safetensors"
-"""The inner checkpoint in the node's directory. It holds Adam's moments, the position in the data
-and the step count, but no weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,7 +326,7 @@ def _prepare(start: Start, spec: RunSpec, task: Task, trainer: LocalModel, choic
 
 def _restore(trainer: LocalModel, start: Start) -> str | None:
     """Loads the inner checkpoint if there is one. Returns why that failed, or None."""
-    checkpoint = Path(start.directory) / CHECKPOINT_NAME
+    checkpoint = Path(start.directory) / INNER_CHECKPOINT_FILE
     try:
         if checkpoint.exists():
             trainer.load(checkpoint)
@@ -372,7 +369,7 @@ def _lead(
         memory,
         trainer,
         evaluator,
-        Path(start.directory) / CHECKPOINT_NAME,
+        Path(start.directory) / INNER_CHECKPOINT_FILE,
         queued=queued_clock(),
         feed=feed_of(trainer) if has_rows else EmptyFeed(),
         after_step=changes.report,
