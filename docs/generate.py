@@ -3,7 +3,6 @@
 `make docs` runs it. A page's text above `MARKER` is written by hand, and is kept.
 """
 
-import argparse
 import ast
 import contextlib
 import dataclasses
@@ -12,7 +11,6 @@ import io
 import json
 import re
 import tempfile
-from argparse import Action
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from itertools import pairwise
@@ -36,8 +34,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from benchmarks.harness.families import FAMILIES
 from p2pdiloco import RunSpec, parse_spec
 from p2pdiloco.recipes import with_defaults
-from p2pdiloco_daemon.cli.catalog import COMMANDS, Role
-from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.cli.commands import COMMANDS, Command, Group
+from p2pdiloco_daemon.options.flags import Argument, Operand
 from p2pdiloco_daemon.status.figures import Metric, Private
 from p2pdiloco_daemon.status.metrics import metrics_text
 from p2pdiloco_daemon.status.view import Status
@@ -83,73 +81,54 @@ def families() -> Iterator[str]:
 def commands() -> Iterator[str]:
     """Yields a section for each command. argparse's own formatting would vary with the terminal.
 
-    The options that some `-h` shows are described, and the others only named. An option that
-    several commands have is listed under the first, and linked from the others.
+    The options that some `-h` shows are described, and the others only named. A flag that several
+    commands have is listed under the first, to which the others link.
     """
-    for role in Role:
-        listed = [[_link(name), c.summary] for name, c in COMMANDS.items() if c.role is role]
-        yield _table([role.value.capitalize(), "Purpose"], listed)
-    found = list(_subcommands(build_parser()))
-    usual = {_identity(a) for name, _, actions in found for a in actions if _is_usual(name, a)}
+    for group in Group:
+        listed = [[_link(c.name), c.summary] for c in COMMANDS.values() if c.group is group]
+        yield _table([group.value.capitalize(), "Purpose"], listed)
+    usual = {_identity(each) for c in COMMANDS.values() for each in c.usual_arguments().values()}
     homes: dict[tuple[str, ...], str] = {}
-    # `train` and `doctor` borrow their options from other commands, so they come last.
-    for name, _, actions in sorted(found, key=lambda command: command[0] in ("train", "doctor")):
-        for action in actions:
-            homes.setdefault(_identity(action), name)
-    for name, description, actions in found:
-        rows: list[list[str]] = []
-        further: list[str] = []
+    # These borrow most of their flags from other commands, so they come last.
+    for command in sorted(COMMANDS.values(), key=lambda each: each.name in ("train", "doctor")):
+        for argument in _shown(command):
+            homes.setdefault(_identity(argument), command.name)
+    for command in COMMANDS.values():
+        described, further = [], []
         shared: dict[str, list[str]] = {}
-        for action in actions:
-            home = homes[_identity(action)]
-            if home != name and action.option_strings:
-                shared.setdefault(home, []).append(f"`{action.option_strings[0]}`")
-            elif _identity(action) in usual:
-                rows.append(_argument(action))
+        for argument in _shown(command):
+            home = homes[_identity(argument)]
+            is_operand = isinstance(argument.flag, Operand)
+            if home != command.name and not is_operand:
+                shared.setdefault(home, []).append(argument.names[0])
+            elif is_operand or _identity(argument) in usual:
+                described.append(f"- {_usage(argument)}: {argument.help}")
             else:
-                further.append(_argument(action)[0])
+                further.append(_usage(argument))
         others = [f"Further options: {', '.join(further)}."] if further else []
-        others += [f"As for {_link(home)}: {', '.join(flags)}." for home, flags in shared.items()]
-        yield from (f"## {name}", description, _table(["Argument", "Meaning"], rows))
+        others += [_borrowed(home, flags) for home, flags in shared.items()]
+        yield from (f"## {command.name}", command.description, "\n".join(described))
         yield "\n".join(others)
 
 
-def _is_usual(command: str, action: Action) -> bool:
-    """Returns whether the argument is positional, or is shown by the command's `-h`."""
-    shown = {usage.split()[0] for usage in COMMANDS[command.split()[0]].usual}
-    return not action.option_strings or not shown.isdisjoint(action.option_strings)
+def _shown(command: Command) -> list[Argument]:
+    return [each for each in command.options.arguments() if each.flag.help]
 
 
-def _subcommands(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str, list[Action]]]:
-    """Yields the name, description and arguments of each command below the parser."""
-    for group in parser._actions:
-        if not isinstance(group, argparse._SubParsersAction):
-            continue
-        summaries = {each.dest: each.help or "" for each in group._choices_actions}
-        for command, child in group.choices.items():
-            summary = summaries.get(command, "")
-            shown = [a for a in child._actions if a.help != argparse.SUPPRESS and a.dest != "help"]
-            yield (
-                child.prog.removeprefix("p2pdiloco "),
-                child.description or f"{summary[:1].upper()}{summary[1:]}.",
-                [a for a in shown if not isinstance(a, argparse._SubParsersAction)],
-            )
-            yield from _subcommands(child)
+def _identity(argument: Argument) -> tuple[str, ...]:
+    return (*argument.names, argument.summary)
 
 
-def _identity(action: Action) -> tuple[str, ...]:
-    return (*action.option_strings, _argument(action)[1])
+def _usage(argument: Argument) -> str:
+    return f"`{argument.usage(' '.join(argument.names))}`"
+
+
+def _borrowed(home: str, flags: Sequence[str]) -> str:
+    return f"As for {_link(home)}: {', '.join(f'`{flag}`' for flag in flags)}."
 
 
 def _link(command: str) -> str:
-    return f"[`{command}`](#{command.replace(' ', '-')})"
-
-
-def _argument(action: Action) -> list[str]:
-    value = str(action.metavar or "|".join(action.choices or ()) or action.dest.upper())
-    forms: dict[object, str] = {0: "", "?": "[{}]", "*": "[{} ...]", "+": "{} ..."}
-    usage = " ".join([*action.option_strings, forms.get(action.nargs, "{}").format(value)])
-    return [f"`{usage.strip()}`", (action.help or "") % vars(action)]
+    return f"[`{command}`](#{command})"
 
 
 def spec_keys() -> Iterator[str]:
@@ -186,9 +165,10 @@ def _new_run(kind: str) -> RunSpec:
         Path("model/config.json").write_text('{"hidden_size": 576}')
         Path("data.txt").write_text("A text to learn.")
         Path("rewards.py").touch()
-        arguments = build_parser().parse_args(["new", "run.toml", *NEW_OPTIONS[kind].split()])
+        new = COMMANDS["new"]
+        options = new.options.parsed(new.parse(["run.toml", *NEW_OPTIONS[kind].split()]))
         with contextlib.redirect_stdout(io.StringIO()):
-            arguments.run(arguments)
+            new.function(options)
         document = tomlkit.parse(Path("run.toml").read_text("utf-8"))
     if kind == "Gossip":
         document.setdefault("sync", {})["strategy"] = "gossip"

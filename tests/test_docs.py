@@ -6,9 +6,9 @@ import shlex
 from pathlib import Path
 
 import pytest
+from command_lines import options_of
 
 from docs import generate
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.storage.directories import data_directory
 
 ROOT = Path(__file__).parent.parent
@@ -88,18 +88,18 @@ def test_the_index_links_to_every_page_of_the_manual() -> None:
 def test_the_readme_s_command_can_be_pasted_in_a_clone() -> None:
     text = (ROOT / "README.md").read_text("utf-8").replace("\\\n", "")
     words, next_try = re.findall(r"p2pdiloco (train .*)", text)
-    [data] = build_parser(["train"]).parse_args(shlex.split(words, comments=True)).data
+    [data] = options_of(shlex.split(words, comments=True)).draft.data
     assert (ROOT / data).is_file()
-    again = build_parser(["train"]).parse_args(shlex.split(next_try, comments=True))
+    again = options_of(shlex.split(next_try, comments=True))
     assert again.file.stem == Path(data).stem
 
 
 def test_the_example_s_commands_are_valid() -> None:
     example = runpy.run_path(str(ROOT / "examples/two_members.py"))
-    assert build_parser(["train"]).parse_args(example["TRAIN"]).wait_for == 2
+    assert options_of(example["TRAIN"]).peer.wait_for == 2
     num_chats = example["NUM_FACTS"] + example["NUM_EVERYDAY"]
     assert len(example["CHATS"].read_bytes().splitlines()) >= num_chats
-    assert build_parser(["join"]).parse_args(["join", *example["JOIN_OPTIONS"]]).serve_hours == 0
+    assert options_of(["join", *example["JOIN_OPTIONS"]]).serve_hours == 0
 
 
 def test_the_example_keeps_away_from_the_user_s_runs(

@@ -1,19 +1,32 @@
 """The typed options of command lines, as the real parsers read them."""
 
+from collections.abc import Sequence
+from typing import Any
+
 import pytest
 
-from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.cli.commands import command_in
+from p2pdiloco_daemon.options.peer_options import PeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.storage.peer_options import PeerOptions
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 
+def options_of(words: Sequence[str]) -> Any:
+    command = command_in(words)
+    return command.options.parsed(command.parse(words[1:]))
+
+
+def run_command(words: Sequence[str]) -> int:
+    """Runs a command as `main` does, but lets its errors through."""
+    return command_in(words).function(options_of(words))
+
+
 def train_options(words: list[str]) -> TrainOptions:
-    return TrainOptions.parsed(vars(build_parser(["train"]).parse_args(words)))
+    return options_of(words)
 
 
 def bootstrap_options(words: list[str]) -> BootstrapOptions:
-    return BootstrapOptions.parsed(vars(build_parser(["bootstrap"]).parse_args(words)))
+    return options_of(words).peer
 
 
 def set_default_port(monkeypatch: pytest.MonkeyPatch, kind: type[PeerOptions], port: int) -> None:

@@ -8,15 +8,15 @@ Two modules supply RL tasks: `reading` has the questions of `--task rl`, and `or
 demonstrations, which teach it to write tool calls.
 """
 
-import argparse
 import asyncio
 import json
 import os
 import shutil
 import sys
 import tempfile
+from dataclasses import dataclass
 from pathlib import Path
-from typing import get_args
+from typing import Annotated, Literal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import (
@@ -32,6 +32,9 @@ from p2pdiloco.spec import (
     SyncSpec,
 )
 from p2pdiloco_daemon.network.ports import port_number, require_free
+from p2pdiloco_daemon.options.flags import Flag, Options
+from p2pdiloco_daemon.options.numbers import count_of, positive_number_of
+from p2pdiloco_daemon.options.shared import DEVICE
 from p2pdiloco_daemon.owner.drafting.choices import vision_draft
 from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
 from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of, data_of
@@ -39,7 +42,6 @@ from p2pdiloco_daemon.owner.drafting.model_facts import inspect_checkpoint
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory, make_private
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
-from p2pdiloco_daemon.system.number_arguments import count_of, positive_number_of
 from p2pdiloco_daemon.system.output import require_output
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.workflows.demo import orders, reading
@@ -83,93 +85,105 @@ _UNFINISHED = ".unfinished-warm-start-"
 """The prefix of the temporary folder in which the task agent is prepared."""
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "demo",
-        description="Runs `train`, and several nodes that `join` it on this machine, each a "
-        "process of its own with its own identity, learner and status page. They train a small "
-        "language model on the King James Bible, or what --task names. Kill one while it runs: the "
-        "others continue. Ctrl-C ends the demo cleanly and prints the result; press it again to "
-        "break that off.",
-    )
-    parser.add_argument(
-        "--nodes", type=count_of("nodes", NODES_MAX), default=3, help="how many nodes (default: 3)"
-    )
-    parser.add_argument(
-        "--minutes",
-        type=positive_number_of("minutes"),
-        help="end after this many minutes (default: at Ctrl-C)",
-    )
-    parser.add_argument(
-        "--dir",
-        type=Path,
-        help="keep everything in this directory; a second demo in it resumes where the first ended "
-        "(default: a temporary one, of which the checkpoint is kept)",
-    )
-    parser.add_argument(
-        "--port",
-        type=port_number,
-        default=STATUS_PORT,
-        help="port of the first node's status page, the others follow (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--strategy",
-        choices=sorted(_SYNC),
-        help="how the nodes of a new demo train together (default: quorum)",
-    )
-    parser.add_argument(
-        "--task",
-        choices=("text", "chat", "vision", "rl", "agent"),
-        help="what a new demo learns: text; chat, which fine-tunes a pretrained model with LoRA; "
-        "vision, to read printed digits; rl, which teaches a pretrained model from rewards to "
-        "answer questions about a text; or agent, which teaches it to chain tool calls, from a few "
-        "demonstrations and then from rewards (default: text)",
-    )
-    model = parser.add_mutually_exclusive_group()
-    model.add_argument(
-        "--model", help=f"for --task chat, rl or agent (default: {CHAT_MODEL}, 269 MB), or vision"
-    )
-    model.add_argument(
-        "--preset",
-        choices=get_args(Preset),
-        help="the new model of --task text (default: tiny) or vision (default: tiny-vit); "
-        "with --task rl it learns to guess a number, and nothing is downloaded",
-    )
-    parser.add_argument(
-        "--data",
-        metavar="PATH",
-        help="for --task chat (default: generated word problems) or vision (default: digits)",
-    )
-    parser.add_argument(
-        "--device",
-        default="auto",
-        help="where all nodes train, as for `join` (default: auto, a GPU if there is one)",
-    )
-    parser.add_argument(
-        "--json", action="store_true", help="print the outcome as one JSON object on the last line"
-    )
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class DemoFlags(Options):
+    USUAL = "--nodes --minutes --task --strategy --device --dir"
+
+    nodes: Annotated[
+        int, Flag("how many nodes to start", parse=count_of("nodes", NODES_MAX), metavar="N")
+    ] = 3
+    minutes: Annotated[
+        float | None,
+        Flag(
+            "end after this many minutes",
+            parse=positive_number_of("minutes"),
+            metavar="N",
+            default_help="at Ctrl-C",
+        ),
+    ] = None
+    dir: Annotated[
+        Path | None,
+        Flag(
+            "keep everything here, so that the demo can resume",
+            default_help="a temporary directory, of which the checkpoint is kept",
+        ),
+    ] = None
+    port: Annotated[
+        int, Flag("the port of the first node's status page; the others follow", parse=port_number)
+    ] = STATUS_PORT
+    device: Annotated[str, DEVICE] = "auto"
+    json: Annotated[bool, Flag("print the outcome as one JSON object on the last line")] = False
+
+    # These describe a new demo, and are None unless they are given.
+    strategy: Annotated[
+        Literal["quorum", "diloco", "gossip", "factored"] | None,
+        Flag("quorum, diloco, gossip or factored", metavar="NAME", default_help="quorum"),
+    ] = None
+    task: Annotated[
+        Literal["text", "chat", "vision", "rl", "agent"] | None,
+        Flag(
+            "text, chat, vision, rl or agent; chat fine-tunes a pretrained model with LoRA, vision "
+            "reads printed digits, rl teaches a pretrained model from rewards to answer questions "
+            "about a text, and agent teaches it to chain tool calls, from a few demonstrations and "
+            "then from rewards",
+            metavar="TASK",
+            default_help="text",
+        ),
+    ] = None
+    model: Annotated[
+        str | None,
+        Flag(
+            "the pretrained model of --task chat, rl, agent or vision",
+            default_help=f"{CHAT_MODEL}, 269 MB; none for vision",
+            one_of="model",
+        ),
+    ] = None
+    preset: Annotated[
+        Preset | None,
+        Flag(
+            "the new model of --task text or vision; with --task rl it learns to guess a number, "
+            "and nothing is downloaded",
+            default_help="tiny, or for vision tiny-vit",
+            one_of="model",
+        ),
+    ] = None
+    data: Annotated[
+        str | None,
+        Flag(
+            "the data of --task chat or vision",
+            metavar="PATH",
+            default_help="generated word problems, or digits",
+        ),
+    ] = None
 
 
-def run(arguments: argparse.Namespace) -> int:
-    for port in range(arguments.port, arguments.port + arguments.nodes):
+def run(options: DemoFlags) -> int:
+    """Runs `train`, and several nodes that `join` it on this machine.
+
+    Each is a process of its own with its own identity, learner and status page. They train a small
+    language model on the King James Bible, or what --task names. Kill one while it runs: the others
+    continue. Ctrl-C ends the demo cleanly and prints the result; press it again to break that off.
+
+    Example: p2pdiloco demo --nodes 2 --minutes 5
+    """
+    for port in range(options.port, options.port + options.nodes):
         require_free("127.0.0.1", port, "--port")
-    is_temporary = arguments.dir is None
-    work = _prepare_directory(arguments)
+    is_temporary = options.dir is None
+    work = _prepare_directory(options)
     checkpoint = (work.parent if is_temporary else work) / "checkpoint"
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # the same as in `join`
     try:
         with running_forkserver(COMMANDS) as forkserver:  # One import of torch serves all commands.
-            options = DemoOptions(
+            demo = DemoOptions(
                 directory=work,
                 checkpoint=checkpoint,
-                num_nodes=arguments.nodes,
-                first_port=arguments.port,
-                minutes=arguments.minutes,
-                device=arguments.device,
+                num_nodes=options.nodes,
+                first_port=options.port,
+                minutes=options.minutes,
+                device=options.device,
                 forkserver=forkserver,
             )
-            outcome = asyncio.run(run_demo(options))
+            outcome = asyncio.run(run_demo(demo))
     except KeyboardInterrupt, asyncio.CancelledError:  # Aborted, so nobody needs the logs.
         if is_temporary:
             shutil.rmtree(work)
@@ -179,30 +193,32 @@ def run(arguments: argparse.Namespace) -> int:
         shutil.rmtree(work)
     else:
         print(f"logs and directories of the nodes: {work}", file=sys.stderr)
-    print(json.dumps(outcome) if arguments.json else "\n".join(report(outcome)).rstrip())
+    print(json.dumps(outcome) if options.json else "\n".join(report(outcome)).rstrip())
     require_output()
     return 0 if has_succeeded else 1
 
 
-def _draft(arguments: argparse.Namespace) -> RunSpec | None:
+def _draft(options: DemoFlags) -> RunSpec | None:
     """Returns the draft that the options describe, or None if no option describes a run."""
-    strategy = arguments.strategy
-    task = arguments.task
-    preset = arguments.preset
+    strategy = options.strategy
+    task = options.task
+    preset = options.preset
     if task == "vision" or (task is None and preset in VISION_PRESETS):
-        data = data_of([arguments.data], None) if arguments.data else _DIGITS
-        model = arguments.model and inspect_checkpoint(arguments.model, None, must_settle=False)
+        data = data_of([options.data], None) if options.data else _DIGITS
+        model = (
+            inspect_checkpoint(options.model, None, must_settle=False) if options.model else None
+        )
         draft = vision_draft("demo", model, preset, data, None)
         return _with_strategy(draft, strategy)
     if preset and (task in ("chat", "agent") or preset in VISION_PRESETS):
         raise UserError(f"--preset {preset} is not for --task {task}; leave out one of the two")
     if task == "chat":
-        data = data_of([arguments.data], None) if arguments.data else _WORD_PROBLEMS
-        draft = pretrained_draft("demo", arguments.model or CHAT_MODEL, data, AdapterSpec(), None)
+        data = data_of([options.data], None) if options.data else _WORD_PROBLEMS
+        draft = pretrained_draft("demo", options.model or CHAT_MODEL, data, AdapterSpec(), None)
         return _with_strategy(draft.model_copy(update={"task": "chat"}), strategy)
     if task in ("rl", "agent"):
-        return _rl_draft(arguments)
-    if arguments.model or arguments.data:
+        return _rl_draft(options)
+    if options.model or options.data:
         raise UserError("--model and --data are for --task chat or vision")
     if strategy is None and task is None and preset is None:
         return None
@@ -210,17 +226,17 @@ def _draft(arguments: argparse.Namespace) -> RunSpec | None:
     return _with_strategy(draft, strategy)
 
 
-def _rl_draft(arguments: argparse.Namespace) -> RunSpec:
-    task = f"--task {arguments.task}"
-    if arguments.strategy not in (None, "quorum"):
-        raise UserError(f"{task} is learnt with --strategy quorum, got {arguments.strategy}")
-    if arguments.data:
+def _rl_draft(options: DemoFlags) -> RunSpec:
+    task = f"--task {options.task}"
+    if options.strategy not in (None, "quorum"):
+        raise UserError(f"{task} is learnt with --strategy quorum, got {options.strategy}")
+    if options.data:
         raise UserError(f"--data is not for {task}; for prompts of your own, see `new --task rl`")
-    if arguments.task == "agent":
+    if options.task == "agent":
         return orders.orders_draft()
-    if arguments.preset:
-        return GUESSING.model_copy(update={"model": ModelSpec(preset=arguments.preset)})
-    return reading.reading_draft(checkpoint_of(arguments.model or CHAT_MODEL, None))
+    if options.preset:
+        return GUESSING.model_copy(update={"model": ModelSpec(preset=options.preset)})
+    return reading.reading_draft(checkpoint_of(options.model or CHAT_MODEL, None))
 
 
 def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
@@ -229,16 +245,15 @@ def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
     return draft.model_copy(update={"sync": sync})
 
 
-def _prepare_directory(arguments: argparse.Namespace) -> Path:
+def _prepare_directory(options: DemoFlags) -> Path:
     """Creates the demo's directory, by default a temporary one, and returns it.
 
     For a new demo it also writes the spec and any generated data, and trains the agent's warm
     start.
     """
-    directory: Path | None = arguments.dir
-    draft = _draft(arguments)
+    draft = _draft(options)
     try:
-        work = _make_directory(directory)
+        work = _make_directory(options.dir)
         remove_killed_scratch(work, _UNFINISHED)
         continues = (work / SPEC_FILE).exists()
         if not continues and any(work.iterdir()):
@@ -248,8 +263,8 @@ def _prepare_directory(arguments: argparse.Namespace) -> Path:
         if continues and draft:
             raise UserError(f"{work} holds a demo already; --strategy and --task are for a new one")
         make_private(work)
-        if arguments.task == "agent":
-            _write_agent_task(arguments, work)
+        if options.task == "agent":
+            _write_agent_task(options, work)
         # Apart from the agent, only the reading task has Python code of its own.
         elif draft and draft.task_code:
             reading.write_reading_task(work)
@@ -277,13 +292,13 @@ def _make_directory(named: Path | None) -> Path:
     return Path(tempfile.mkdtemp(prefix="run-", dir=parent))
 
 
-def _write_agent_task(arguments: argparse.Namespace, work: Path) -> None:
+def _write_agent_task(options: DemoFlags, work: Path) -> None:
     """Trains the warm start of the task agent, and writes it and the task's files to `work`.
 
     They are made in a temporary folder, so a new demo can still use `work` after an interruption.
     """
     try:
-        checkpoint = checkpoint_of(arguments.model or CHAT_MODEL, None)
+        checkpoint = checkpoint_of(options.model or CHAT_MODEL, None)
         doing = f"warm start: learning to write calls from {NUM_DEMONSTRATIONS} chats ..."
         print(doing, file=sys.stderr)
         with locked_scratch(work, _UNFINISHED) as scratch:
@@ -292,6 +307,6 @@ def _write_agent_task(arguments: argparse.Namespace, work: Path) -> None:
             for path in list(scratch.iterdir()):
                 path.rename(work / path.name)
     except BaseException:
-        if arguments.dir is None:
+        if options.dir is None:
             shutil.rmtree(work)
         raise

@@ -7,23 +7,23 @@ The node's directory and run are checked with the options that `join` would use 
 `--report`, the command instead compares the device with the CPU, and writes the result to a file.
 """
 
-import argparse
 import json
 import sys
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Annotated
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import Invite, read_invite
-from p2pdiloco_daemon.cli.options.directory import directory_path
-from p2pdiloco_daemon.cli.options.network import add_tunnel_option
-from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
-from p2pdiloco_daemon.cli.peers.node_client import read_status
+from p2pdiloco_bootstrap.membership.relay_urls import TunnelUse
+from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.member.claim import place_for_member
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.network.ports import host_and_port, require_free
+from p2pdiloco_daemon.options.flags import Flag, Operand, Options
+from p2pdiloco_daemon.options.shared import DIRECTORY, JSON, NETWORK, RUN, TUNNEL
 from p2pdiloco_daemon.storage.directories import data_directory
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.local_runs import (
@@ -47,92 +47,100 @@ REPORT = Path("p2pdiloco-device.txt")
 CONNECTION_REPORT = Path("p2pdiloco-connection.txt")
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "doctor",
-        description="Checks Python, torch, memory, disk, clock and the way to the run's bootstrap "
-        "peer and back, and says what to do about each. It joins nothing, and only asks a running "
-        "node. The exit code is 1 if it finds a problem.",
-    )
-    parser.add_argument(
-        "invite", nargs="?", metavar="INVITE", help="a run to test (default: as --run)"
-    )
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument("--dir", type=directory_path, help="directory of the node, as for `join`")
-    add_run_choice(which)
-    parser.add_argument(
-        "--device",
-        nargs="?",
-        const=True,
-        help="device to test (default: as in the last `join`, or auto); without a name, the same "
-        f"as --report {REPORT}",
-    )
-    reports = parser.add_mutually_exclusive_group()
-    reports.add_argument(
-        "--report",
-        type=Path,
-        metavar="FILE",
-        help="in place of the other checks, compare every task on the device with the CPU for up "
-        "to three minutes, and write a report without personal details",
-    )
-    parser.add_argument(
-        "--listen",
-        type=host_and_port,
-        metavar="HOST:PORT",
-        help="address at which the bootstrap peer tries to dial this machine (default: the node's)",
-    )
-    add_tunnel_option(parser)
-    reports.add_argument(
-        "--connection-report",
-        action="store_true",
-        help=f"also write the findings on the connection to {CONNECTION_REPORT}, without personal "
-        "details; reports from real homes help us, also if all is well",
-    )
-    parser.add_argument("--json", action="store_true", help="print the findings as JSON")
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class DoctorOptions(Options):
+    USUAL = "INVITE --device --json --run"
+
+    invite: Annotated[str | None, Operand("also test the connection to this run", nargs="?")] = None
+    device: Annotated[
+        str | None,
+        Flag(
+            f"the device to test, or alone to compare it with the CPU; that is --report {REPORT}",
+            nargs="?",
+            const="",
+            default_help="as in the last `join`, or auto",
+        ),
+    ] = None
+    report: Annotated[
+        Path | None,
+        Flag(
+            "in place of the other checks, compare every task on the device with the CPU for up "
+            "to three minutes, and write a report without personal details",
+            metavar="FILE",
+            one_of="report",
+        ),
+    ] = None
+    connection_report: Annotated[
+        bool,
+        Flag(
+            f"also write the findings on the connection to {CONNECTION_REPORT}, without personal "
+            "details; reports from real homes help us, also if all is well",
+            one_of="report",
+        ),
+    ] = False
+    json: Annotated[bool, JSON] = False
+    run: Annotated[str | None, RUN] = None
+    dir: Annotated[Path | None, DIRECTORY] = None
+    listen: Annotated[
+        tuple[str, int] | None,
+        Flag(
+            "the address at which the bootstrap peer tries to dial this machine",
+            parse=host_and_port,
+            metavar="HOST:PORT",
+            default_help="the node's",
+            section=NETWORK,
+        ),
+    ] = None
+    tunnel: Annotated[TunnelUse | None, TUNNEL] = None
 
 
-def run(arguments: argparse.Namespace) -> int:
-    invite = None if arguments.invite is None else read_invite(arguments.invite)
-    if arguments.device is True:  # `--device` without a name asks for the device report.
-        arguments.device = None
-        arguments.report = arguments.report or REPORT
+def run(options: DoctorOptions) -> int:
+    """Checks Python, torch, memory, disk, clock and the way to the run's bootstrap peer and back.
+
+    It says what to do about each. It joins nothing, and only asks a running node. The exit code is
+    1 if it finds a problem.
+
+    Example: p2pdiloco doctor INVITE
+    """
+    invite = None if options.invite is None else read_invite(options.invite)
+    if options.device == "":  # `--device` without a name asks for the device report.
+        options = replace(options, device=None, report=options.report or REPORT)
     findings: list[Finding] = []
 
     def tell(finding: Finding) -> None:
         findings.append(finding)
-        if not arguments.json:
+        if not options.json:
             print("\n".join(finding.lines()), flush=True)
 
     with interruptible():
         try:
-            arguments.dir = arguments.dir or _default_directory(invite, arguments.wanted_run)
-            target, options = within(DISK_S, lambda: _read(arguments, invite))
+            options = replace(options, dir=options.dir or _default_directory(invite, options.run))
+            target, joined = within(DISK_S, lambda: _read(options, invite))
         except TimeoutError:
             raise UserError(
                 f"the drive with the node's directory has not responded for {DISK_S:.0f} s; check "
                 "that it is connected and working"
             ) from None
-        if arguments.report:
+        if options.report:
             if target.is_running and not target.is_paused:
                 raise UserError(
                     "testing the device could take memory that the running node needs; run "
                     "`p2pdiloco pause` first"
                 )
             # Appending nothing finds an unwritable file now, and keeps an earlier report intact.
-            _write(arguments.report, "", "a")
-            examine_device(TorchRequest(device=options.device, devices=options.devices), tell)
-            _write(arguments.report, report_text(findings))
+            _write(options.report, "", "a")
+            examine_device(TorchRequest(device=joined.device, devices=joined.devices), tell)
+            _write(options.report, report_text(findings))
         else:
-            for finding in examine(target, options):
+            for finding in examine(target, joined):
                 tell(finding)
-    print(json.dumps(document(findings)) if arguments.json else f"\n{conclusion(findings)}")
-    if arguments.report and not arguments.json:
+    print(json.dumps(document(findings)) if options.json else f"\n{conclusion(findings)}")
+    if options.report and not options.json:
         remark = (
             "No GPU was tested." if NO_GPU in findings else "Please send it, also if all is well."
         )
-        print(f"The report is in {arguments.report}. {remark}")
-    elif arguments.connection_report:
+        print(f"The report is in {options.report}. {remark}")
+    elif options.connection_report:
         _write_connection_report(findings)
     return 0 if is_fine(findings) else 1
 
@@ -163,13 +171,13 @@ def _write(report: Path, text: str, mode: str = "w") -> None:
         ) from error
 
 
-def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target, JoinOptions]:
+def _read(options: DoctorOptions, invite: Invite | None) -> tuple[Target, JoinOptions]:
     """Returns the node to check, and the options with which `join` would start it.
 
     These are the options of its last start, except where `doctor` was given others. Raises
     UserError if a stopped node could not listen on its port.
     """
-    target = read_target(arguments.dir, invite)
+    target = read_target(options.dir, invite)
     words = None
     try:
         if target.directory and target.has_joined:
@@ -179,9 +187,10 @@ def _read(arguments: argparse.Namespace, invite: Invite | None) -> tuple[Target,
     except UserError as error:
         target = replace(target, problem=target.problem or str(error))
     earlier, _ = JoinOptions.from_saved(words or ())
-    options = JoinOptions.parsed(vars(arguments)).merged(earlier)
+    given = {name: getattr(options, name) for name in ("dir", "device", "listen", "tunnel")}
+    joined = JoinOptions.parsed(given).merged(earlier)
     if target.run and not target.is_running:
-        require_free(*options.listen, "--listen")
+        require_free(*joined.listen, "--listen")
     return target, options
 
 

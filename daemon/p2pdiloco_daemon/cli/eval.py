@@ -3,17 +3,21 @@
 This module finds what the names stand for. `p2pdiloco_daemon.workflows.evaluate` does the rest.
 """
 
-import argparse
 import os
 import sys
 from contextlib import redirect_stdout
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.earlier import ADAPTER_CONFIG, model_below
-from p2pdiloco_daemon.cli.options.reading_flags import add_reading_flags
-from p2pdiloco_daemon.cli.peers.saving import ask_to_save
+from p2pdiloco_daemon.cli.node_client import ask_to_save
+from p2pdiloco_daemon.member.options import OWN_READING
+from p2pdiloco_daemon.options.flags import Flag, Operand, Options
+from p2pdiloco_daemon.options.numbers import count_of
+from p2pdiloco_daemon.options.shared import DEVICE, JSON
 from p2pdiloco_daemon.owner.drafting.locations import data_of, hub_name_in
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.layout import SPEC_FILE
@@ -25,7 +29,6 @@ from p2pdiloco_daemon.storage.local_runs import (
     run_of,
 )
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.workflows.evaluate.ancestry import run_exported_to
 from p2pdiloco_daemon.workflows.evaluate.options import EvalOptions, NamedModel, NamedRun
 from p2pdiloco_daemon.workflows.evaluate.wrong_rows import require_writable
@@ -37,60 +40,71 @@ from p2pdiloco_daemon.workflows.export.freshness import (
 )
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "eval",
-        description="Scores language models and their base on every row of your test files. It "
-        "prints the loss and, where answers are short, the exact match and the commonest "
-        "confusions. It also says whether the models clearly differ, and whether a run was "
-        "trained on these rows. The files stay on this machine.",
-    )
-    parser.add_argument(
-        "models",
-        nargs="*",
-        metavar="RUN|MODEL",
-        help="a run's name or the beginning of its id, for the model that `export` would write; or "
-        "a model or an adapter, as a folder or a name on the hub (default: the only run that is "
-        "running, else the one started last)",
-    )
-    parser.add_argument(
-        "--data",
-        nargs="+",
-        action="extend",
-        required=True,
-        metavar="PATH",
-        help="files, folders or glob patterns with the test rows, in any format that `train` reads",
-    )
-    parser.add_argument(
-        "--wrong",
-        type=Path,
-        metavar="FILE",
-        help="write the missed rows with the models' answers to this new .csv, .xlsx or .jsonl "
-        "file, which `train` can read; where answers are long, those with the highest loss",
-    )
-    parser.add_argument("--no-base", action="store_true", help="do not score the models' base")
-    parser.add_argument("--json", action="store_true", help="print the result as JSON")
-    parser.add_argument(
-        "--max-length",
-        type=count_of("tokens", 1 << 20),
-        metavar="N",
-        help="the most tokens of an example (default: 2048, or a run's length if that is more)",
-    )
-    parser.add_argument("--device", default="auto", help="as in `join` (default: auto)")
-    add_reading_flags(parser.add_argument_group("how the files are read (default: as in the run)"))
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class EvalFlags(Options):
+    USUAL = "RUN|MODEL --data --wrong --no-base --json --device"
+
+    models: Annotated[
+        tuple[str, ...],
+        Operand(
+            "a run's name, a model's folder, or a name on the hub; a run, which the beginning of "
+            "its id names too, stands for the model that `export` would write. A model may be an "
+            "adapter",
+            metavar="RUN|MODEL",
+            nargs="*",
+            default_help="the only run that is running, else the one started last",
+        ),
+    ] = ()
+    data: Annotated[
+        tuple[str, ...],
+        Flag(
+            "the test rows, in any format that `train` reads; files, folders or glob patterns",
+            metavar="PATH",
+            nargs="+",
+        ),
+    ]
+    wrong: Annotated[
+        Path | None,
+        Flag(
+            "write the missed rows to this new .csv, .xlsx or .jsonl; it has the models' answers, "
+            "and `train` can read it. Where answers are long, it gets those with the highest loss",
+            metavar="FILE",
+        ),
+    ] = None
+    no_base: Annotated[bool, Flag("do not score the models' base")] = False
+    max_length: Annotated[
+        int | None,
+        Flag(
+            "the most tokens of an example",
+            parse=count_of("tokens", 1 << 20),
+            metavar="N",
+            default_help="2048, or a run's length if that is more",
+        ),
+    ] = None
+    device: Annotated[str, DEVICE] = "auto"
+    json: Annotated[bool, JSON] = False
+    set: Annotated[tuple[str, ...], OWN_READING] = ()
+    """How the files are read, as `data.KEY=VALUE`."""
 
 
-def run(arguments: argparse.Namespace) -> int:
-    options = _options(arguments)
+def run(options: EvalFlags) -> int:
+    """Scores language models and their base on every row of your test files.
+
+    It prints the loss and, where answers are short, the exact match and the commonest confusions.
+    It also says whether the models clearly differ, and whether a run was trained on these rows. The
+    files stay on this machine, and are read as in the run, unless options say otherwise.
+
+    Example: p2pdiloco eval intents --data test.csv --wrong wrong.csv
+    """
+    job = _options(options)
     quiet_libraries()
     # Imported late, because torch takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.workflows.evaluate.job import evaluate
     from p2pdiloco_daemon.workflows.evaluate.report import paragraphs_of
 
     with redirect_stdout(sys.stderr):  # Remarks and questions are no part of the result.
-        report = evaluate(options, tell=lambda line: print(printable(line)))
-    if arguments.json:
+        report = evaluate(job, tell=lambda line: print(printable(line)))
+    if options.json:
         print(report.model_dump_json(indent=2))
         return 0
     print("\n\n".join(paragraphs_of(report)))
@@ -99,30 +113,30 @@ def run(arguments: argparse.Namespace) -> int:
         which = "missed row" if has_accuracy else "row"
         why = "" if has_accuracy else " with the highest loss"
         print(f"\n{report.wrong_file} has the {plural(report.num_wrong_rows, which)}{why}.")
-    elif options.wrong:
-        print(f"\nNo row was missed, so {options.wrong} was not written.")
+    elif job.wrong:
+        print(f"\nNo row was missed, so {job.wrong} was not written.")
     return 0
 
 
-def _options(arguments: argparse.Namespace) -> EvalOptions:
-    data = data_of(arguments.data, Path())
+def _options(options: EvalFlags) -> EvalOptions:
+    data = data_of(options.data, Path())
     if data.dataset:
         raise UserError(f"--data {data.dataset}: no such file or folder; it takes local files")
-    settings = tuple(arguments.set or ())
+    settings = options.set
     if any(each.startswith("data.max_tokens=") for each in settings):
         raise UserError("`eval` scores every row; leave out data.max_tokens")
-    wrong = Path(os.path.expanduser(arguments.wrong)) if arguments.wrong else None
+    wrong = Path(os.path.expanduser(options.wrong)) if options.wrong else None
     if wrong:
         require_writable(wrong)
-    models = tuple(map(_named, dict.fromkeys(arguments.models)))
+    models = tuple(map(_named, dict.fromkeys(options.models)))
     return EvalOptions(
         models=models or (_of_run(None, choose_run(None, Need.ANY, Purpose.READ)),),
         paths=data.paths,
         settings=settings,
-        length=arguments.max_length,
+        length=options.max_length,
         wrong=wrong,
-        scores_base=not arguments.no_base,
-        device=arguments.device,
+        scores_base=not options.no_base,
+        device=options.device,
     )
 
 

@@ -10,26 +10,34 @@ has ended with a model that is clearly worse than the best, the best is the defa
 has that choice in the run's result, which the owner has signed.
 """
 
-import argparse
 import asyncio
 import shlex
 import sys
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.gguf_types import DEFAULT_GGUF_TYPE, GGUF_TYPES, why_no_gguf
+from p2pdiloco.export.gguf_types import GGUF_TYPES, why_no_gguf
 from p2pdiloco.export.ollama_rules import require_valid_name
 from p2pdiloco.optim.averaging import Average
-from p2pdiloco_daemon.cli.options.directory import directory_path
-from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
-from p2pdiloco_daemon.cli.peers.saving import ask_to_save
-from p2pdiloco_daemon.cli.rollback import kept_version
+from p2pdiloco_daemon.cli.node_client import ask_to_save
+from p2pdiloco_daemon.options.flags import Flag, Operand, Options
+from p2pdiloco_daemon.options.numbers import kept_version
+from p2pdiloco_daemon.options.shared import (
+    ALLOW_PUBLIC,
+    DEVICE,
+    DIRECTORY,
+    EXPORT,
+    GGUF,
+    OLLAMA,
+    PUSH,
+    RUN,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import best_path
 from p2pdiloco_daemon.status.figures import UNITS
 from p2pdiloco_daemon.storage.exports import ollama_command
@@ -75,8 +83,6 @@ from p2pdiloco_daemon.workflows.export.unchecked_work import solo_work_in
 if TYPE_CHECKING:
     from p2pdiloco_daemon.workflows.export.saved_models import Exported
 
-DTYPES = ("float32", "bf16")
-
 REQUANTIZED_BITS_MIN = 8
 """A file with fewer bits is no source for llama-quantize, which would round its weights twice."""
 
@@ -87,170 +93,146 @@ A node's average reaches this weight once the node has followed about 7 % of the
 """
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "export",
-        description="Writes the merged model that a node or bootstrap peer holds to DIR: "
-        "the checkpoint that the run began with, with new weights and a model card. The node "
-        "may be running. Of a run without an end, whose learning rate does not decay, it writes "
-        "the average of recent merged models.",
-    )
-    parser.add_argument(
-        "directory",
-        nargs="?",
-        type=Path,
-        metavar="DIR",
-        help="must not exist, or be empty; --ollama needs none",
-    )
-    source = parser.add_mutually_exclusive_group()
-    source.add_argument(
-        "--from",
-        dest="node",
-        type=directory_path,
-        metavar="NODE_DIR",
-        help="directory of the node or bootstrap peer (default: the one with the newest model)",
-    )
-    add_run_choice(source)
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument(
-        "--newest",
-        action="store_true",
-        help="write the newest merged model, even if there is an average or a better one",
-    )
-    which.add_argument(
-        "--best",
-        action="store_true",
-        help="write the model with the best held-out loss or reward, kept by the bootstrap peer",
-    )
-    which.add_argument(
-        "--kept",
-        type=kept_version,
-        metavar="VERSION",
-        help="write a state that the bootstrap peer has kept, which `p2pdiloco rollback` lists",
-    )
-    form = parser.add_mutually_exclusive_group()
-    form.add_argument(
-        "--gguf",
-        nargs="?",
-        const=DEFAULT_GGUF_TYPE,
-        type=gguf_type,
-        choices=GGUF_TYPES,
-        help="write one GGUF file for llama.cpp, and a Modelfile for Ollama (default type: "
-        "%(const)s)",
-    )
-    form.add_argument(
-        "--adapter",
-        action="store_true",
-        help="write the LoRA adapter alone, for peft (default: merged into the base)",
-    )
-    parser.add_argument(
-        "--ollama",
-        metavar="NAME",
-        help="give it to Ollama under this name, and keep an earlier model of that name under "
-        "another; without --gguf, it gets the best type that fits this machine's card",
-    )
-    parser.add_argument(
-        "--dtype",
-        choices=DTYPES,
-        default="float32",
-        help="of a whole model; bf16 takes half the room and rounds (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--device",
-        default="auto",
-        help="where to evaluate the model, as in `join` (default: auto)",
-    )
-    parser.add_argument(
-        "--no-evaluate",
-        action="store_true",
-        help="do not evaluate the model for its model card",
-    )
-    parser.add_argument(
-        "--push",
-        metavar="REPO",
-        help="also upload the export to this repository on the Hugging Face hub, such as "
-        "ada/my-model; a new one is private",
-    )
-    add_allow_public(parser)
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class ExportOptions(Options):
+    USUAL = "DIR --best --adapter --ollama --gguf --push --run"
+
+    directory: Annotated[
+        Path | None,
+        Operand("a new or empty folder, which --ollama does not need", metavar="DIR", nargs="?"),
+    ] = None
+    dtype: Annotated[
+        Literal["float32", "bf16"], Flag("of a whole model; bf16 takes half the room and rounds")
+    ] = "float32"
+    device: Annotated[str, DEVICE] = "auto"
+    no_evaluate: Annotated[bool, Flag("do not evaluate the model for its model card")] = False
+
+    run: Annotated[str | None, RUN] = None
+    node: Annotated[
+        Path | None,
+        replace(
+            DIRECTORY,
+            names="--from",
+            default_help="the one with the newest model",
+            metavar="NODE_DIR",
+        ),
+    ] = None
+
+    newest: Annotated[
+        bool,
+        Flag(
+            "write the newest merged model, even if there is an average or a better one",
+            one_of="model",
+        ),
+    ] = False
+    best: Annotated[
+        bool,
+        Flag(
+            "write the model with the best held-out loss or reward; the bootstrap peer keeps it",
+            one_of="model",
+        ),
+    ] = False
+    kept: Annotated[
+        int | None,
+        Flag(
+            "write a state that the bootstrap peer has kept, which `p2pdiloco rollback` lists",
+            parse=kept_version,
+            metavar="VERSION",
+            one_of="model",
+        ),
+    ] = None
+
+    gguf: Annotated[str | None, replace(GGUF, one_of="form")] = None
+    adapter: Annotated[
+        bool,
+        Flag(
+            "write the LoRA adapter alone, for peft",
+            default_help="merged into the base",
+            section=EXPORT,
+            one_of="form",
+        ),
+    ] = False
+    ollama: Annotated[str | None, OLLAMA] = None
+    push: Annotated[str | None, PUSH] = None
+    allow_public: Annotated[bool, ALLOW_PUBLIC] = False
 
 
-def add_allow_public(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--allow-public",
-        action="store_true",
-        help="let --push upload to a repository that is public, which is otherwise refused",
-    )
+def run(options: ExportOptions) -> int:
+    """Writes the merged model that a node or bootstrap peer holds to DIR.
 
+    It is the checkpoint that the run began with, with new weights and a model card. The node may be
+    running. Of a run without an end, whose learning rate does not decay, it writes the average of
+    recent merged models.
 
-def run(arguments: argparse.Namespace) -> int:
-    if arguments.directory is None and (arguments.ollama is None or arguments.push):
+    Example: p2pdiloco export my-model --best
+    """
+    if options.directory is None and (options.ollama is None or options.push):
         raise UserError(
             "name a folder for the model, as in `p2pdiloco export my-model`; only --ollama NAME "
             "needs none"
         )
-    if arguments.node and not arguments.node.is_dir():
-        raise UserError(f"there is no node in {arguments.node}; name its directory with --from")
-    local = run_of(arguments.node) if arguments.node else _default_run(arguments)
+    if options.node and not options.node.is_dir():
+        raise UserError(f"there is no node in {options.node}; name its directory with --from")
+    local = run_of(options.node) if options.node else _default_run(options)
     local = with_saved_models(local)
     local.announce()
-    if arguments.directory:
-        for folder in remove_killed_exports(arguments.directory):
+    if options.directory:
+        for folder in remove_killed_exports(options.directory):
             print(f"removed {folder}, which an interrupted export had left")
-        require_free_directory(arguments.directory)
-    source = _saved_source(local, arguments)
-    if not _names_a_model(arguments) and is_beaten(source, local):
+        require_free_directory(options.directory)
+    source = _saved_source(local, options)
+    if not _names_a_model(options) and is_beaten(source, local):
         print("an earlier model was clearly better, so it is written; --newest writes the last")
-        arguments.best = True
-    _require_model(source.directory, arguments.best)
-    repository = repository_of(arguments.push, arguments.allow_public)
-    _require_usable_flags(arguments, repository)
-    solo_warning = _check_solo_work(source, local, arguments)
-    if arguments.ollama is not None:
-        arguments.gguf = _type_for_ollama(source, arguments.ollama, arguments.gguf)
+        options = replace(options, best=True)
+    _require_model(source.directory, options.best)
+    repository = repository_of(options.push, options.allow_public)
+    _require_usable_flags(options, repository)
+    solo_warning = _check_solo_work(source, local, options)
+    if options.ollama is not None:
+        options = replace(options, gguf=_type_for_ollama(source, options.ollama, options.gguf))
     with interruptible():  # A closed terminal must not leave gigabytes behind.
-        if arguments.directory:
-            _export_to_folder(source, local, arguments, repository)
+        if options.directory:
+            _export_to_folder(source, local, options, repository)
         else:
-            _export_to_ollama(source, local, arguments)
+            _export_to_ollama(source, local, options)
     if solo_warning:
         print(f"warning: {solo_warning}", file=sys.stderr)
     return 0
 
 
 def _export_to_folder(
-    source: LocalPeer, local: LocalRun, arguments: argparse.Namespace, repository: Repository | None
+    source: LocalPeer, local: LocalRun, options: ExportOptions, repository: Repository | None
 ) -> None:
-    folder: Path = arguments.directory
-    exported = _write(folder, source, local, arguments)
-    hints = hints_for(folder, is_adapter=arguments.adapter, is_state_dict=exported.is_state_dict)
+    folder = options.directory
+    assert folder
+    exported = _write(folder, source, local, options)
+    hints = hints_for(folder, is_adapter=options.adapter, is_state_dict=exported.is_state_dict)
     print("\n".join(hints))
-    if arguments.ollama is not None:
+    if options.ollama is not None:
         modelfile = folder / ollama.MODELFILE
-        print(asyncio.run(deliver_to_ollama(arguments.ollama, modelfile, peer=source.directory)))
-    elif arguments.gguf:
-        _tell_how_to_import(next(folder.absolute().glob("*.gguf")), arguments.gguf)
+        print(asyncio.run(deliver_to_ollama(options.ollama, modelfile, peer=source.directory)))
+    elif options.gguf:
+        _tell_how_to_import(next(folder.absolute().glob("*.gguf")), options.gguf)
     if repository:
         _push(folder, repository, exported.num_merges)
 
 
-def _export_to_ollama(source: LocalPeer, local: LocalRun, arguments: argparse.Namespace) -> None:
+def _export_to_ollama(source: LocalPeer, local: LocalRun, options: ExportOptions) -> None:
     """Gives Ollama the model through a temporary folder, since Ollama keeps a copy of its own."""
-    name = arguments.ollama
+    name = options.ollama
+    assert name is not None
     retry = ollama_command(source.directory, local.id, name, is_owner=not source.is_node)
-    retry += [f"--gguf={arguments.gguf}", *_choice_flags(arguments)]
+    retry += [f"--gguf={options.gguf}", *_choice_flags(options)]
     with ExitStack() as stack:
         with disk_access(source.directory):
             remove_killed_exports(source.directory)
             folder = stack.enter_context(unfinished_export(source.directory))
-        _write(folder, source, local, arguments)
+        _write(folder, source, local, options)
         modelfile = folder / ollama.MODELFILE
         print(asyncio.run(deliver_to_ollama(name, modelfile, retry, source.directory)))
 
 
-def _write(
-    folder: Path, source: LocalPeer, local: LocalRun, arguments: argparse.Namespace
-) -> Exported:
+def _write(folder: Path, source: LocalPeer, local: LocalRun, options: ExportOptions) -> Exported:
     """Writes the chosen model to the folder, and says which model that is."""
     if sys.stderr.isatty():
         print("writing the model; a large one takes minutes ...", file=sys.stderr)
@@ -259,30 +241,30 @@ def _write(
 
     quiet_libraries()
     not_final = why_not_final(source, local)  # Ask first: the peer may finish during the export.
-    wants_result = source.is_node and not _names_a_model(arguments)
+    wants_result = source.is_node and not _names_a_model(options)
     signed = signed_spec_of(source) if wants_result else None
     result = saved_result(source.directory, signed) if signed else None
     exported = export_checkpoint(
         source.directory,
         folder,
-        arguments.dtype,
-        adapter_only=arguments.adapter,
-        best=arguments.best,
-        newest=arguments.newest,
-        kept=arguments.kept,
+        options.dtype,
+        adapter_only=options.adapter,
+        best=options.best,
+        newest=options.newest,
+        kept=options.kept,
         result=result,
-        gguf=arguments.gguf,
-        evaluates=not (arguments.no_evaluate or arguments.ollama or result),
-        device=arguments.device,
+        gguf=options.gguf,
+        evaluates=not (options.no_evaluate or options.ollama or result),
+        device=options.device,
         tell=lambda line: print(line, file=sys.stderr),
     )
-    if arguments.directory:
+    if options.directory:
         progress = how_far(exported.num_merges, exported.tokens)
         print(f"{folder}: written from {source.directory}, {progress}")
         if exported.versions:
             print(f"fragment versions: {', '.join(map(str, exported.versions))}")
-    if arguments.kept is not None:
-        print(f"it is the kept version {arguments.kept}, and not the run's newest model")
+    if options.kept is not None:
+        print(f"it is the kept version {options.kept}, and not the run's newest model")
         not_final = None
     elif result:
         _tell_result(result, exported)
@@ -295,14 +277,14 @@ def _write(
     return exported
 
 
-def _require_usable_flags(arguments: argparse.Namespace, repository: Repository | None) -> None:
+def _require_usable_flags(options: ExportOptions, repository: Repository | None) -> None:
     """Raises UserError for flags that conflict or cannot work."""
-    if arguments.ollama is not None:
-        if arguments.adapter:
+    if options.ollama is not None:
+        if options.adapter:
             raise UserError("--ollama takes the merged model; leave out --adapter")
-        require_valid_name(arguments.ollama)
+        require_valid_name(options.ollama)
         asyncio.run(ollama.require_ollama())
-    if (arguments.gguf or arguments.ollama) and arguments.dtype != "float32":
+    if (options.gguf or options.ollama) and options.dtype != "float32":
         raise UserError("--gguf names the type of its own file; leave out --dtype")
     if repository:
         from p2pdiloco_daemon.workflows.export.push import require_account
@@ -321,15 +303,15 @@ def _type_for_ollama(source: LocalPeer, name: str, given: str | None) -> str:
         return asyncio.run(choose_type(spec, name, given)).kind
 
 
-def _names_a_model(arguments: argparse.Namespace) -> bool:
-    return bool(_choice_flags(arguments))
+def _names_a_model(options: ExportOptions) -> bool:
+    return bool(_choice_flags(options))
 
 
-def _choice_flags(arguments: argparse.Namespace) -> list[str]:
+def _choice_flags(options: ExportOptions) -> list[str]:
     """Returns the flag with which the user has chosen among the peer's models, if any."""
-    if arguments.kept is not None:
-        return [f"--kept={arguments.kept}"]
-    return [f"--{flag}" for flag in ("best", "newest") if getattr(arguments, flag)]
+    if options.kept is not None:
+        return [f"--kept={options.kept}"]
+    return [f"--{flag}" for flag in ("best", "newest") if getattr(options, flag)]
 
 
 def _tell_result(result: Result, exported: Exported) -> None:
@@ -338,16 +320,6 @@ def _tell_result(result: Result, exported: Exported) -> None:
     if result.summary.earlier_model:
         print(f"{printable(result.summary.earlier_model)}; --newest writes the last")
     print(f"{exported.scale.title}: {printable(exported.held_out)}")
-
-
-def gguf_type(word: str) -> str:
-    """Parses a GGUF type in either case, since llama.cpp spells them in capitals."""
-    if word.lower() not in GGUF_TYPES:
-        raise argparse.ArgumentTypeError(
-            f"takes {', '.join(GGUF_TYPES)}, not {word!r}. If that is DIR, put it before --gguf; "
-            "for another type, write f16 and give that file to llama-quantize"
-        )
-    return word.lower()
 
 
 def _print_warnings(warnings: Iterable[str], not_final: str | None) -> None:
@@ -443,26 +415,26 @@ def _tell_how_recent(node: Path) -> None:
         )
 
 
-def _needs_bootstrap_peer(arguments: argparse.Namespace) -> bool:
-    return bool(arguments.best) or arguments.kept is not None
+def _needs_bootstrap_peer(options: ExportOptions) -> bool:
+    return options.best or options.kept is not None
 
 
-def _default_run(arguments: argparse.Namespace) -> LocalRun:
+def _default_run(options: ExportOptions) -> LocalRun:
     """Chooses the run to export when `--from` is not given."""
     # An upload must not guess among several running runs, so it counts as a change.
-    purpose = Purpose.READ if arguments.push is None else Purpose.CHANGE
-    if _needs_bootstrap_peer(arguments):
+    purpose = Purpose.READ if options.push is None else Purpose.CHANGE
+    if _needs_bootstrap_peer(options):
         with suppress(NoRunError):  # `_require_model` explains that nodes keep no best model.
-            return choose_run(arguments.wanted_run, Need.BOOTSTRAP_PEER, purpose)
-    return choose_run(arguments.wanted_run, Need.ANY, purpose)
+            return choose_run(options.run, Need.BOOTSTRAP_PEER, purpose)
+    return choose_run(options.run, Need.ANY, purpose)
 
 
-def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
+def _saved_source(local: LocalRun, options: ExportOptions) -> LocalPeer:
     """Returns the peer to export from, after asking the candidates to save their newest models."""
     named: LocalPeer | None = None
-    if arguments.node:
+    if options.node:
         named = local.peers[0]
-    elif _needs_bootstrap_peer(arguments):
+    elif _needs_bootstrap_peer(options):
         named = local.peer(Need.BOOTSTRAP_PEER)
     candidates = (named,) if named else local.peers
     for peer in candidates:
@@ -470,24 +442,22 @@ def _saved_source(local: LocalRun, arguments: argparse.Namespace) -> LocalPeer:
     return named or newest_peer(local)
 
 
-def _check_solo_work(
-    source: LocalPeer, local: LocalRun, arguments: argparse.Namespace
-) -> str | None:
+def _check_solo_work(source: LocalPeer, local: LocalRun, options: ExportOptions) -> str | None:
     """Checks the work that a member did alone, if no trial has, and returns any warning about it.
 
     Raises UserError if the work fails, unless the user has asked for this very model.
     """
-    work = solo_work_in(source, local, is_best=arguments.best)
-    if work is None or arguments.kept is not None:
+    work = solo_work_in(source, local, is_best=options.best)
+    if work is None or options.kept is not None:
         return None
-    if not (work.losses or source.is_node or arguments.best or arguments.no_evaluate):
+    if not (work.losses or source.is_node or options.best or options.no_evaluate):
         from p2pdiloco_daemon.workflows.export.checkpoint import compare_with_base
 
         quiet_libraries()
         print("checking the work that a member did alone ...", file=sys.stderr)
-        work = replace(work, losses=compare_with_base(source.directory, arguments.device))
-    if work.failure and not arguments.newest:
-        place = str(arguments.directory or f"--ollama={arguments.ollama}")
+        work = replace(work, losses=compare_with_base(source.directory, options.device))
+    if work.failure and not options.newest:
+        place = str(options.directory or f"--ollama={options.ollama}")
         words = ["p2pdiloco", "export", place, f"--from={source.directory}"]
         raise UserError(
             f"nothing is exported, because {work.failure}. To get that model all the same: "

@@ -1,14 +1,16 @@
 """`p2pdiloco remove RUN`: frees what p2pdiloco has written for a run."""
 
-import argparse
 import sys
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Annotated
 
 from rich.filesize import decimal
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco_daemon.cli.service import manager_of
 from p2pdiloco_daemon.limits.record import why_ended
+from p2pdiloco_daemon.options.flags import Flag, Operand, Options
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, NODE, installed_job
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.followed_runs import newest_node
@@ -17,30 +19,35 @@ from p2pdiloco_daemon.storage.removal import remove_run
 from p2pdiloco_daemon.workflows.runs.removal_plan import RemovalPlan
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "remove",
-        description="Shows what p2pdiloco has written for a run, and deletes it. The run can then "
-        "be neither resumed nor exported. Its exports, your own files, keys, members, and whatever "
-        "another run needs stay. If it is interrupted, type it again.",
-    )
-    parser.add_argument(
-        "wanted_run",
-        metavar="RUN",
-        help="the run's name in `p2pdiloco runs`, the beginning of its id, its FILE, or its --dir",
-    )
-    parser.add_argument("--dry-run", action="store_true", help="only show what would be removed")
-    parser.add_argument("--yes", action="store_true", help="do not ask at a terminal")
-    parser.add_argument(
-        "--force",
-        action="store_true",
-        help="remove the run even if its model is not exported, or its owner may lack that model",
-    )
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class RemoveOptions(Options):
+    run: Annotated[
+        str,
+        Operand(
+            "the run's name, as `p2pdiloco runs` shows it; or the beginning of its id, its FILE, "
+            "or its --dir"
+        ),
+    ]
+    dry_run: Annotated[bool, Flag("only show what would be removed")] = False
+    yes: Annotated[bool, Flag("do not ask at a terminal")] = False
+    force: Annotated[
+        bool,
+        Flag(
+            "also remove the only copy of the model; one that is not exported, or that its owner "
+            "may lack"
+        ),
+    ] = False
 
 
-def run(arguments: argparse.Namespace) -> int:
-    local = named_run(arguments.wanted_run)
+def run(options: RemoveOptions) -> int:
+    """Shows what p2pdiloco has written for a run, and deletes it.
+
+    The run can then be neither resumed nor exported. Its exports, your own files, keys, members,
+    and whatever another run needs stay. If it is interrupted, type it again.
+
+    Example: p2pdiloco remove chats
+    """
+    local = named_run(options.run)
     with ExitStack() as locks:
         for peer in local.peers:
             _lock(peer, local, locks)
@@ -51,13 +58,13 @@ def run(arguments: argparse.Namespace) -> int:
             return 0
         print("\n".join(plan.lines()), flush=True)
         loss = plan.loss()
-        if loss and not arguments.force:
+        if loss and not options.force:
             raise UserError(f"nothing is removed, since {loss}\n--force removes it all the same")
         if loss:
             print(f"warning: {loss}", file=sys.stderr)
-        if arguments.dry_run or not (arguments.yes or _is_confirmed(local)):
+        if options.dry_run or not (options.yes or _is_confirmed(local)):
             print("nothing is removed")
-            return 0 if arguments.dry_run else 1
+            return 0 if options.dry_run else 1
         for peer in local.peers:
             remove_run(peer, plan.spared)
     print(f"removed {local.label}, and freed {decimal(num_bytes)}")

@@ -1,16 +1,18 @@
 """`p2pdiloco rollback`: takes the run back to a state that its bootstrap peer has kept."""
 
-import argparse
-import re
 import shlex
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
 from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.protocol.signed.orders import Amendment, Rollback
-from p2pdiloco_daemon.cli.peers.owner import OwnedRun, add_run_options
+from p2pdiloco_daemon.cli.owned_run import OwnedRun, OwnerOptions
+from p2pdiloco_daemon.options.flags import Flag
+from p2pdiloco_daemon.options.numbers import kept_version
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import Scale
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.status.figures import UNITS
@@ -30,26 +32,33 @@ _AMEND_FLAGS = {
 """The flag of `p2pdiloco amend` that sets each field of an `Amendment`."""
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "rollback",
-        description="Takes the run back to a state that its bootstrap peer has kept. Every member "
-        "drops what was learnt since, also one that returns later. Without --best or --to, it "
-        "lists the kept states and changes nothing.",
-    )
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument(
-        "--best", action="store_true", help="the state with the best held-out loss or reward"
-    )
-    which.add_argument("--to", type=kept_version, metavar="VERSION", help="a version from the list")
-    add_run_options(parser)
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class RollbackOptions(OwnerOptions):
+    best: Annotated[
+        bool, Flag("go back to the state with the best held-out loss or reward", one_of="state")
+    ] = False
+    to: Annotated[
+        int | None,
+        Flag(
+            "go back to a state that `p2pdiloco rollback` lists",
+            parse=kept_version,
+            metavar="VERSION",
+            one_of="state",
+        ),
+    ] = None
 
 
-def run(arguments: argparse.Namespace) -> int:
-    only_lists = not arguments.best and arguments.to is None
+def run(options: RollbackOptions) -> int:
+    """Takes the run back to a state that its bootstrap peer has kept.
+
+    Every member drops what was learnt since, also one that returns later. Without --best or --to,
+    it lists the kept states and changes nothing.
+
+    Example: p2pdiloco rollback --best
+    """
+    only_lists = not options.best and options.to is None
     purpose = Purpose.READ if only_lists else Purpose.CHANGE
-    owned = OwnedRun.open(arguments.dir, arguments.wanted_run, arguments.key, purpose)
+    owned = OwnedRun.open(options, purpose)
     if not owned.spec.security.robust:
         raise UserError(
             f"the run {owned.spec.name} cannot go back, because its merges are not "
@@ -62,16 +71,8 @@ def run(arguments: argparse.Namespace) -> int:
         print(_table(owned, states) if states else _none_kept(owned))
         _tell_of_earlier_runs(owned.files.directory)
         return 0
-    _go_back(owned, disk, _choose(owned, states, arguments.to))
+    _go_back(owned, disk, _choose(owned, states, options.to))
     return 0
-
-
-def kept_version(text: str) -> int:
-    if not re.fullmatch(r"v?[0-9]{1,16}", text):
-        raise argparse.ArgumentTypeError(
-            f"expected a version that `p2pdiloco rollback` lists, such as 120, got {text!r}"
-        )
-    return int(text.removeprefix("v"))
 
 
 def _ask_to_save(owned: OwnedRun) -> None:

@@ -1,14 +1,16 @@
 """`p2pdiloco runs`: lists the runs on this machine, as a table or as JSON."""
 
-import argparse
 import json
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import PurePath
+from typing import Annotated
 
 from rich.filesize import decimal
 
 from p2pdiloco.display import printable
+from p2pdiloco_daemon.options.flags import Options
+from p2pdiloco_daemon.options.shared import JSON
 from p2pdiloco_daemon.storage.local_runs import Need
 from p2pdiloco_daemon.workflows.runs.overview import SHORT_NAMES, RunOverview, Score, overviews
 
@@ -17,20 +19,21 @@ CHARS_MAX = 28
 """The most files or settings in a cell, and the longest of them. `--json` has all in full."""
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "runs",
-        description="Lists the runs that this machine has started or joined, the newest last: the "
-        "settings in which they differ, their scores, the space that `p2pdiloco remove` would "
-        "free, and where their models were exported to. Every command takes the names shown here.",
-    )
-    parser.add_argument("--json", action="store_true", help="print the list as JSON")
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class RunsOptions(Options):
+    json: Annotated[bool, JSON] = False
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run(options: RunsOptions) -> int:
+    """Lists the runs that this machine has started or joined, the newest last.
+
+    It shows the settings in which they differ, their scores, the space that `p2pdiloco remove`
+    would free, and where their models were exported to. Every command takes the names shown here.
+
+    Example: p2pdiloco runs
+    """
     runs = overviews()
-    if arguments.json:
+    if options.json:
         print(json.dumps([_document(each) for each in runs]))
     elif runs:
         print("\n".join(_table([_row(each) for each in runs])))

@@ -6,18 +6,20 @@ A `Job` describes what the service runs, and systemd or launchd installs it. The
 peer with the options of its last start, so the peer must have been started by hand once.
 """
 
-import argparse
 import os
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Annotated, Literal
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.limits.record import why_ended
+from p2pdiloco_daemon.options.flags import Flag, Operand, Options, flag_of
+from p2pdiloco_daemon.options.shared import DIRECTORY, RUN
 from p2pdiloco_daemon.service.job import (
     BOOTSTRAP_PEER,
     NODE,
@@ -41,7 +43,6 @@ from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.local_runs import Need, take_directory
 from p2pdiloco_daemon.storage.node_directory import JOIN_FILE
 from p2pdiloco_daemon.storage.ownership import OWNERS_FOLDER, RELAY_FILE
-from p2pdiloco_daemon.storage.peer_options import flag_of
 
 _ENDS = {"left": "this node has left its run", "finished": "this node's run is finished"}
 _MARKS = {RELAY: RELAY_FILE, NODE: JOIN_FILE, BOOTSTRAP_PEER: OWNERS_FOLDER}
@@ -51,60 +52,62 @@ A relay's directory also has the file of a node, so the relay comes first.
 """
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "service",
-        description="Runs a node that has joined a run, a bootstrap peer or a relay in the "
-        "background: as a systemd user unit on Linux, a launchd agent on macOS. It needs no root.",
-    )
-    actions = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
-    installing = actions.add_parser(
-        "install",
-        help="start the node now, at each login and after a crash",
-        description="Starts the node now, at each login and after a crash, until it leaves or its "
-        "run is finished; with the option --follow, it takes the owner's next runs too. A "
-        "bootstrap peer or a relay must have run once, and keeps the options of "
-        "that start. Each user has one service of each kind, which this replaces.",
-    )
-    which = installing.add_mutually_exclusive_group()
-    which.add_argument("--dir", type=Path, help="directory of the node, bootstrap peer or relay")
-    add_run_choice(which)
-    installing.add_argument(
-        "options",
-        nargs="*",
-        metavar="OPTION",
-        help="after `--`: options of `join`, such as -- --device cpu --port 8701 (default: those "
-        "with which the node was last started)",
-    )
-    removing = actions.add_parser(
-        "remove", help="stop the service and remove its file; the node's files stay"
-    )
-    showing = actions.add_parser(
-        "status", help="show whether each service runs, and why not; exits with 1 if one does not"
-    )
-    for action, run in ((installing, run_install), (removing, run_remove), (showing, run_status)):
-        action.set_defaults(run=run, role=None)
-        roles = action.add_mutually_exclusive_group()
-        for role in (BOOTSTRAP_PEER, RELAY):
-            roles.add_argument(
-                f"--{role.name}",
-                dest="role",
-                action="store_const",
-                const=role,
-                help=f"the service of this machine's {role.noun}",
-            )
+def _role_flag(role: Role) -> Flag:
+    text = f"act on this machine's {role.noun} instead of its node"
+    return Flag(text, names=f"--{role.name}", const=role, one_of="role")
 
 
-def run_install(arguments: argparse.Namespace) -> int:
+@dataclass(frozen=True, kw_only=True)
+class ServiceOptions(Options):
+    action: Annotated[
+        Literal["install", "remove", "status"],
+        Operand("install, remove or status", metavar="ACTION"),
+    ]
+    join_options: Annotated[
+        tuple[str, ...],
+        Operand(
+            "for install, after `--`: options of `join`; such as -- --device cpu --port 8701",
+            metavar="JOIN_OPTION",
+            nargs="*",
+            default_help="those with which the node was last started",
+        ),
+    ] = ()
+    role: Annotated[Role | None, _role_flag(BOOTSTRAP_PEER), _role_flag(RELAY)] = None
+    run: Annotated[str | None, RUN] = None
+    dir: Annotated[
+        Path | None, replace(DIRECTORY, help="the directory of the node, bootstrap peer or relay")
+    ] = None
+
+
+def run(options: ServiceOptions) -> int:
+    """Runs a node that has joined a run, a bootstrap peer or a relay in the background.
+
+    It uses a systemd user unit on Linux and a launchd agent on macOS, and needs no root. `install`
+    starts the node now, at each login and after a crash, until it leaves or its run is finished;
+    with the option --follow, it takes the owner's next runs too. A bootstrap peer or a relay must
+    have run once, and keeps the options of that start. Each user has one service of each kind,
+    which `install` replaces. `remove` stops the service and removes its file; the node's files
+    stay. `status` shows whether each service runs, and why not, and exits with 1 if one does not.
+
+    Example: p2pdiloco service install
+    """
+    if options.action == "install":
+        return _install(options)
+    if options.dir or options.run or options.join_options:
+        raise UserError("--dir, --run and the options of `join` are for `service install`")
+    return _remove(options.role or NODE) if options.action == "remove" else _status(options.role)
+
+
+def _install(options: ServiceOptions) -> int:
     """Installs and starts the service, in place of an earlier one of the same role."""
-    chosen = arguments.dir or _default_directory(arguments.role, arguments.wanted_run)
-    role, directory = _chosen_peer(arguments.role, chosen)
-    options = _options(role, directory, arguments.options)
-    ended = _why_ended(directory, options or ()) if role == NODE else None
+    chosen = options.dir or _default_directory(options.role, options.run)
+    role, directory = _chosen_peer(options.role, chosen)
+    words = _options(role, directory, options.join_options)
+    ended = _why_ended(directory, words or ()) if role == NODE else None
     if ended:
         raise UserError(f"{_ENDS[ended]}, so the service would not start it; {_rejoin(directory)}")
     log_folder = data_directory().absolute() / "service" / ("" if role == NODE else role.name)
-    job = Job(Path(sys.executable), log_folder, directory, options or (), role)
+    job = Job(Path(sys.executable), log_folder, directory, words or (), role)
     manager = manager_of(role)
     was_in_use = is_in_use(directory)
     before = install(manager, job, kept_environment(os.environ))
@@ -116,7 +119,7 @@ def run_install(arguments: argparse.Namespace) -> int:
             f"The {role.noun} already runs, such as in a terminal. The service takes over when "
             "you stop that one with Ctrl-C."
         )
-    if options is None:
+    if words is None:
         lines.append(
             "The options of the last `join` are not known, so it has none; to give some: "
             "p2pdiloco service install -- --device cpu"
@@ -125,9 +128,8 @@ def run_install(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_remove(arguments: argparse.Namespace) -> int:
+def _remove(role: Role) -> int:
     """Stops and removes the service of one role, and mentions the services that remain."""
-    role = arguments.role or NODE
     job = remove(manager_of(role))
     others = [each for each in ROLES if os.path.lexists(manager_of(each).path)]
     if job:
@@ -141,9 +143,9 @@ def run_remove(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def run_status(arguments: argparse.Namespace) -> int:
+def _status(wanted: Role | None) -> int:
     """Prints the state of the services, and returns 1 if there is none or one is stopped."""
-    roles = [arguments.role] if arguments.role else ROLES
+    roles = [wanted] if wanted else ROLES
     installed = [installed_job(manager_of(role)) for role in roles]
     jobs = [job for job in installed if job]
     if not jobs:
@@ -246,7 +248,7 @@ def _join_options(words: Sequence[str]) -> tuple[str, ...]:
             "the service takes no invite, which is a secret; run `p2pdiloco join INVITE` once, "
             "and then `p2pdiloco service install`"
         )
-    if given.dir or given.wanted_run:
+    if given.dir or given.run:
         raise UserError(f"put {'--dir' if given.dir else '--run'} before the `--`")
     allowed = {flag_of(name) for name in given.remembered_fields()}
     for word in given.to_argv():

@@ -9,12 +9,12 @@ remaining slices. Decoupled training divides the chips among M learners, which r
 protocol. With `--volunteers`, it simulates home machines that come and go.
 """
 
-import argparse
 import json
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Annotated, Any
 
 from rich.console import Console
 from rich.table import Table
@@ -25,101 +25,105 @@ from p2pdiloco.simulation.goodput_decoupled import Mixed, run_mixed
 from p2pdiloco.simulation.goodput_failures import RESOLUTION_S, YEAR_S, Cluster
 from p2pdiloco.simulation.goodput_volunteers import Volunteers, run_volunteers
 from p2pdiloco_daemon.cli.goodput_plot import draw_goodput, require_plot, short
-from p2pdiloco_daemon.system.number_arguments import positive_number_of
+from p2pdiloco_daemon.options.flags import Flag, Options, flag_of
+from p2pdiloco_daemon.options.numbers import positive_number_of
 
 VOLUNTEERS_MIN = 2
 VOLUNTEERS_MAX = 4000
 HOURS_MAX = 1000.0
 
-_CLUSTER_OPTIONS = {
-    "slice_chips": "chips that are out of use together when one fails",
-    "return_s": "mean time until a failed slice works again",
-    "standby_s": "how long a returned slice waits for a stop that takes it in",
-    "scale_down_s": "mean stop of an elastic job, or of a learner, after a failure",
-    "scale_up_s": "mean stop that takes returned slices in",
-    "restart_s": "mean stop of a rigid job after a failure",
-    "replace_s": "mean time on top to obtain another slice where none stands by",
-    "step_s": "time of an inner step",
-    "step_spread": "relative spread of step times between learners",
-}
-"""The fields of `Cluster` that have an option of the same name, each with its help text."""
+_CLUSTER = "a cluster"
+_HOMES = "people at home"
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "simulate",
-        description="Lets chips fail and return, and tells which share of their time is spent on "
-        "useful training: rigid and elastic data parallel, and decoupled learners that run the "
-        "production protocol in virtual time. Without options it reproduces the table of the "
-        "Decoupled DiLoCo paper, cell by cell. With --volunteers it simulates people at home "
-        "instead.",
+def _cluster_flag(name: str, text: str) -> Flag:
+    """Returns the flag that sets the field of `Cluster` with this name."""
+    default = getattr(Cluster(), name)
+    return Flag(
+        text,
+        names=flag_of(name),
+        parse=type(default),
+        metavar="S" if name.endswith("_s") else "X",
+        key=name,
+        default_help=str(default),
+        section=_CLUSTER,
     )
-    cluster = parser.add_argument_group("a cluster")
-    cluster.add_argument(
-        "--chips", type=int, nargs="+", default=list(CHIPS), metavar="N", help="in the whole run"
-    )
-    cluster.add_argument(
-        "--learners",
-        type=int,
-        nargs="+",
-        default=list(LEARNERS),
-        metavar="M",
-        help="a row for each (default: %(default)s)",
-    )
-    cluster.add_argument(
-        "--interruption-years",
-        type=positive_number_of("years"),
-        default=1.0,
-        metavar="YEARS",
-        help="mean time between interruptions of one chip (default: %(default)s)",
-    )
-    defaults = Cluster()
-    for name, words in _CLUSTER_OPTIONS.items():
-        default = getattr(defaults, name)
-        cluster.add_argument(
-            "--" + name.replace("_", "-"),
-            type=type(default),
-            default=default,
-            metavar="S" if name.endswith("_s") else "X",
-            help=f"{words} (default: %(default)s)",
-        )
-    cluster.add_argument(
-        "--seeds",
-        type=int,
-        default=3,
-        metavar="N",
-        help="repetitions; more make the 95 %% intervals narrower (default: %(default)s)",
-    )
-    homes = parser.add_argument_group("people at home")
-    homes.add_argument(
-        "--volunteers", type=int, metavar="N", help="a swarm of N people at home instead"
-    )
-    homes.add_argument(
-        "--hours", type=float, default=1.0, help="of the volunteers (default: %(default)s)"
-    )
-    homes.add_argument(
-        "--fixed-rounds",
-        action="store_true",
-        help="give the volunteers the paper's dense, fixed rounds instead of a new run's settings",
-    )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures to FILE")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the table: .png or .svg")
-    parser.set_defaults(run=run)
 
 
-def run(arguments: argparse.Namespace) -> int:
-    for option, path in (("--json", arguments.json), ("--plot", arguments.plot)):
+_CLUSTER_FLAGS = (
+    _cluster_flag("slice_chips", "chips that are out of use together when one fails"),
+    _cluster_flag("return_s", "mean time until a failed slice works again"),
+    _cluster_flag("standby_s", "how long a returned slice waits for a stop that takes it in"),
+    _cluster_flag("scale_down_s", "mean stop of an elastic job, or of a learner, after a failure"),
+    _cluster_flag("scale_up_s", "mean stop that takes returned slices in"),
+    _cluster_flag("restart_s", "mean stop of a rigid job after a failure"),
+    _cluster_flag("replace_s", "mean time on top to obtain another slice where none stands by"),
+    _cluster_flag("step_s", "time of an inner step"),
+    _cluster_flag("step_spread", "relative spread of step times between learners"),
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SimulateOptions(Options):
+    USUAL = "--chips --learners --volunteers --hours --json --plot"
+
+    chips: Annotated[
+        tuple[int, ...],
+        Flag("how many chips the whole run has", metavar="N", nargs="+", section=_CLUSTER),
+    ] = CHIPS
+    learners: Annotated[
+        tuple[int, ...],
+        Flag("into how many learners they are divided", metavar="M", nargs="+", section=_CLUSTER),
+    ] = LEARNERS
+    interruption_years: Annotated[
+        float,
+        Flag(
+            "mean time between interruptions of one chip",
+            parse=positive_number_of("years"),
+            metavar="YEARS",
+            section=_CLUSTER,
+        ),
+    ] = 1.0
+    cluster: Annotated[Mapping[str, Any], _CLUSTER_FLAGS] = field(default_factory=dict)
+    seeds: Annotated[
+        int,
+        Flag("repetitions; more make the 95 % intervals narrower", metavar="N", section=_CLUSTER),
+    ] = 3
+
+    volunteers: Annotated[
+        int | None, Flag("simulate N people at home instead", metavar="N", section=_HOMES)
+    ] = None
+    hours: Annotated[float, Flag("for how long the volunteers train", section=_HOMES)] = 1.0
+    fixed_rounds: Annotated[
+        bool,
+        Flag("give them the paper's dense, fixed rounds, not a new run's settings", section=_HOMES),
+    ] = False
+
+    json: Annotated[Path | None, Flag("write all figures to FILE", metavar="FILE")] = None
+    plot: Annotated[Path | None, Flag("draw the table: .png or .svg", metavar="FILE")] = None
+
+
+def run(options: SimulateOptions) -> int:
+    """Lets chips fail and return, and tells which share of their time is spent on useful training.
+
+    It compares rigid and elastic data parallel with decoupled learners, which run the production
+    protocol in virtual time. Without options it reproduces the table of the Decoupled DiLoCo paper,
+    cell by cell.
+
+    Example: p2pdiloco simulate --volunteers 20
+    """
+    for option, path in (("--json", options.json), ("--plot", options.plot)):
         if path:
             _require_writable(option, path)
-    if arguments.volunteers is not None:
-        return _run_volunteers(arguments)
-    if arguments.plot:
-        require_plot(arguments.plot)
+    if options.volunteers is not None:
+        return _run_volunteers(options.volunteers, options)
+    if options.plot:
+        require_plot(options.plot)
     question = Question(
-        cluster=_cluster(arguments),
-        chips=tuple(sorted(set(arguments.chips))),
-        learners=tuple(sorted(set(arguments.learners))),
-        seeds=arguments.seeds,
+        cluster=Cluster(interruption_s=options.interruption_years * YEAR_S, **options.cluster),
+        chips=tuple(sorted(set(options.chips))),
+        learners=tuple(sorted(set(options.learners))),
+        seeds=options.seeds,
     )
     with Console(stderr=True).status("") as status:
 
@@ -133,16 +137,11 @@ def run(arguments: argparse.Namespace) -> int:
     _print_cells(console, question, cells)
     _print_merging(console, question, cells)
     _print_mixed(console, mixed)
-    if arguments.json:
-        _write("--json", arguments.json, lambda path: _dump(path, to_json(question, cells, mixed)))
-    if arguments.plot:
-        _write("--plot", arguments.plot, lambda path: draw_goodput(cells, path))
+    if options.json:
+        _write("--json", options.json, lambda path: _dump(path, to_json(question, cells, mixed)))
+    if options.plot:
+        _write("--plot", options.plot, lambda path: draw_goodput(cells, path))
     return 0
-
-
-def _cluster(arguments: argparse.Namespace) -> Cluster:
-    values = {name: getattr(arguments, name) for name in _CLUSTER_OPTIONS}
-    return Cluster(interruption_s=arguments.interruption_years * YEAR_S, **values)
 
 
 # ---------------------------------------------------------------- files
@@ -256,32 +255,30 @@ def _print_mixed(console: Console, mixed: Sequence[Mixed]) -> None:
 # ---------------------------------------------------------------- volunteers
 
 
-def _run_volunteers(arguments: argparse.Namespace) -> int:
+def _run_volunteers(count: int, options: SimulateOptions) -> int:
     """Simulates a swarm of people at home, prints the result, and returns the exit code."""
-    if not VOLUNTEERS_MIN <= arguments.volunteers <= VOLUNTEERS_MAX:
+    if not VOLUNTEERS_MIN <= count <= VOLUNTEERS_MAX:
         raise UserError(
             f"--volunteers: expected a whole number from {VOLUNTEERS_MIN} to {VOLUNTEERS_MAX}, "
-            f"got {arguments.volunteers}"
+            f"got {count}"
         )
-    if not 0 < arguments.hours <= HOURS_MAX:
+    if not 0 < options.hours <= HOURS_MAX:
         raise UserError(
-            f"--hours: expected a number above 0, at most {HOURS_MAX:g}, got {arguments.hours:g}"
+            f"--hours: expected a number above 0, at most {HOURS_MAX:g}, got {options.hours:g}"
         )
-    if arguments.plot:
+    if options.plot:
         raise UserError("--plot draws the table of chips; leave it out with --volunteers")
-    with Console(stderr=True).status(f"{arguments.volunteers} volunteers"):
+    with Console(stderr=True).status(f"{count} volunteers"):
         # The last two arguments are the seed, and whether the rounds are adaptive.
-        result = run_volunteers(
-            arguments.volunteers, arguments.hours, 0, not arguments.fixed_rounds
-        )
+        result = run_volunteers(count, options.hours, 0, not options.fixed_rounds)
     if result.online == 0:
         raise UserError(
-            f"none of {arguments.volunteers} volunteers happened to be online in "
-            f"{arguments.hours:g} h; give more --volunteers or more --hours"
+            f"none of {count} volunteers happened to be online in "
+            f"{options.hours:g} h; give more --volunteers or more --hours"
         )
     _print_volunteers(Console(), result)
-    if arguments.json:
-        _write("--json", arguments.json, lambda path: _dump(path, asdict(result)))
+    if options.json:
+        _write("--json", options.json, lambda path: _dump(path, asdict(result)))
     return 0
 
 

@@ -8,26 +8,28 @@ Only a bootstrap peer's document has the section "overview", its view of the who
 `_overview` is unrelated, and returns the main rows of any peer.
 """
 
-import argparse
 import json
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path
+from dataclasses import dataclass
+from typing import Annotated
 
 from rich.filesize import decimal
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.protocol.names import name_and_id
-from p2pdiloco_daemon.cli.peers.node_client import (
+from p2pdiloco_daemon.cli.node_client import (
+    NodeChoice,
     Target,
-    add_target_options,
     followed_from,
     in_directory,
     on_port,
     read_status,
 )
+from p2pdiloco_daemon.options.flags import Flag
+from p2pdiloco_daemon.options.shared import JSON
 from p2pdiloco_daemon.status import figures
 from p2pdiloco_daemon.status.view import JsonObject, LearnerState, NodeState, Status
 from p2pdiloco_daemon.storage.layout import JOIN_FILE, SPEC_FILE
@@ -41,36 +43,36 @@ _MEMBERS_IN_BRIEF = 5
 """With this many members, the brief form fits a terminal of 24 lines."""
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "status",
-        description="Asks the run's node and bootstrap peer on this machine what they do, and "
-        "prints the main facts of their status pages. If neither answers, it tells from their "
-        "directories how far the run is, and exits with 2 unless it is finished.",
-    )
-    add_target_options(parser)
-    parser.add_argument("--all", action="store_true", help="print every figure of both pages")
-    parser.add_argument("--json", action="store_true", help="print the whole status as JSON")
-    parser.set_defaults(run=run)
+@dataclass(frozen=True, kw_only=True)
+class StatusOptions(NodeChoice):
+    all: Annotated[bool, Flag("print every figure of both pages")] = False
+    json: Annotated[bool, JSON] = False
 
 
-def run(arguments: argparse.Namespace) -> int:
-    node, local = _chosen(arguments)
+def run(options: StatusOptions) -> int:
+    """Prints the main facts of the status pages of the run's node and bootstrap peer.
+
+    If neither answers on this machine, it tells from their directories how far the run is, and
+    exits with 2 unless it is finished.
+
+    Example: p2pdiloco status
+    """
+    node, local = _chosen(options)
     status = _status_with_token(node.page) if node and node.page else None
     bootstrap_peer = _bootstrap_peer_status(local) if local else None
     main = status or bootstrap_peer
     if not main:
         assert local
         # Imported late, because asking a running node needs neither pydantic nor the storage.
-        from p2pdiloco_daemon.cli.peers.saved_status import show_saved
+        from p2pdiloco_daemon.cli.saved_status import show_saved
 
-        return show_saved(local, arguments.json)
+        return show_saved(local, options.json)
     if status and bootstrap_peer and bootstrap_peer["remaining"]:
         main = status | {"remaining": bootstrap_peer["remaining"]}  # This machine is not done.
-    if arguments.json:
+    if options.json:
         document = main | {"first_peer": bootstrap_peer} if bootstrap_peer else main
         print(json.dumps(document))
-    elif not arguments.all:
+    elif not options.all:
         print(*brief(main, bootstrap_peer or main), sep="\n")
     elif status and bootstrap_peer:
         print(*summary(main), "", "The bootstrap peer:", *summary(bootstrap_peer), sep="\n")
@@ -81,17 +83,17 @@ def run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _chosen(arguments: argparse.Namespace) -> tuple[Target | None, LocalRun | None]:
+def _chosen(options: StatusOptions) -> tuple[Target | None, LocalRun | None]:
     """Returns the node to ask and its run.
 
     The node is None if only a bootstrap peer is meant. The run is None if it is not known, as with
     `--port`.
     """
-    directory: Path | None = arguments.dir
+    directory = options.dir
     if directory is None:
-        if arguments.port is not None:
-            return on_port(arguments.port), None
-        local = choose_run(arguments.wanted_run, Need.ANY, Purpose.READ)
+        if options.port is not None:
+            return on_port(options.port), None
+        local = choose_run(options.run, Need.ANY, Purpose.READ)
         member = local.peer(Need.NODE)
         local.announce(member)
         return in_directory(member.directory) if member else None, local

@@ -251,8 +251,8 @@ def _directory(options: JoinOptions) -> Path:
     Raises UserError if the invite has expired and the directory has not joined the run yet.
     """
     if options.invite is None:
-        return options.dir or take_directory(options.wanted_run, Need.NODE, Purpose.START)
-    if options.wanted_run is not None:
+        return options.dir or take_directory(options.run, Need.NODE, Purpose.START)
+    if options.run is not None:
         raise UserError("INVITE and --run both name a run; leave out one of them")
     parsed = read_invite(options.invite)
     directory = options.dir or place_for_member(parsed)

@@ -1,6 +1,5 @@
 """Handles the requests to stop: Ctrl-C, SIGTERM, a hangup, and the supervisor's exit."""
 
-import argparse
 import asyncio
 import logging
 import signal
@@ -8,15 +7,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from p2pdiloco_daemon.system.processes.command import EVENTS_FLAG
-
 logger = logging.getLogger(__name__)
-
-
-def add_supervisor_option(parser: argparse.ArgumentParser) -> None:
-    """Adds the flags of a supervised daemon; see `processes.command`."""
-    parser.add_argument("--supervisor-fd", type=int, help=argparse.SUPPRESS)
-    parser.add_argument(EVENTS_FLAG, action="store_true", help=argparse.SUPPRESS)
 
 
 @contextmanager

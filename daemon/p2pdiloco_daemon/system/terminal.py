@@ -8,7 +8,6 @@ With `--json`, stdout has only events, one JSON object per line, and all other o
 stderr. docs/reference/events.md lists the events.
 """
 
-import argparse
 import json
 import sys
 from collections.abc import Iterator
@@ -37,16 +36,6 @@ _is_printing_events = False
 
 class Detail(str):
     """A line that brief output leaves out."""
-
-
-def add_verbose_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "-v",
-        "--verbose",
-        action="store_true",
-        help="print everything that the log file gets (default: only warnings, the progress and "
-        "what you need to act on)",
-    )
 
 
 def choose_output(*, is_verbose: bool, is_supervised: bool = False) -> None:
@@ -102,14 +91,6 @@ def styled(text: str, style: str) -> str:
     if console.no_color or console.color_system is None:
         return text
     return Style.parse(style).render(text)
-
-
-def add_json_option(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--json",
-        action="store_true",
-        help="print invites, the progress and the result as lines of JSON, and all else on stderr",
-    )
 
 
 @contextmanager

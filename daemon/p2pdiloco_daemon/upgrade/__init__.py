@@ -10,7 +10,6 @@ same members, whose version 0 is the earlier run's newest model.
 - `run_files.py` converts the run's files, also for an `export` of an old directory as it is.
 - `local_files.py` converts the directory's other files.
 - `second_peer.py` folds the separate node that `train` used to run into the owner's one node.
-- `tilde.py` finds a directory whose name 0.1.0 took literally.
 
 The change of a directory to the next run is in `storage.succession`, which knows no releases.
 """

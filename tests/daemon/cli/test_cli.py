@@ -216,12 +216,12 @@ def test_output_that_cannot_be_written_is_told(tmp_path: Path) -> None:
 def test_a_command_does_not_care_what_its_parent_has_closed_or_ignores(tmp_path: Path) -> None:
     program = (
         "import os, sys; from p2pdiloco_daemon.cli import main as command\n"
-        "def parser(load):\n"
+        "def parser(words):\n"
         "    child = os.spawnlp(os.P_WAIT, 'true', 'true')\n"
         f"    told = open({str(tmp_path / 'told')!r}, 'w')\n"
         "    print(child, told.fileno() > 2, file=told)\n"
         "    sys.exit(0)\n"
-        "command.build_parser = parser\n"
+        "command.command_in = parser\n"
         "command.main(['join'])\n"
     )
     script = f"trap '' CHLD; exec {sys.executable} -c \"$0\" <&- >&- 2>&-"
@@ -423,10 +423,10 @@ def test_a_deleted_current_directory_is_told(
 def test_ctrl_c_while_the_commands_are_imported_says_nothing(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(load: object) -> None:
+    def interrupted(words: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(main_module, "build_parser", interrupted)
+    monkeypatch.setattr(main_module, "command_in", interrupted)
     assert main(["--help"]) == 130
     assert capsys.readouterr() == ("", "")
 
@@ -436,10 +436,10 @@ def test_a_mistake_that_one_of_several_tasks_meets_is_a_sentence_and_a_bug_is_no
 ) -> None:
     errors: list[Exception] = [ExceptionGroup("inner", [UserError("mend it")])]
 
-    def fail(load: object) -> None:
+    def fail(words: object) -> None:
         raise ExceptionGroup("outer", errors)
 
-    monkeypatch.setattr(main_module, "build_parser", fail)
+    monkeypatch.setattr(main_module, "command_in", fail)
     assert main(["join"]) == 2
     assert capsys.readouterr() == ("", "p2pdiloco: mend it\n")
     errors.append(RuntimeError("a bug"))

@@ -1,16 +1,17 @@
 """`-h` fits on one screen, `--help` is complete, and neither loads a heavy library."""
 
-import argparse
 import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Collection
 
 import pytest
+from command_lines import options_of
 
-from p2pdiloco_daemon.cli.catalog import COMMANDS, USUAL_COMMANDS, Role
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.commands import COMMANDS, USUAL_COMMANDS, Group
+from p2pdiloco_daemon.cli.main import main
 
 COLUMNS = 80
 LINES = 23
@@ -35,32 +36,12 @@ def help_text(capsys: pytest.CaptureFixture[str], *words: str) -> str:
     return capsys.readouterr().out
 
 
-def modules_imported_by(flag: str) -> set[str]:
-    command = [sys.executable, "-c", ASK_EVERY_COMMAND, flag, *COMMANDS]
+def modules_imported_by(flag: str, names: Collection[str]) -> set[str]:
+    command = [sys.executable, "-c", ASK_EVERY_COMMAND, flag, *names]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
     pages, _, modules = output.rpartition("imported:")
-    assert pages.count("usage: p2pdiloco") == len(COMMANDS) + 1
+    assert pages.count("usage: p2pdiloco") == len(names) + 1
     return set(modules.split())
-
-
-def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            return action.choices
-    return {}
-
-
-def parser_of(name: str) -> argparse.ArgumentParser:
-    return subcommands(build_parser([name]))[name]
-
-
-def documented_arguments(parser: argparse.ArgumentParser) -> Iterator[str]:
-    for action in parser._actions:
-        if action.help != argparse.SUPPRESS:
-            yield from action.option_strings or [str(action.metavar)]
-    for name, child in subcommands(parser).items():
-        yield name
-        yield from documented_arguments(child)
 
 
 @pytest.mark.parametrize("command", ["", *COMMANDS])
@@ -74,35 +55,30 @@ def test_the_short_help_fits_on_one_screen(
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_the_short_help_shows_real_arguments_and_an_example_that_parses(
+def test_the_short_help_shows_an_example_that_parses(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, arguments, ending = help_text(capsys, name, "-h").split("\n\n")
-    shown = {line.split()[0].rstrip(",") for line in arguments.splitlines()}
-    assert shown and shown <= set(documented_arguments(parser_of(name)))
+    assert arguments
     program, *words = shlex.split(ending.splitlines()[1])
     assert [program, words[0]] == ["p2pdiloco", name]
-    assert callable(build_parser([name]).parse_args(words).run)
-
-
-@pytest.mark.parametrize("name", COMMANDS)
-def test_the_short_help_names_the_same_defaults_as_the_full_help(name: str) -> None:
-    options = parser_of(name)._option_string_actions
-    for argument, meaning in COMMANDS[name].usual.items():
-        for number in re.findall(r"\(default: (\d[\w.]*)\)", meaning):
-            action = options[argument.split()[0]]
-            assert f"(default: {number}" in str(action.help) % vars(action)
+    assert isinstance(options_of(words), COMMANDS[name].options)
 
 
 @pytest.mark.parametrize("name", COMMANDS)
 def test_the_full_help_shows_every_option_in_groups_of_a_readable_size(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = set(re.findall(r"[\w-]+", help_text(capsys, name, "--help")))
-    for group in parser_of(name)._action_groups:
-        shown = [each for each in group._group_actions if each.help != argparse.SUPPRESS]
-        assert len(shown) <= GROUP_SIZE_MAX
-        assert {flag for each in shown for flag in each.option_strings} <= words
+    words = set(re.findall(r"[\w|-]+", help_text(capsys, name, "--help")))
+    shown = [each for each in COMMANDS[name].options.arguments() if each.flag.help]
+    assert {flag for each in shown for flag in each.names} <= words
+    assert max(Counter(each.flag.section for each in shown).values()) <= GROUP_SIZE_MAX
+
+
+def test_only_the_flags_that_our_own_programs_give_are_hidden() -> None:
+    arguments = [each for command in COMMANDS.values() for each in command.options.arguments()]
+    hidden = {name for each in arguments if each.flag.help is None for name in each.names}
+    assert hidden == {"--supervisor-fd", "--events", "--handover-fd", "--serve-until", "--outlast"}
 
 
 def test_the_commands_are_listed_under_those_who_use_them(
@@ -113,8 +89,9 @@ def test_the_commands_are_listed_under_those_who_use_them(
         for section in help_text(capsys, flag).split("\n\n"):
             heading = section.partition(":")[0]
             for name in re.findall(r"^    ([a-z]+)", section, re.MULTILINE):
-                listed[name] = Role(heading)
-        assert listed == {name: COMMANDS[name].role for name in expected}
+                listed[name] = Group(heading)
+        assert listed == {name: COMMANDS[name].group for name in expected}
+        assert list(listed)[:2] == ["train", "join"]
 
 
 def test_the_short_help_may_follow_other_words_but_not_a_double_dash(
@@ -126,11 +103,14 @@ def test_the_short_help_may_follow_other_words_but_not_a_double_dash(
         main(["resume", "--", "-h"])
 
 
-def test_the_short_help_imports_no_command() -> None:
-    commands = {f"p2pdiloco_daemon.cli.{name}" for name in COMMANDS}
+@pytest.mark.parametrize("flag", ["-h", "--help"])
+def test_the_list_of_commands_imports_none_of_them(flag: str) -> None:
+    modules = {each.target.partition(":")[0] for each in COMMANDS.values()}
+    commands = {f"p2pdiloco_daemon.cli.{name}" for name in modules}
     heavy = {"torch", "transformers", "hivemind", "numpy", "pydantic"}
-    assert modules_imported_by("-h") & (commands | heavy) == set()
+    assert modules_imported_by(flag, []) & (commands | heavy) == set()
 
 
-def test_the_full_help_imports_neither_torch_nor_what_is_built_on_it() -> None:
-    assert modules_imported_by("--help") & {"torch", "transformers", "hivemind"} == set()
+@pytest.mark.parametrize("flag", ["-h", "--help"])
+def test_no_help_imports_torch_or_what_is_built_on_it(flag: str) -> None:
+    assert modules_imported_by(flag, COMMANDS) & {"torch", "transformers", "hivemind"} == set()

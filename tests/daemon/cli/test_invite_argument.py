@@ -5,7 +5,7 @@ import pytest
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite, read_invite
-from p2pdiloco_daemon.cli.options.invite_argument import with_whole_invite
+from p2pdiloco_daemon.cli.pasted_invite import with_whole_invite
 
 OWNER = Identity.from_secret(bytes(32))
 INVITE = make_invite(OWNER, "a" * 64, ["/ip4/127.0.0.1/tcp/1"], 2_000_000_000, OWNER)

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
+from command_lines import run_command
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
 from p2pdiloco_daemon.cli import service
 from p2pdiloco_daemon.cli.join import parse_options
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.member import process
 from p2pdiloco_daemon.service.job import NODE
 from p2pdiloco_daemon.system.processes.child_command import ChildCommand
@@ -52,8 +52,7 @@ def test_a_supervised_node_gets_its_invite_unseen_and_does_not_pass_it_on(
     run_join = Mock()
     monkeypatch.setattr(process, "run_join", run_join)
     monkeypatch.setattr(os, "environ", popen.call_args.kwargs["env"])
-    arguments = build_parser(["join"]).parse_args(command[command.index("join") :])
-    arguments.run(arguments)
+    run_command(command[command.index("join") :])
     assert run_join.call_args.args[0].invite == INVITE
     assert INVITE not in os.environ.values()
     monkeypatch.undo()
@@ -61,8 +60,8 @@ def test_a_supervised_node_gets_its_invite_unseen_and_does_not_pass_it_on(
 
 _PARSE_AND_WAIT = """
 import sys
-from p2pdiloco_daemon.cli import main
-main.build_parser = lambda typed: print(flush=True) or sys.exit(sys.stdin.read())
+from p2pdiloco_daemon.cli import commands, main
+commands.Command.parse = lambda *_: print(flush=True) or sys.exit(sys.stdin.read())
 main.main()
 """
 

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
+from command_lines import options_of, run_command
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import join
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.member import option_checks
 
 
@@ -29,10 +29,10 @@ def test_a_mistake_is_told_at_once(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(option_checks, "find_spec", lambda name: None)
     with pytest.raises(UserError, match=words):
-        join.run(build_parser().parse_args(["join", "--dir", "node", *flags]))
+        run_command(["join", "--dir", "node", *flags])
 
 
 def test_the_device_is_chosen_automatically_unless_it_is_named() -> None:
-    arguments = build_parser().parse_args(["join", "--device", "cuda:1"])
+    arguments = options_of(["join", "--device", "cuda:1"])
     assert (arguments.device, arguments.devices) == ("cuda:1", None)
     assert join.parse_options([]).device == "auto"

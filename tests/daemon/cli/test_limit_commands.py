@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
+from p2pdiloco_daemon.cli import node_client
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.peers import node_client
 from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
@@ -96,4 +96,4 @@ def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
     assert parse_options(before.for_successor().to_argv()) == before
     remembered = {"invite", "name", "limits"}
     untried = vars(before).keys() - before.given
-    assert untried == {*remembered, "handover_fd", "given", "wanted_run", "forget", "new_key"}
+    assert untried == {*remembered, "handover_fd", "given", "run", "forget", "new_key"}

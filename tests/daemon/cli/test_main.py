@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from p2pdiloco_daemon.cli.main import escape_unencodable_output
+from p2pdiloco_daemon.cli.startup import escape_unencodable_output
 
 
 def test_a_terminal_that_lacks_a_character_gets_an_escape_and_a_path_its_bytes(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import huggingface_hub
 import pytest
+from command_lines import options_of
 from pydantic import JsonValue
 
 from p2pdiloco import registry
@@ -28,10 +29,10 @@ from p2pdiloco.spec import (
 from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco_daemon.cli import demo
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.options.numbers import token_count
 from p2pdiloco_daemon.owner.drafting import run_draft
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
-from p2pdiloco_daemon.system.number_arguments import token_count
 from p2pdiloco_daemon.training import column_choice
 
 MODEL = "some/model-0.5B"
@@ -331,7 +332,7 @@ def test_fine_tuning_gets_an_end_where_epochs_can_be_counted(
 
 @pytest.mark.parametrize("task", ["chat", "vision"])
 def test_a_demo_fine_tunes_as_a_new_run_does_but_without_an_end(task: str) -> None:
-    draft = demo._draft(build_parser().parse_args(["demo", "--task", task, "--model", MODEL]))
+    draft = demo._draft(options_of(["demo", "--task", task, "--model", MODEL]))
     assert draft
     run = with_defaults(parse_spec(draft_text(draft), "demo"))
     assert run.end == EndSpec() and run.rounds.autoscales and merge_rule_warning(run) is None
@@ -362,7 +363,8 @@ def test_it_offers_what_is_registered(
         assert f"# One of: {', '.join(table)}.\n" in draft_text(RunSpec(name="a"), all_keys=True)
     with pytest.raises(SystemExit):
         main(["new", "--help"])
-    assert f"--task {{{','.join(data_task_names())},rl}}" in capsys.readouterr().out
+    page = " ".join(capsys.readouterr().out.split())
+    assert f"--task TASK {', '.join(data_task_names())}, rl;" in page
 
 
 @pytest.mark.parametrize("failing", ["pathlib.Path.write_text", "os.fsync"], ids=["spec", "key"])

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import doctor, export, leave, service
+from p2pdiloco_daemon.cli import control, doctor, export, service
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.member import claim as node_claim
@@ -77,7 +77,7 @@ def running(directory: Path) -> Iterator[Page]:
 def other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Page]:
     """A node that was started with --dir."""
     monkeypatch.setattr(directories, "data_directory", lambda: tmp_path / "data")
-    monkeypatch.setattr(leave, "is_listening", lambda port: False)
+    monkeypatch.setattr(control, "is_listening", lambda port: False)
     with running(tmp_path / "other") as page:
         yield page
 

@@ -22,8 +22,8 @@ from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import Contact, find_invite, parse_invite, read_invite
 from p2pdiloco_bootstrap.membership.relay_urls import PUBLIC_RELAYS
-from p2pdiloco_daemon.cli.invite import expiry
 from p2pdiloco_daemon.cli.main import main
+from p2pdiloco_daemon.cli.membership import expiry
 from p2pdiloco_daemon.owner.bootstrap_peer import order_delivery
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import SKIP_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
@@ -108,7 +108,7 @@ def test_the_line_that_installs_and_joins_goes_to_stderr(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = OwnSource("git+https://example.org/a@1f")
-    monkeypatch.setattr("p2pdiloco_daemon.cli.invite.find_own_source", lambda: source)
+    monkeypatch.setattr("p2pdiloco_daemon.cli.membership.find_own_source", lambda: source)
     assert main(["invite", "--dir", str(run.files.directory)]) == 0
     out, err = run.capsys.readouterr()
     [line] = [each for each in err.splitlines() if each.startswith("uv tool install git+https")]

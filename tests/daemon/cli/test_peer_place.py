@@ -8,13 +8,11 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from command_lines import set_default_port
+from command_lines import run_command, set_default_port
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.spec.toml import read_spec_file
 from p2pdiloco_bootstrap.libp2p.ports import probe_port
-from p2pdiloco_daemon.cli import bootstrap
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.owner import start as peer
 from p2pdiloco_daemon.owner.bootstrap_peer.before_signing import Prepare
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
@@ -46,14 +44,13 @@ def two_runs_of_one_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 def start(folder: str, line: str = f"--listen {LOCAL}") -> BootstrapPeerOptions:
     """Does all that `bootstrap` does before it serves."""
     words = ["bootstrap", f"{folder}/run.toml", *line.split()]
-    arguments = build_parser(["bootstrap"]).parse_args(words)
     prepared = []
 
     def sign(options: BootstrapPeerOptions, prepare: Prepare) -> None:
         prepared.append(asyncio.run(prepare(options, None)))
 
     with patch.object(peer, "serve", sign):
-        bootstrap.run(arguments)
+        run_command(words)
     return prepared[0]
 
 

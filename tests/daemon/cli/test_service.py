@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco_daemon.cli import service
-from p2pdiloco_daemon.cli.catalog import COMMANDS
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.commands import COMMANDS
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.record import NEW_RECORD, save_record
 from p2pdiloco_daemon.service import systemd
 from p2pdiloco_daemon.service.job import (
@@ -153,7 +153,7 @@ def test_a_node_a_bootstrap_peer_and_a_relay_each_have_a_service(
 def test_the_command_of_each_role_can_be_supervised(role: Role) -> None:
     file = ["run.toml"] if role == BOOTSTRAP_PEER else []
     words = [role.command, "--dir=/peer", *file, "--supervisor-fd=0", "--events"]
-    assert build_parser([role.command]).parse_args(words).supervisor_fd == 0
+    assert COMMANDS[words[0]].parse(words[1:])["supervisor_fd"] == 0
 
 
 def test_under_wsl_no_start_at_login_is_promised(

@@ -7,15 +7,14 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from command_lines import train_options
+from command_lines import run_command, train_options
 from tiny_checkpoint import write_checkpoint
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.cli import train
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.preflight.launch import Hardware
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.layout import LEARNER_OPTIONS_FILE
@@ -258,7 +257,7 @@ def test_the_check_is_asked_for_the_hardware_of_the_node(
         train_job, "serve", lambda peer, prepare, _: asyncio.run(prepare(peer, None))
     )
     command = f"train {JOB} {options} --listen 127.0.0.1 --no-upnp"
-    train.run(build_parser(["train"]).parse_args(command.split()))
+    run_command(command.split())
     [hardware] = asked
     assert (hardware.device, hardware.precision) == (expected.device, expected.precision)
     assert hardware.node.compute.preferences.precision == expected.precision
@@ -301,5 +300,5 @@ def test_a_finished_run_prints_invites_only_for_late_members_and_programs(
     serve = Mock()
     monkeypatch.setattr(train_job, "serve", serve)
     command = f"{line} {JOB} --listen 127.0.0.1 --no-upnp"
-    train.run(build_parser(["train"]).parse_args(command.split()))
+    run_command(command.split())
     assert bool(serve.call_args.args[0].invitees) == prints

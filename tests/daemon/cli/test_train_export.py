@@ -4,9 +4,9 @@ import shlex
 from pathlib import Path
 
 import pytest
+from command_lines import options_of
 
 from p2pdiloco.spec import AdapterSpec, RunSpec
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     MemberEntry,
     MembersFile,
@@ -41,7 +41,7 @@ def test_the_suggested_exports_can_be_pasted_and_name_free_folders(tmp_path: Pat
     export = train_export.FinalExport(file=tmp_path / "My Chats.toml", directory=tmp_path, out=None)
     lines = export._further_exports("0" * 32, model, spec).splitlines()
     commands = [shlex.split(line.partition(": p2pdiloco ")[2]) for line in lines]
-    for_peft, for_ollama = map(build_parser().parse_args, commands)
+    for_peft, for_ollama = map(options_of, commands)
     assert for_peft.directory == Path(f"{model}-adapter-2")
     assert for_ollama.directory is None
     assert for_ollama.ollama == "my-chats"

@@ -1,6 +1,5 @@
 """A pause does not end a node, whatever the machine lacks when the node is to start again."""
 
-import argparse
 import asyncio
 import errno
 import io
@@ -23,7 +22,8 @@ from p2pdiloco.errors import StoreError, UserError
 from p2pdiloco.limits import decision
 from p2pdiloco.limits.settings import Limits, Machine
 from p2pdiloco_bootstrap.libp2p.host_options import check_port_is_free
-from p2pdiloco_daemon.cli import resume
+from p2pdiloco_daemon.cli import control as commands
+from p2pdiloco_daemon.cli.node_client import NodeChoice
 from p2pdiloco_daemon.limits import controller, obstacles
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.obstacles import failed_start, pause_for_room
@@ -237,7 +237,7 @@ def test_resume_does_not_call_a_full_disk_a_limit(
 ) -> None:
     disk.is_full = True
     answer = Control(pause=pause_for_room(tmp_path))
-    monkeypatch.setattr(resume, "find_target", lambda *_: None)
-    monkeypatch.setattr(resume, "send_request", lambda *_: (None, answer))
-    resume.run(argparse.Namespace(port=0, dir=None, wanted_run=None))
+    monkeypatch.setattr(commands, "find_target", lambda *_: None)
+    monkeypatch.setattr(commands, "send_request", lambda *_: (None, answer))
+    commands.run_resume(NodeChoice(port=0))
     assert capsys.readouterr().out.startswith("The node cannot resume yet. Paused: the disk of")

@@ -5,10 +5,10 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from command_lines import run_command
 from yarl import URL
 
 from p2pdiloco.limits.settings import Machine
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.limits.controller import Controller
 from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.member.context import act_and_warn
@@ -43,17 +43,16 @@ def test_a_command_that_stops_a_node_on_a_full_disk_says_that_merges_are_dropped
     controller = Controller(tmp_path, load_kept(tmp_path), Machine(1 << 34, 8))
     controller.begin()
 
-    async def run_command() -> int:
+    async def ask() -> int:
         token = note_page(node, 0).token
         act = partial(act_and_warn, controller, reporter.status)
         page = build_app(reporter.status, token, act=act)
         async with controller.watching(), serving_page(page, 0) as url:
             note_page(node, URL(url).port or 0)
-            arguments = build_parser([command]).parse_args([command, f"--dir={node}"])
-            return int(await asyncio.to_thread(arguments.run, arguments))
+            return await asyncio.to_thread(run_command, [command, f"--dir={node}"])
 
     node = tmp_path / "node"
     with lock_directory(node):
         (node / "join.json").touch()
-        assert asyncio.run(run_command()) == (1 if is_warned else 0)
+        assert asyncio.run(ask()) == (1 if is_warned else 0)
     assert ("drops any merges that it could not save" in capsys.readouterr().err) is is_warned

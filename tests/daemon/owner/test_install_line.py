@@ -15,7 +15,7 @@ from p2pdiloco.spec import DataSpec, ModelSpec, RlSpec, RunSpec
 from p2pdiloco.spec.signed import SignedSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.invite import make_invite
-from p2pdiloco_daemon.cli.options.invite_argument import with_whole_invite
+from p2pdiloco_daemon.cli.pasted_invite import with_whole_invite
 from p2pdiloco_daemon.owner import install_line
 from p2pdiloco_daemon.owner.bootstrap_peer import messages
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions

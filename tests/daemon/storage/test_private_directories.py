@@ -13,7 +13,7 @@ from saved_runs import SavedRun
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.options.directory import directory_path
+from p2pdiloco_daemon.options.shared import directory_path
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 

@@ -2,12 +2,13 @@
 
 import subprocess
 import sys
+from functools import wraps
 from pathlib import Path
 
 import pytest
 
 from p2pdiloco_daemon.cli import main
-from p2pdiloco_daemon.cli.main import build_parser
+from p2pdiloco_daemon.cli.commands import COMMANDS, Command
 from p2pdiloco_daemon.system.log_file import LOG_FILE
 from p2pdiloco_daemon.system.private_text import LEFT_OUT
 from p2pdiloco_daemon.system.terminal import is_brief
@@ -114,9 +115,8 @@ def test_only_train_and_join_as_people_type_them_are_brief(
     line: str, expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     words = line.split()
-    arguments = build_parser(words[:1]).parse_args(words)
-    arguments.run = lambda _: 0
-    monkeypatch.setattr(main, "_parse", lambda _: arguments)
+    stand_in = wraps(COMMANDS[words[0]].function)(lambda _: 0)
+    monkeypatch.setattr(Command, "function", staticmethod(stand_in))
     main._run(words)
     assert is_brief() == expected
 

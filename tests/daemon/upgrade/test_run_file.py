@@ -5,12 +5,13 @@ from copy import deepcopy
 from pathlib import Path
 
 import pytest
+from command_lines import options_of
 
 import p2pdiloco
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec.toml import flatten, parse_spec
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.upgrade.run_file import RETIRED_KEYS, read_run_file, without_retired_keys
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
@@ -107,7 +108,7 @@ def test_a_retired_key_is_unknown_today_and_cannot_be_set(
     with pytest.raises(UserError, match="unknown key"):
         parse_spec(f'name = "a"\n{key} = 1', "run.toml")
     with pytest.raises(SystemExit):
-        build_parser(["new"]).parse_args(["new", "run.toml", "--set", f"{key}=1"])
+        options_of(["new", "run.toml", "--set", f"{key}=1"])
     assert RETIRED_KEYS[key] in " ".join(capsys.readouterr().err.split())
 
 

@@ -24,7 +24,7 @@ from p2pdiloco.optim.merge import Vector
 from p2pdiloco.protocol.signed.orders import Rollback
 from p2pdiloco.spec.files import listed
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_daemon.cli.peers.saved_status import show_saved
+from p2pdiloco_daemon.cli.saved_status import show_saved
 from p2pdiloco_daemon.limits.record import load_kept, load_record, load_usage, save_record
 from p2pdiloco_daemon.member.next_run import enter_next_run, lead_to_report, take_spec
 from p2pdiloco_daemon.owner.bootstrap_peer.files.best_model import read_best

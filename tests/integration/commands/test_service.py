@@ -21,7 +21,7 @@ from benchmarks.harness.daemons import (
 from p2pdiloco.errors import UserError
 from p2pdiloco_bootstrap.membership.invite import PREFIX
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.peers.node_client import read_status
+from p2pdiloco_daemon.cli.node_client import read_status
 from p2pdiloco_daemon.service.job import BOOTSTRAP_PEER, Job
 from p2pdiloco_daemon.service.supervisor import LOG_FILE, last_note
 from p2pdiloco_daemon.storage.join_options import remembered_options

@@ -6,21 +6,20 @@ from pathlib import Path
 
 import pytest
 import torch
+from command_lines import run_command
 from safetensors.torch import load_file
 from tiny_checkpoint import tiny_model, write_chats, write_checkpoint
 
 from benchmarks.harness.daemons import PATIENCE_S, NodeProcess
 from benchmarks.harness.swarm import Swarm, settle_on_one_lineage
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.cli.status import summary
 
 pytestmark = [pytest.mark.loopback, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
 def run(*arguments: str | Path) -> None:
-    parsed = build_parser().parse_args(list(map(str, arguments)))
-    assert parsed.run(parsed) == 0
+    assert run_command(list(map(str, arguments))) == 0
 
 
 @pytest.fixture

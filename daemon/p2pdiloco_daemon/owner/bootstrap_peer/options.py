@@ -1,4 +1,4 @@
-"""The options of `bootstrap`. Their flags and help texts are in `cli/bootstrap.py`.
+"""The options of the bootstrap peer, which `bootstrap` and `train` share.
 
 Two kinds of relay appear here. `--relay` takes the ticket of a machine that runs `p2pdiloco relay`,
 through which this peer is dialed. `--meet-at` chooses the relays where members find each other to
@@ -13,10 +13,22 @@ from pathlib import Path
 from typing import Annotated, ClassVar
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.network.ports import announcement, port_number
+from p2pdiloco.limits.settings import BOOTSTRAP_PEER_NAMES
+from p2pdiloco.spec import WAIT_FOR_MAX
+from p2pdiloco_bootstrap.membership.relay_urls import RELAYS_VARIABLE
+from p2pdiloco_daemon.network.ports import port_number
+from p2pdiloco_daemon.options.flags import Flag
+from p2pdiloco_daemon.options.numbers import count_of
+from p2pdiloco_daemon.options.peer_options import PeerOptions, Remembered
+from p2pdiloco_daemon.options.shared import (
+    ANNOUNCE,
+    LISTEN_HOST,
+    NETWORK,
+    NO_UPNP,
+    directory_path,
+    limit_flags,
+)
 from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import meeting_place
-from p2pdiloco_daemon.storage.peer_options import PeerOptions, Remembered
-from p2pdiloco_daemon.system.number_arguments import count_of
 
 PORT = 8600
 """The bootstrap peer's default port. It is fixed, so that there is one number to forward."""
@@ -24,8 +36,10 @@ PORT = 8600
 PAGE_PORT = 8699
 """The default port of its status page. Nodes take 8700, and a demo's nodes count up from there."""
 
+_PEER = "the bootstrap peer"
 
-def meet_at_value(text: str) -> str:
+
+def _meeting_place(text: str) -> str:
     try:
         return meeting_place(text)
     except UserError:
@@ -41,19 +55,118 @@ class BootstrapOptions(PeerOptions):
 
     IS_NODE: ClassVar[bool] = False
 
-    listen: Annotated[str, Remembered(saves_default=True)] = "0.0.0.0"
-    port: Annotated[int, Remembered(port_number, saves_default=True)] = PORT
-    announce: Annotated[tuple[str, ...], Remembered(announcement)] = ()
-    relay: Annotated[tuple[str, ...], Remembered()] = ()
-    status_port: Annotated[int | None, Remembered(port_number)] = None
-    no_evaluate: Annotated[bool, Remembered()] = False
-    no_follow: Annotated[bool, Remembered()] = False
-    no_upnp: Annotated[bool, Remembered()] = False
-    patience: Annotated[int | None, Remembered(count_of("evaluations"))] = None
-    meet_at: Annotated[tuple[str, ...], Remembered(meet_at_value)] = ()
+    dir: Annotated[
+        Path | None,
+        Flag(
+            "where the peer keeps its key, weights and data",
+            parse=directory_path,
+            default_help="one per run under your data directory",
+            section=_PEER,
+        ),
+    ] = None
+    wait_for: Annotated[
+        int | None,
+        Flag(
+            "hold the first step until N machines are ready; yours counts if it trains, and "
+            "`p2pdiloco start` starts without the missing ones",
+            parse=count_of("members", WAIT_FOR_MAX),
+            metavar="N",
+            default_help="each starts when it is ready",
+            section=_PEER,
+        ),
+    ] = None
+    continue_from: Annotated[
+        Path | None,
+        Flag(
+            "after an update of p2pdiloco: go on from the model of a member who was ahead, whose "
+            "`join` has named this folder",
+            parse=directory_path,
+            metavar="FOLDER",
+            section=_PEER,
+        ),
+    ] = None
 
-    limits: Mapping[str, str] = field(default_factory=dict)
+    listen: Annotated[str, LISTEN_HOST, Remembered(str, saves_default=True)] = "0.0.0.0"
+    port: Annotated[
+        int,
+        Flag(
+            "the port for the other nodes; for TCP and UDP. It need not be open to the outside if "
+            "they meet at a relay",
+            parse=port_number,
+            default_help=f"{PORT}, or the next that is free",
+            section=NETWORK,
+        ),
+        Remembered(saves_default=True),
+    ] = PORT
+    announce: Annotated[tuple[str, ...], ANNOUNCE, Remembered()] = ()
+    relay: Annotated[
+        tuple[str, ...],
+        Flag(
+            "be reached through a machine that runs `p2pdiloco relay`; it prints the ticket. This "
+            "is for when nobody can dial this machine, and may be repeated",
+            metavar="TICKET",
+            section=NETWORK,
+        ),
+        Remembered(),
+    ] = ()
+    no_upnp: Annotated[bool, NO_UPNP, Remembered()] = False
+    meet_at: Annotated[
+        tuple[str, ...],
+        Flag(
+            "where members behind home routers find each other, before they connect directly: "
+            f"public (iroh's free relays, or those in {RELAYS_VARIABLE}), own (the run's "
+            "`p2pdiloco relay`, or else this machine's open port), the URL of an iroh relay, or "
+            "none; may be repeated, and is remembered",
+            parse=_meeting_place,
+            metavar="PLACE",
+            default_help="public, or own with --relay; none on loopback, and with --no-upnp",
+            section=NETWORK,
+        ),
+        Remembered(),
+    ] = ()
+
+    status_port: Annotated[
+        int | None,
+        Flag(
+            "the port of the status page, on this machine only",
+            parse=port_number,
+            metavar="PORT",
+            default_help=f"{PAGE_PORT}, or else a free one",
+            section=_PEER,
+        ),
+        Remembered(),
+    ] = None
+    no_evaluate: Annotated[
+        bool,
+        Flag("do not evaluate the merged models; no best model is kept then", section=_PEER),
+        Remembered(),
+    ] = False
+    no_follow: Annotated[
+        bool,
+        Flag(
+            "for a small machine or link: keep no merged model, and have no status page",
+            section=_PEER,
+        ),
+        Remembered(),
+    ] = False
+    patience: Annotated[
+        int | None,
+        Flag(
+            "end the run after N evaluations without a new best; evaluations count only if they "
+            "are at least 5% of the run apart and have enough examples to rule out a gain, so that "
+            "noise cannot end it. The end is final",
+            parse=count_of("evaluations"),
+            metavar="N",
+            default_help="train to the end",
+            section=_PEER,
+        ),
+        Remembered(),
+    ] = None
+
+    limits: Annotated[Mapping[str, str], limit_flags(BOOTSTRAP_PEER_NAMES)] = field(
+        default_factory=dict
+    )
     """The text of each limit that is given, by the limit's name."""
-    wait_for: int | None = None
-    continue_from: Path | None = None
-    outlast: bool = False
+    outlast: Annotated[bool, Flag(None)] = False
+    """A training script that starts its own run gives this beside `--supervisor-fd`. The peer then
+    outlasts that script, for as long as the run has members."""

@@ -1,12 +1,19 @@
-"""Checks and applies the options of `new` and `train` that each set one `table.key` of the spec."""
+"""Declares, checks and applies the options of `new` and `train` that each set a key of the spec."""
 
-from collections.abc import Callable, Collection, Mapping
+import argparse
+import tomllib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
 from itertools import combinations
 from typing import Any
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.toml import flatten, with_keys
+from p2pdiloco_daemon.options.flags import Flag
+from p2pdiloco_daemon.options.shared import READING
+from p2pdiloco_daemon.upgrade.run_file import RETIRED_KEYS
 
 _ROW_SHAPES: tuple[tuple[str, ...], ...] = (
     ("data.prompt_column", "data.completion_column"),
@@ -19,61 +26,84 @@ _ROW_SHAPES: tuple[tuple[str, ...], ...] = (
 COLUMN_KEYS = tuple(dict.fromkeys(key for shape in _ROW_SHAPES for key in shape))
 """All keys that name a column of the data."""
 
-SETTING_FLAGS: dict[str, tuple[str, Callable[[str], object], str, str]] = {
-    "data.prompt_column": ("prompt-column", str, "NAME", "a table's input, in one or more columns"),
-    "data.completion_column": ("completion-column", str, "NAME", "its answers or labels"),
-    "data.chosen_column": ("chosen-column", str, "NAME", "the better answers of preference pairs"),
-    "data.rejected_column": ("rejected-column", str, "NAME", "the worse ones"),
-    "data.text_column": ("text-column dataset-text-field", str, "NAME", "a column of plain text"),
-    "data.messages_column": ("messages-column", str, "NAME", "a column of conversations"),
-    "data.system": ("system system-prompt", str, "TEXT", "a system message for chats without one"),
-    "data.label_means": (
-        "label-means",
-        *(str.lower, "WHAT", "a column label beside chats is a class, or a verdict on the answer"),
-    ),
-    "data.answer_numbers": (
-        "answer-numbers",
-        *(str.lower, "HOW", "a multiple choice's answer counts from-0 or from-1, or is its text"),
-    ),
-    "inner.learning_rate": ("learning-rate lr", float, "RATE", "AdamW's peak rate, such as 2e-4"),
-    "inner.batch_size": (
-        "batch-size per-device-train-batch-size",
-        *(int, "N", "examples per update of one machine; gradients are accumulated as needed"),
-    ),
-    "adapter.rank": ("rank lora-r", int, "N", "the adapter's rank"),
-    "adapter.alpha": ("lora-alpha alpha", float, "X", "its output is scaled by alpha / rank"),
-    "data.sequence_length": (
-        "max-length max-seq-length",
-        *(int, "N", "the most tokens of an example"),
-    ),
-    "seed": ("seed", int, "N", "seeds the first weights, the data's order, and the tasks of rl"),
-    "sync.strategy": ("strategy", str.lower, "NAME", "quorum, diloco, gossip or factored"),
-    "sync.pacing": (
-        "pacing",
-        *(str.lower, "POLICY", "calibrated puts a merge off while it would delay served answers"),
-    ),
-}
-"""For each spec key: its flags, separated by spaces, their type, metavar and help text."""
-
-SWITCH_FLAGS = {
-    "data.header": "--no-header",
-    "data.nan_is_text": "--nan-is-text",
-    "data.skip_bad_rows": "--skip-bad-rows",
-}
-"""The flags that take no value, by the spec key that they set."""
+SETTINGS = "hyperparameters and other settings"
 
 
-def settings_in(parsed: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values that the options set, by `table.key`.
+def _setting(key: str, names: str, parse: Callable[[str], object], metavar: str, text: str) -> Flag:
+    return Flag(text, names=names, parse=parse, metavar=metavar, key=key, section=SETTINGS)
+
+
+_HYPERPARAMETERS = (
+    _setting(
+        "inner.learning_rate",
+        "--learning-rate --lr",
+        float,
+        "RATE",
+        "the peak learning rate, such as 2e-4; it is AdamW's",
+    ),
+    _setting(
+        "inner.batch_size",
+        "--batch-size --per-device-train-batch-size",
+        int,
+        "N",
+        "examples per update of one machine; gradients are accumulated as needed",
+    ),
+    _setting("adapter.rank", "--rank --lora-r", int, "N", "the adapter's rank"),
+    _setting("adapter.alpha", "--lora-alpha --alpha", float, "X", "scales it by alpha / rank"),
+    _setting(
+        "data.sequence_length",
+        "--max-length --max-seq-length",
+        int,
+        "N",
+        "the most tokens of an example",
+    ),
+    _setting(
+        "seed", "--seed", int, "N", "seeds the first weights, the data's order, and RL's tasks"
+    ),
+    _setting(
+        "sync.strategy", "--strategy", str.lower, "NAME", "quorum, diloco, gossip or factored"
+    ),
+    _setting(
+        "sync.pacing",
+        "--pacing",
+        str.lower,
+        "POLICY",
+        "calibrated puts a merge off while it would delay served answers",
+    ),
+)
+SETTING_FLAGS = tuple(
+    replace(flag, help=f"{flag.help}; it sets {flag.key}") for flag in (*READING, *_HYPERPARAMETERS)
+)
+"""The flags that each set one key. A second name is the one that TRL has for that setting."""
+
+
+def assignment(word: str) -> tuple[str, object]:
+    """Parses the KEY=VALUE of `--set`."""
+    key, sign, text = map(str.strip, word.partition("="))
+    if not (key and sign and text):
+        raise argparse.ArgumentTypeError(f"expected KEY=VALUE, such as seed=1, got {word!r}")
+    value = text if key == "name" else _toml_value(text)
+    key = key.replace("-", "_")
+    for each in flatten({key: value}):
+        if each in RETIRED_KEYS:
+            raise argparse.ArgumentTypeError(
+                f"{each} is no longer a key, because {RETIRED_KEYS[each]}; leave it out"
+            )
+    return key, value
+
+
+def combined_settings(
+    by_flags: Mapping[str, Any], assignments: Iterable[tuple[str, object]]
+) -> dict[str, Any]:
+    """Returns the values that `SETTING_FLAGS` and `--set` give, by `table.key`.
 
     Raises UserError for options that contradict each other, and for an empty column name.
     """
-    values = {key: parsed[key] for key in (*SETTING_FLAGS, *SWITCH_FLAGS)}
-    flags = {key: value for key, value in values.items() if value is not None}
+    flags = dict(by_flags)
     prompts = flags.get("data.prompt_column", ())
     if len(prompts) == 1:
         flags["data.prompt_column"] = prompts[0]
-    assigned = flatten(dict(parsed["set"]))
+    assigned = flatten(dict(assignments))
     assigned |= {key: _as_names(assigned[key]) for key in COLUMN_KEYS if key in assigned}
     for key, value in flags.items():
         if key in assigned and assigned[key] != value:
@@ -124,6 +154,16 @@ def with_settings(draft: RunSpec, settings: Mapping[str, Any]) -> RunSpec:
     return with_keys(draft, settings, "the options") if settings else draft
 
 
+def _toml_value(text: str) -> object:
+    """Parses a TOML value, also if the shell has removed the quotes around its strings."""
+    toml = text.lower() if text in ("True", "False") else text
+    with suppress(ValueError, RecursionError):
+        return tomllib.loads(f"v = {toml}")["v"]
+    if text.startswith("[") and text.endswith("]"):
+        return [item.strip() for item in text[1:-1].split(",")]
+    return text
+
+
 def _as_names(value: object) -> str | list[str]:
     """Converts a value of `--set` to column names, since a column's position parses as a number."""
     return list(map(str, value)) if isinstance(value, list) else str(value)
@@ -131,9 +171,5 @@ def _as_names(value: object) -> str | list[str]:
 
 def _flag(key: str) -> str:
     """Returns the flag that sets a spec key, for use in messages."""
-    if key in SWITCH_FLAGS:
-        return SWITCH_FLAGS[key]
-    if key not in SETTING_FLAGS:
-        return f"--set {key}"
-    names = SETTING_FLAGS[key][0].split()
-    return f"--{names[0]}"
+    names = (flag.names.split()[0] for flag in SETTING_FLAGS if flag.key == key)
+    return next(names, f"--set {key}")

@@ -87,10 +87,10 @@ def run_train(options: TrainOptions) -> int:
     require_valid_variable()  # This checks the environment variable that names the relays.
     if options.ollama is not None:
         require_valid_name(options.ollama)
-    if options.push is not None:
+    if options.repository:
         from p2pdiloco_daemon.workflows.export.push import require_account
 
-        require_account(options.push)
+        require_account(options.repository)
     if options.from_run is not None:
         options = continued(options, options.from_run)
     with forkserver_on_demand(PEER_MODULE, COMMANDS) as get_forkserver:
@@ -123,7 +123,7 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
         out=options.out,
         gguf=options.gguf,
         ollama=OllamaRequest.wanted(directory, options.ollama, options.gguf, options.peer.forget),
-        repository=options.push,
+        repository=options.repository,
         get_forkserver=get_forkserver,
     )
     export.require_place()
@@ -162,7 +162,9 @@ def _serve(
     num_members = num_own + num_friends
     precision = compute_options(options.node).preferences.precision
     hardware = Hardware(device=_device_in(options.node), precision=precision, node=node)
-    until = Until.wanted(export.directory, options.until, options.peer.forget, _num_exports(export))
+    until = Until.wanted(
+        export.directory, options.deadline, options.peer.forget, _num_exports(export)
+    )
     time_row = partial(until.time_row, trains_here=node is not None) if until.deadline else None
     forkserver = get_forkserver()
 

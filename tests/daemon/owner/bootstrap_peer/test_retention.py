@@ -24,8 +24,8 @@ from p2pdiloco.protocol.signed.orders import Target, targets_of
 from p2pdiloco.spec import GenesisSpec, Manifest, RunSpec, SecuritySpec, SyncSpec, TensorLayout
 from p2pdiloco.spec.signed import SignedSpec, bytes_to_sign, canonical_bytes
 from p2pdiloco_bootstrap.membership.identity import Identity
+from p2pdiloco_daemon.cli import owned_run
 from p2pdiloco_daemon.cli.main import main
-from p2pdiloco_daemon.cli.peers import owner
 from p2pdiloco_daemon.owner.bootstrap_peer import retention
 from p2pdiloco_daemon.owner.bootstrap_peer.files.directory import kept_folder
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, write_members
@@ -103,7 +103,7 @@ def run(
     monkeypatch: pytest.MonkeyPatch,
     request: pytest.FixtureRequest,
 ) -> Iterator[Run]:
-    monkeypatch.setattr(owner, "CONFIRM_S", 0.0)
+    monkeypatch.setattr(owned_run, "CONFIRM_S", 0.0)
     key, tensors = Identity.load_or_create(tmp_path / "key"), (TensorLayout(name="w", shape=(8,)),)
     genesis = GenesisSpec(
         num_parameters=8, tensors=tensors, state_digests=("0" * 64,), manifest=Manifest(task="text")

@@ -4,6 +4,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from command_lines import options_of
 from family_templates import FAMILY_TEMPLATES
 from transformers import AutoConfig
 
@@ -18,10 +19,9 @@ from p2pdiloco.recipes.drafts import with_rl_rate
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.toml import parse_spec, read_spec_file
 from p2pdiloco.tasks.rl.rules import limits_of
-from p2pdiloco_daemon.cli.main import build_parser, main
+from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.member.option_checks import require_suitable
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
-from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
 from p2pdiloco_daemon.owner.preflight.machines import Admission, is_better, machines_in_4bit
 from p2pdiloco_daemon.training import compute_options
@@ -112,7 +112,7 @@ def test_a_4_bit_checkpoint_stays_so_unless_the_owners_node_would_unpack_it(
 ) -> None:
     stored = {"quant_method": "bitsandbytes", "load_in_4bit": True}
     words = ["train", *options_for(tmp_path, quantization_config=stored), *more]
-    options = DraftOptions.parsed(vars(build_parser().parse_args(words)))
+    options = options_of(words).draft
     assert draft_run(options, tmp_path / "run.toml")[0].loads_in_4bit == loads_in_4bit
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from command_lines import options_of
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.cli import demo
-from p2pdiloco_daemon.cli.main import build_parser
 from p2pdiloco_daemon.storage.files import locked_scratch
 from p2pdiloco_daemon.training.rl.user_code.conventions import Attempt, UserCode, score_group
 from p2pdiloco_daemon.workflows.demo import orders, orders_tools
@@ -85,7 +85,7 @@ def test_no_order_is_in_two_rows_or_in_a_row_and_a_demonstration() -> None:
 @pytest.mark.parametrize("option", ["--preset=tiny", "--data=chats.jsonl", "--strategy=gossip"])
 def test_options_of_other_demos_are_refused(option: str) -> None:
     with pytest.raises(UserError, match="--task agent"):
-        demo._draft(build_parser().parse_args(["demo", "--task", "agent", option]))
+        demo._draft(options_of(["demo", "--task", "agent", option]))
 
 
 def prepare(monkeypatch: pytest.MonkeyPatch, *options: str, error: BaseException | None) -> Path:
@@ -98,7 +98,7 @@ def prepare(monkeypatch: pytest.MonkeyPatch, *options: str, error: BaseException
             raise error
 
     monkeypatch.setattr(demo, "write_warm_start", write)
-    arguments = build_parser().parse_args(["demo", "--task", "agent", *options])
+    arguments = options_of(["demo", "--task", "agent", *options])
     return demo._prepare_directory(arguments)
 
 

@@ -1,6 +1,5 @@
 """The doctor's memory check uses the options of the last `join`."""
 
-import argparse
 from pathlib import Path
 
 import pytest
@@ -56,9 +55,7 @@ def test_the_doctor_needs_what_join_needs(
     monkeypatch.setattr(doctor, "read_target", lambda *_: target)
     monkeypatch.setattr(checks, "try_torch", working_torch)
     remember_options(tmp_path, joined_with)
-    read = doctor._read(
-        argparse.Namespace(dir=tmp_path, device=device, listen=None, tunnel=None), None
-    )
+    read = doctor._read(doctor.DoctorOptions(dir=tmp_path, device=device), None)
     (text,) = (each.text for each in checks.examine(*read) if each.check == "memory")
 
     needs = memory_to_join(SPEC, ComputeOptions(**options))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli.join import digest_prefix
+from p2pdiloco_daemon.member.options import digest_prefix
 from p2pdiloco_daemon.training.rl.user_code import consent
 from p2pdiloco_daemon.training.rl.user_code.consent import AGREED_FILE, require_consent
 

@@ -1,59 +1,109 @@
-"""`p2pdiloco check FILE`: runs the preflight check on a draft, and reports its data and costs."""
+"""`p2pdiloco new` and `check`: write the draft of a run spec, and try it.
 
-import argparse
+`bootstrap` or `train` signs the draft later.
+"""
+
 import asyncio
 import base64
 import json
 import shlex
 import sys
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import RunSpec
+from p2pdiloco_daemon.options.flags import Flag, Nested, Operand, Options
+from p2pdiloco_daemon.options.numbers import count_of
+from p2pdiloco_daemon.options.shared import JSON, RUN_FILE
 from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.owner.drafting.options import DraftOptions
+from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
+from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.signing import build_draft
+from p2pdiloco_daemon.owner.run_file import owner_key_path
 from p2pdiloco_daemon.system.libraries import quiet_libraries
-from p2pdiloco_daemon.system.number_arguments import count_of
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.upgrade.run_file import read_run_file
-
-if TYPE_CHECKING:
-    from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 
 IGNORED_LABEL = -100
 """The label of a token without loss, as in transformers."""
 
 
-def add_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    parser = commands.add_parser(
-        "check",
-        description="Reads the data, rebuilds the model as a node would, compares its logits with "
-        "the original's and takes a step. Reports what would be trained on and what a node needs. "
-        "Exit status 1, with the cause, if the run cannot be trained. `bootstrap` does the same.",
+@dataclass(frozen=True, kw_only=True)
+class NewOptions(Options):
+    USUAL = (
+        "FILE --model --data --eval-data --epochs --lr --max-length --adapter --rank --batch-size "
+        "--task --set"
     )
-    parser.add_argument("file", type=Path, metavar="FILE", help="as `p2pdiloco new` wrote it")
-    parser.add_argument("--json", action="store_true", help="print the report as one JSON object")
-    parser.add_argument(
-        "--examples",
-        type=count_of("examples"),
-        metavar="N",
-        help="only print the first N examples, as JSON lines with text, input_ids and labels; "
-        "for vision, with file, label and the scaled image as a data URL",
-    )
-    parser.set_defaults(run=run)
+
+    file: Annotated[Path, Operand("the file to write, such as run.toml")]
+    draft: Annotated[DraftOptions, Nested()]
+    all: Annotated[
+        bool, Flag("write every key with its description", default_help="those most often changed")
+    ] = False
 
 
-def run(arguments: argparse.Namespace) -> int:
+def run_new(options: NewOptions) -> int:
+    """Writes a commented run spec to FILE (TOML), and beside it the key that will sign it.
+
+    Edit the spec, then start the run with `p2pdiloco bootstrap FILE`. Whoever holds the key owns
+    the run: keep it, and give it to nobody.
+
+    Example: p2pdiloco new run.toml --model ./base --data chats.jsonl --adapter lora
+    """
+    path = options.file
+    draft, notes = draft_run(options.draft, path)
+    write_draft(path, draft, options.draft.settings, all_keys=options.all)
+    for note in notes:
+        print(note)
+    print(f"{path}: the run's description; read and edit it")
+    print(f"{owner_key_path(path)}: the owner's key; keep it safe and to yourself")
+    quoted = shlex.quote(str(path))
+    print(f"next: p2pdiloco bootstrap {quoted}")
+    print(f"or train here too, and export at the end: p2pdiloco train {quoted}")
+    print(f"or first see what it would train on, and what that takes: p2pdiloco check {quoted}")
+    return 0
+
+
+if TYPE_CHECKING:
+    from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckOptions(Options):
+    file: Annotated[Path, RUN_FILE]
+    examples: Annotated[
+        int | None,
+        Flag(
+            "only print the first N examples, as the model sees them; they are JSON lines with "
+            "text, input_ids and labels, or for vision with file, label and the scaled image as a "
+            "data URL",
+            parse=count_of("examples"),
+            metavar="N",
+        ),
+    ] = None
+    json: Annotated[bool, JSON] = False
+
+
+def run_check(options: CheckOptions) -> int:
+    """Reports what the run in FILE would train on, and what a node needs.
+
+    It reads the data, rebuilds the model as a node would, compares its logits with the original's
+    and takes a step. Exit status 1, with the cause, if the run cannot be trained.
+
+    Example: p2pdiloco check run.toml
+    """
     try:
-        base = arguments.file.absolute().parent
-        draft = resolve_draft(read_run_file(arguments.file), base)
-        if arguments.examples:
-            _print_examples(draft, base, arguments.examples)
+        base = options.file.absolute().parent
+        draft = resolve_draft(read_run_file(options.file), base)
+        if options.examples:
+            _print_examples(draft, base, options.examples)
             return 0
         with TemporaryDirectory(prefix="p2pdiloco-check-") as scratch:
             request = CheckRequest(draft=draft, base=base, directory=Path(scratch), is_kept=False)
@@ -62,10 +112,10 @@ def run(arguments: argparse.Namespace) -> int:
     except UserError as error:
         print(f"p2pdiloco: {error}", file=sys.stderr)
         return 1
-    if arguments.json:
+    if options.json:
         print(report.model_dump_json())
     else:
-        quoted = shlex.quote(str(arguments.file))
+        quoted = shlex.quote(str(options.file))
         print(*report.lines(), f"next: p2pdiloco bootstrap {quoted}", sep="\n")
     return 0
 

@@ -1,10 +1,10 @@
-"""A tilde means the home, unless 0.1.0 has made a folder of that name."""
+"""A tilde means the home, unless a folder has that name."""
 
 from pathlib import Path
 
 import pytest
 
-from p2pdiloco_daemon.cli.options.directory import directory_path
+from p2pdiloco_daemon.options.shared import directory_path
 
 
 def test_a_tilde_that_the_shell_has_left_is_the_home(

@@ -1,6 +1,5 @@
 """What the owner's commands share: finding the run and the owner's key, and delivering orders."""
 
-import argparse
 import asyncio
 import logging
 import sys
@@ -9,13 +8,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import Annotated
 
 from p2pdiloco.errors import DirectoryInUseError, UserError
 from p2pdiloco.protocol.signed.orders import Order, OrderLog
 from p2pdiloco.spec import RunSpec
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.options.directory import directory_path
-from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
+from p2pdiloco_daemon.options.flags import Flag, Options
+from p2pdiloco_daemon.options.shared import DIRECTORY, RUN, WHICH_RUN
 from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
     WRITE_PERIOD_S,
     MembersFile,
@@ -38,18 +38,21 @@ STALE_S = 10 * WRITE_PERIOD_S
 """The age at which the members file no longer shows that its bootstrap peer is running."""
 
 
-def add_run_options(parser: argparse.ArgumentParser, signs: bool = True) -> None:
-    """Adds `--dir` and `--run`, which choose the run, and `--key` for a command that signs."""
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument("--dir", type=directory_path, help="directory of the run's bootstrap peer")
-    add_run_choice(which)
-    if signs:
-        parser.add_argument(
-            "--key",
-            type=Path,
+@dataclass(frozen=True, kw_only=True)
+class OwnerOptions(Options):
+    """The options with which the owner's commands find the run and its key."""
+
+    run: Annotated[str | None, RUN] = None
+    dir: Annotated[Path | None, DIRECTORY] = None
+    key: Annotated[
+        Path | None,
+        Flag(
+            "the owner's key",
             metavar="FILE",
-            help="the owner's key (default: where `bootstrap` found it)",
-        )
+            default_help="where `train` or `bootstrap` found it",
+            section=WHICH_RUN,
+        ),
+    ] = None
 
 
 @dataclass(frozen=True)
@@ -61,15 +64,9 @@ class OwnedRun:
     """The value of `--key`, or None to use the key that `bootstrap` has remembered."""
 
     @classmethod
-    def open(
-        cls,
-        named: Path | None,
-        wanted_run: str | None,
-        key_path: Path | None = None,
-        purpose: Purpose = Purpose.CHANGE,
-    ) -> OwnedRun:
+    def open(cls, options: OwnerOptions, purpose: Purpose = Purpose.CHANGE) -> OwnedRun:
         """Opens the run that `--dir` or `--run` chooses. Raises UserError if there is none."""
-        directory = named or take_directory(wanted_run, Need.BOOTSTRAP_PEER, purpose)
+        directory = options.dir or take_directory(options.run, Need.BOOTSTRAP_PEER, purpose)
         is_node = (directory / JOIN_FILE).exists()
         _wait_for_check(directory)
         signed = read_signed_spec(directory) if directory.is_dir() and not is_node else None
@@ -77,7 +74,7 @@ class OwnedRun:
             found = "is a member's directory" if is_node else "holds no run"
             raise UserError(f"{directory} {found}; --dir takes that of `p2pdiloco bootstrap`")
         keep_private(directory)
-        return cls(OwnerFiles(directory, signed), key_path)
+        return cls(OwnerFiles(directory, signed), options.key)
 
     @cached_property
     def spec(self) -> RunSpec:

@@ -1,4 +1,4 @@
-"""argparse types for numeric options."""
+"""Parsers of the numbers that options take."""
 
 import re
 import sys
@@ -46,3 +46,12 @@ def token_count(text: str) -> int:
         if 1 <= count < 1 << 62 and count == int(count):
             return int(count)
     raise ArgumentTypeError(f"expected a number of tokens such as 500k, 50M or 1.5B, got {text!r}")
+
+
+def kept_version(text: str) -> int:
+    """Parses the version of a state that the bootstrap peer has kept."""
+    if not re.fullmatch(r"v?[0-9]{1,16}", text):
+        raise ArgumentTypeError(
+            f"expected a version that `p2pdiloco rollback` lists, such as 120, got {text!r}"
+        )
+    return int(text.removeprefix("v"))

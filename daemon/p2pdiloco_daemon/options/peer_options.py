@@ -14,6 +14,8 @@ from typing import Annotated, Any, ClassVar, Self, get_args
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
+from p2pdiloco_daemon.options.flags import Argument, Flag, annotations_of, flag_of
+from p2pdiloco_daemon.options.shared import SupervisedOptions
 from p2pdiloco_daemon.storage.join_options import remembered_options
 from p2pdiloco_daemon.storage.layout import JOIN_FILE, OPTIONS_FILE
 
@@ -25,8 +27,8 @@ NOT_IN_ARGV = "not in argv"
 class Remembered:
     """The annotation of an option that is saved for the next start."""
 
-    parse: Callable[[str], object] = str
-    """Reads one saved value. Raises ValueError or ArgumentTypeError."""
+    parse: Callable[[str], object] | None = None
+    """Reads a saved value, if that may have a form which the flag refuses."""
     write: Callable[[Any], str] = str
     displaces: tuple[str, ...] = ()
     """The remembered options that contradict this one, and are dropped if it is given."""
@@ -37,37 +39,32 @@ class Remembered:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PeerOptions:
-    """The options of a command that runs a peer. A field has the name of its flag.
-
-    A field whose default is False is a switch, and one whose default is () may be repeated.
-    """
+class PeerOptions(SupervisedOptions):
+    """The options of a command that runs a peer. A field has the name of its flag."""
 
     IS_NODE: ClassVar[bool]
 
     dir: Path | None = None
-    forget: tuple[str, ...] = ()
-    supervisor_fd: int | None = None
-    events: bool = False
+    forget: Annotated[
+        tuple[str, ...],
+        Flag(
+            "take back an option of the last start; name it without dashes (--forget announce), or "
+            "all of them (--forget all); may be repeated",
+            metavar="OPTION",
+        ),
+    ] = ()
     given: Annotated[frozenset[str], NOT_IN_ARGV] = frozenset()
     """The fields that the command line has set, possibly to their defaults."""
 
     @classmethod
     def parsed(cls, values: Mapping[str, Any]) -> Self:
-        """Builds the options from the values of a parser, which must set no defaults of its own."""
-        given: dict[str, Any] = {}
-        for field in fields(cls):
-            value = values.get(field.name)
-            is_absent = value is None or value is False or value in ([], {})
-            if not is_absent:
-                given[field.name] = tuple(value) if isinstance(value, list) else value
+        given = cls.given_in(values)
         return cls(**given, given=frozenset(given))
 
     @classmethod
     def from_saved(cls, words: Sequence[str]) -> tuple[Self, list[str]]:
         """Reads a saved command line. Returns its options, and the words that it cannot read."""
-        rules = cls.remembered_fields()
-        names = {flag_of(name): name for name in rules}
+        arguments = cls._remembered_flags()
         values: dict[str, Any] = {}
         unknown = []
         has_operand = bool(words) and not words[0].startswith("-")
@@ -75,11 +72,11 @@ class PeerOptions:
         for word in remaining:
             flag, sign, text = word.partition("=")
             try:
-                name = names[flag]
-                default = getattr(cls, name)
-                if default is not False:
-                    value = rules[name].parse(text if sign else next(remaining))
-                    values[name] = [*values.get(name, ()), value] if default == () else value
+                argument = arguments[flag]
+                name = argument.dest
+                if not argument.is_switch:
+                    value = _saved_value(argument, text if sign else next(remaining))
+                    values[name] = [*values.get(name, ()), value] if argument.is_repeated else value
                 elif sign:
                     unknown.append(word)
                 else:
@@ -91,11 +88,22 @@ class PeerOptions:
     @classmethod
     def remembered_fields(cls) -> dict[str, Remembered]:
         return {
-            field.name: annotation
-            for field in fields(cls)
-            for annotation in get_args(field.type)
-            if isinstance(annotation, Remembered)
+            each.name: rule for each in fields(cls) for rule in annotations_of(each, Remembered)
         }
+
+    @classmethod
+    def _remembered_flags(cls) -> dict[str, Argument]:
+        """Returns the own flag of each remembered field, by each of its spellings."""
+        own_names = set(map(flag_of, cls.remembered_fields()))
+        arguments = [each for each in cls.arguments() if each.names[0] in own_names]
+        return {name: argument for argument in arguments for name in argument.names}
+
+    def require_known_forget(self, *others: str) -> None:
+        """Raises UserError unless `--forget` names remembered options, or one of `others`."""
+        known = ["all", *(flag.removeprefix("--") for flag in self._remembered_flags()), *others]
+        for name in self.forget:
+            if name not in known:
+                raise UserError(f"--forget: expected one of {', '.join(known)}, got {name!r}")
 
     @property
     def directory(self) -> Path:
@@ -119,7 +127,8 @@ class PeerOptions:
             return self
         rules = self.remembered_fields()
         chosen = rules.keys() & (self.given | self._changed())
-        dropped = {name.replace("-", "_") for name in self.forget}
+        flags = self._remembered_flags()
+        dropped = {flags[flag].dest for flag in map(flag_of, self.forget) if flag in flags}
         for name in chosen:
             dropped.update(rules[name].displaces)
         dependent = {name for name, rule in rules.items() if rule.needs in dropped - chosen}
@@ -180,16 +189,9 @@ class PeerOptions:
         return words
 
 
-def flag_of(name: str) -> str:
-    return f"--{name.replace('_', '-')}"
-
-
-def one_of(choices: Sequence[str]) -> Callable[[str], str]:
-    """Returns a parser for a saved value that must be among `choices`."""
-
-    def choice(text: str) -> str:
-        if text not in choices:
-            raise ValueError(f"expected one of {', '.join(choices)}, got {text!r}")
-        return text
-
-    return choice
+def _saved_value(argument: Argument, text: str) -> object:
+    """Reads one saved value. Raises ValueError or ArgumentTypeError."""
+    [rule] = annotations_of(argument.field, Remembered)
+    if argument.choices and text not in argument.choices:
+        raise ValueError(f"expected one of {', '.join(argument.choices)}, got {text!r}")
+    return (rule.parse or argument.parse)(text)

@@ -1,13 +1,12 @@
-"""Finds the node that a command refers to, and talks to it over HTTP on loopback.
+"""Finds the node that a command refers to, and sends it requests.
 
-`status`, `pause`, `resume`, `limit` and `leave` use this. A request to a stopped node is stored in
-its directory instead.
+A running node gets them over HTTP on loopback. A request to a stopped node is stored in its
+directory instead, and so is the request to save the model.
 
 The node answers on the port of its status page, which it notes in its directory with the page's
 token. Whatever else listens on a port never gets that token, and is not taken for the node.
 """
 
-import argparse
 import json
 import sys
 import time
@@ -16,13 +15,13 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import DirectoryInUseError, UserError
-from p2pdiloco_daemon.cli.options.directory import directory_path
-from p2pdiloco_daemon.cli.options.run_choice import add_run_choice
 from p2pdiloco_daemon.network.ports import port_number
+from p2pdiloco_daemon.options.flags import Flag, Options
+from p2pdiloco_daemon.options.shared import DIRECTORY, RUN, WHICH_RUN
 from p2pdiloco_daemon.status.control import Control, LimitTexts, Pause, request_headers
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.directories import keep_private
@@ -31,6 +30,7 @@ from p2pdiloco_daemon.storage.layout import JOIN_FILE, SPEC_FILE
 from p2pdiloco_daemon.storage.local_runs import Need, Purpose, choose_run, local_peers
 from p2pdiloco_daemon.storage.ownership import refuse_relay
 from p2pdiloco_daemon.storage.page_file import Page, running_page
+from p2pdiloco_daemon.storage.save_request import SaveRequest
 
 STATUS_S = 5.0
 """The timeout for a status. A node answers in milliseconds, or in seconds if the machine swaps."""
@@ -63,31 +63,36 @@ class Target:
         return not (self.directory / JOIN_FILE).exists()
 
 
-def add_target_options(parser: argparse.ArgumentParser) -> None:
-    """Adds `--port`, `--dir` and `--run`, of which one may choose the node."""
-    group = parser.add_mutually_exclusive_group()
-    group.add_argument(
-        "--port",
-        type=port_number,
-        help="port of the status page of a node of yours (default: that of the run's node)",
-    )
-    group.add_argument("--dir", type=directory_path, help="directory of the node")
-    add_run_choice(group)
+@dataclass(frozen=True, kw_only=True)
+class NodeChoice(Options):
+    """The options of which one may choose the node that a command addresses."""
+
+    run: Annotated[str | None, RUN] = None
+    dir: Annotated[Path | None, DIRECTORY] = None
+    port: Annotated[
+        int | None,
+        Flag(
+            "the port of the status page of a node of yours",
+            parse=port_number,
+            section=WHICH_RUN,
+            one_of=WHICH_RUN,
+        ),
+    ] = None
 
 
-def find_target(port: int | None, directory: Path | None, wanted_run: str | None) -> Target:
+def find_target(choice: NodeChoice) -> Target:
     """Returns the node that `--port` or `--dir` names, or else that of the chosen run."""
-    if port is not None:
-        return on_port(port, ANSWER_S)
-    if directory is not None:
-        refuse_relay(directory)
-        return in_directory(followed_from(directory))
+    if choice.port is not None:
+        return on_port(choice.port, ANSWER_S)
+    if choice.dir is not None:
+        refuse_relay(choice.dir)
+        return in_directory(followed_from(choice.dir))
     # A node that trains goes first, but a bootstrap peer without a learner has limits too.
-    prefers_learner = not wanted_run and any(
+    prefers_learner = not choice.run and any(
         each.meets(Need.LEARNER) and (each.is_running or not each.is_removed)
         for each in local_peers()
     )
-    run = choose_run(wanted_run, Need.LEARNER if prefers_learner else Need.ANY, Purpose.CHANGE)
+    run = choose_run(choice.run, Need.LEARNER if prefers_learner else Need.ANY, Purpose.CHANGE)
     peer = run.peer(Need.LEARNER) or run.peers[0]
     run.announce(peer)
     return in_directory(peer.directory)
@@ -162,6 +167,15 @@ def in_directory(directory: Path) -> Target:
         raise UserError(f"there is no node in {directory}; {_NAME_IT}")
     keep_private(directory)
     return Target(directory, running_page(directory))
+
+
+def ask_to_save(node: Path) -> None:
+    """Asks the peer in this directory, if it is running, to save its newest model, and waits."""
+    request = SaveRequest(node)
+    if request.is_possible:
+        print("asking the running node to save its newest model ...", file=sys.stderr)
+        if not request.ask():
+            print("warning: it has not answered, and may hold a newer model", file=sys.stderr)
 
 
 def _status(port: int, token: str, timeout_s: float) -> JsonObject:

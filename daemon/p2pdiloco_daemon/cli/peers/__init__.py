@@ -1,1 +1,0 @@
-"""Talks to this machine's peers: `node_client.py` to a node, `owner.py` to a run."""
