@@ -40,7 +40,7 @@ _PACKAGES = ("venv", "node_modules")
 _MARKS_AN_ENVIRONMENT = ("pyvenv.cfg", "conda-meta")
 
 
-IGNORE_FILE = ".gitignore"
+_IGNORE_FILE = ".gitignore"
 
 _LAST_COMPONENT = "/\0"
 """A last component that is added to both a pattern and a path. Without it, pathspec also matches
@@ -48,7 +48,7 @@ all that is below a matching folder, so that `!keep/` would bring back `keep/sec
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class _Rule:
     """One line of a file of ignore rules."""
 
     text: str
@@ -63,7 +63,7 @@ class Rule:
         return self.pattern.match_file(name.removeprefix(self.prefix) + _LAST_COMPONENT) is not None
 
 
-_Waives = Callable[[PurePath, set[Rule]], bool]
+_Waives = Callable[[PurePath, set[_Rule]], bool]
 """Says whether an entry is taken although these rules exclude it."""
 
 
@@ -86,7 +86,7 @@ class PrivateFiles:
             self._waives[root] = waives
             return list(walk())
 
-        def settle(path: PurePath, rules: set[Rule]) -> bool:
+        def settle(path: PurePath, rules: set[_Rule]) -> bool:
             waived = _waived_rules(root, walk_with)
             self._waives[root] = lambda _, rules: rules <= waived
             return rules <= waived
@@ -123,8 +123,8 @@ def private_in_archive(
     root = PurePath(os.path.commonpath([file.parent for file in files] or [PurePath()]))
 
     @cache
-    def rules_of(folder: PurePath) -> list[Rule]:
-        return list(_parse_rules(read(folder / IGNORE_FILE), "/" / folder))
+    def rules_of(folder: PurePath) -> list[_Rule]:
+        return list(_parse_rules(read(folder / _IGNORE_FILE), "/" / folder))
 
     def walk_with(waives: _Waives) -> list[PurePath]:
         @cache
@@ -132,7 +132,7 @@ def private_in_archive(
             if is_named_like_secret(path.name, is_folder=is_folder):
                 return False
             above = [rule for folder in reversed(path.parents) for rule in rules_of(folder)]
-            rules = excluding("/" / path, is_folder, above)
+            rules = _matching_rules("/" / path, is_folder, above)
             return not rules or (path.name not in _PACKAGES and waives(path, rules))
 
         return [f for f in files if all(is_taken(each, each != f) for each in _way_to(f, root))]
@@ -149,21 +149,15 @@ def note_named(paths: Collection[Path], report: DataReport) -> None:
             report.note([_NAMED], escaped(str(path)))
 
 
-def excluding(path: PurePath, is_folder: bool, rules: Sequence[Rule]) -> set[Rule]:
-    """Returns the rules that match this very entry, after the last one that brings it back."""
-    matching = (rule for rule in reversed(rules) if rule.matches(path, is_folder))
-    return set(takewhile(lambda rule: not rule.text.startswith("!"), matching))
-
-
-def _waived_rules(root: PurePath, walk_with: Callable[[_Waives], list[PurePath]]) -> set[Rule]:
+def _waived_rules(root: PurePath, walk_with: Callable[[_Waives], list[PurePath]]) -> set[_Rule]:
     """Returns the broadest of the rules that hide a folder's data, or none if some data is left.
 
     `*.jsonl` is broader than `customers.csv`, so that file stays at home beside such data.
     """
-    hidden: dict[PurePath, set[Rule]] = {}
+    hidden: dict[PurePath, set[_Rule]] = {}
 
     def data(takes_hidden: bool) -> list[PurePath]:
-        def waives(path: PurePath, rules: set[Rule]) -> bool:
+        def waives(path: PurePath, rules: set[_Rule]) -> bool:
             hidden[path] = rules
             return takes_hidden
 
@@ -180,11 +174,13 @@ def _waived_rules(root: PurePath, walk_with: Callable[[_Waives], list[PurePath]]
     return set().union(*(list(filter(_are_broad, hiding)) or hiding))
 
 
-def _rules_above(file: PurePath, root: PurePath, hidden: Mapping[PurePath, set[Rule]]) -> set[Rule]:
+def _rules_above(
+    file: PurePath, root: PurePath, hidden: Mapping[PurePath, set[_Rule]]
+) -> set[_Rule]:
     return set().union(*(hidden.get(each, ()) for each in _way_to(file, root)))
 
 
-def _are_broad(rules: set[Rule]) -> bool:
+def _are_broad(rules: set[_Rule]) -> bool:
     """Returns whether the rules hide files whatever their names are, as `data/*` and `*.csv` do."""
     return all(rule.text.rstrip("/").rpartition("/")[2].startswith("*") for rule in rules)
 
@@ -211,7 +207,13 @@ def _has_ending(file: PurePath, endings: Collection[str]) -> bool:
     return any(ending.lower() in endings for ending in file.suffixes)
 
 
-def _parse_rules(content: bytes, folder: PurePath) -> Iterator[Rule]:
+def _matching_rules(path: PurePath, is_folder: bool, rules: Sequence[_Rule]) -> set[_Rule]:
+    """Returns the rules that match this very entry, after the last one that brings it back."""
+    matching = (rule for rule in reversed(rules) if rule.matches(path, is_folder))
+    return set(takewhile(lambda rule: not rule.text.startswith("!"), matching))
+
+
+def _parse_rules(content: bytes, folder: PurePath) -> Iterator[_Rule]:
     """Yields the rules of a folder's file. Like git, it passes over an invalid pattern."""
     for line in re.split("\r?\n", content.decode("utf-8-sig", "surrogateescape")):
         text = line if line.endswith("\\ ") else line.rstrip(" ")
@@ -224,7 +226,7 @@ def _parse_rules(content: bytes, folder: PurePath) -> Iterator[Rule]:
             glob += "/*"
         with suppress(ValueError, re.error):
             [pattern] = GitIgnoreSpec.from_lines([glob + _LAST_COMPONENT]).patterns
-            yield Rule(text, os.path.join(folder, ""), pattern)
+            yield _Rule(text, os.path.join(folder, ""), pattern)
 
 
 class _RulesOnDisk:
@@ -232,7 +234,7 @@ class _RulesOnDisk:
 
     def __init__(self) -> None:
         self._towards_roots: set[Path] = set()
-        self._rules: dict[Path, tuple[Rule, ...]] = {}
+        self._rules: dict[Path, tuple[_Rule, ...]] = {}
         self._real_folder = cache(_real)
 
     def add_root(self, folder: Path) -> None:
@@ -240,35 +242,35 @@ class _RulesOnDisk:
         root = _real(folder)
         self._towards_roots.update([root, *root.parents])
 
-    def excluding(self, path: Path) -> set[Rule]:
+    def excluding(self, path: Path) -> set[_Rule]:
         """Returns the rules that exclude this very entry or, for a link, cover its target."""
         entries = [path]
         if os.path.islink(path):
             target = _real(path)
             entries += [target, *takewhile(self._is_aside, target.parents)]
-        found: set[Rule] = set()
+        found: set[_Rule] = set()
         for entry in entries:
             folder = self._real_folder(entry.parent)
             if rules := self._rules_in(folder):
-                found |= excluding(folder / entry.name, os.path.isdir(entry), rules)
+                found |= _matching_rules(folder / entry.name, os.path.isdir(entry), rules)
         return found
 
     def _is_aside(self, folder: Path) -> bool:
         return folder not in self._towards_roots and not _is_repository(folder)
 
-    def _rules_in(self, folder: Path) -> tuple[Rule, ...]:
+    def _rules_in(self, folder: Path) -> tuple[_Rule, ...]:
         """Returns the rules for the entries of a folder, the weakest first."""
         if folder not in self._rules:
-            outer: tuple[Rule, ...] = ()
+            outer: tuple[_Rule, ...] = ()
             if _is_repository(folder):
                 outer = _read_rules(_git_directory(folder) / "info" / "exclude", folder)
             elif folder != folder.parent:
                 outer = self._rules_in(folder.parent)
-            self._rules[folder] = outer + _read_rules(folder / IGNORE_FILE, folder)
+            self._rules[folder] = outer + _read_rules(folder / _IGNORE_FILE, folder)
         return self._rules[folder]
 
 
-def _read_rules(file: Path, folder: Path) -> tuple[Rule, ...]:
+def _read_rules(file: Path, folder: Path) -> tuple[_Rule, ...]:
     try:
         return tuple(_parse_rules(file.read_bytes(), folder)) if os.path.isfile(file) else ()
     except OSError as error:

@@ -44,6 +44,20 @@ _SECRET_WORDS = (
     r"|passw(ö|oe)rter|contraseñas|mots de passe|senhas|wachtwoorden|пароли|密码|パスワード"
 )
 """The words that mean a secret at the end of any name."""
+
+
+def _secret_name(words: str) -> re.Pattern[str]:
+    """Matches a name that ends in `_SECRET_WORDS`, or has only `words` and qualifiers."""
+    ending = r"(txt|csv|jsonl?|ya?ml|tar)"
+    return re.compile(
+        rf"((.* )?({_SECRET_WORDS})|({_QUALIFIER} )*({words}))( {_QUALIFIER}| {ending})*"
+    )
+
+
+_SECRET_FOLDER = _secret_name("secrets")
+"""A class of pictures may well be called `keys`, `password` or `secret`."""
+_SECRET_FILE = _secret_name("secrets?|password|credential")
+_SECRET_SETTINGS_FILE = _secret_name("secrets?|password|pwd?s?|credential|token|keys?|cookies")
 _SETTINGS_ENDINGS = ("", "txt", "json", "yaml", "yml", "toml", "ini", "cfg", "conf")
 _SECRET_ENDINGS = ("env", "kdbx", "jks", "keystore", "ovpn", "tfvars", "tfstate", "netrc", "pgpass")
 
@@ -102,20 +116,6 @@ def is_named_like_secret(name: str, *, is_folder: bool = False) -> bool:
         return True
     pattern = _SECRET_SETTINGS_FILE if ending in _SETTINGS_ENDINGS else _SECRET_FILE
     return bool(pattern.fullmatch(_words(stem)))
-
-
-def _secret_name(words: str) -> re.Pattern[str]:
-    """Matches a name that ends in `_SECRET_WORDS`, or has only `words` and qualifiers."""
-    ending = r"(txt|csv|jsonl?|ya?ml|tar)"
-    return re.compile(
-        rf"((.* )?({_SECRET_WORDS})|({_QUALIFIER} )*({words}))( {_QUALIFIER}| {ending})*"
-    )
-
-
-_SECRET_FOLDER = _secret_name("secrets")
-"""A class of pictures may well be called `keys`, `password` or `secret`."""
-_SECRET_FILE = _secret_name("secrets?|password|credential")
-_SECRET_SETTINGS_FILE = _secret_name("secrets?|password|pwd?s?|credential|token|keys?|cookies")
 
 
 def _words(name: str) -> str:

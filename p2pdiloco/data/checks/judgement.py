@@ -146,14 +146,6 @@ class Judge:
             )
 
 
-def _added_outside_template(tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """Returns the added tokens that are not markup, whose meaning a model can tell by its place."""
-    named = [name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)]
-    markup = f"{tokenizer.chat_template} {named}"
-    added = tokenizer.added_tokens_decoder
-    return [index for index, token in added.items() if token.content not in markup]
-
-
 class _TargetChecks:
     """Warns of targets that nobody would want a model to write.
 
@@ -230,6 +222,14 @@ class _TargetChecks:
             yield _PLACEHOLDER, placeholder
         if _is_copy(context, answer):
             yield _COPY, answer
+
+
+def _added_outside_template(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Returns the added tokens that are not markup, whose meaning a model can tell by its place."""
+    named = [name for name in tokenizer.special_tokens_map.values() if isinstance(name, str)]
+    markup = f"{tokenizer.chat_template} {named}"
+    added = tokenizer.added_tokens_decoder
+    return [index for index, token in added.items() if token.content not in markup]
 
 
 def _placeholder_in(answer: str, context: str) -> str | None:

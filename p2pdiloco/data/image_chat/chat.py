@@ -58,6 +58,17 @@ class Picture:
         return hashlib.sha256(self.jpeg).digest()
 
 
+@dataclass(frozen=True, slots=True)
+class PictureChat(Conversation):
+    """A conversation whose user messages hold one `PICTURE_MARK` for each of its pictures.
+
+    The content of every message is still a string, so code for text works on it too.
+    """
+
+    pictures: tuple[Picture, ...] = ()
+    """The pictures in the order of their marks. A row of mixed data may have none."""
+
+
 def load_picture(content: Path | bytes, side_max: int, name: str = "") -> Picture:
     """Returns the picture with a longest side of at most `side_max` pixels. It is never enlarged.
 
@@ -75,17 +86,6 @@ def load_picture(content: Path | bytes, side_max: int, name: str = "") -> Pictur
     keeps_coordinates = pixels.size == decoded.stored_size and not decoded.is_turned
     harm = _harm(decoded, pixels)
     return Picture(file.getvalue(), pixels.width, pixels.height, remarks, keeps_coordinates, harm)
-
-
-@dataclass(frozen=True, slots=True)
-class PictureChat(Conversation):
-    """A conversation whose user messages hold one `PICTURE_MARK` for each of its pictures.
-
-    The content of every message is still a string, so code for text works on it too.
-    """
-
-    pictures: tuple[Picture, ...] = ()
-    """The pictures in the order of their marks. A row of mixed data may have none."""
 
 
 def with_parts(messages: Iterable[Message]) -> list[Message]:

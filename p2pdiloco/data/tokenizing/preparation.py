@@ -82,33 +82,6 @@ CHATS_KEPT = 32
 second."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Overview:
-    """What some or all of the rows have shown, for the decisions that precede the tokenizing."""
-
-    defaults: PromptDefaults
-    chats: list[Conversation]
-    """A uniform sample of the chats."""
-
-    @classmethod
-    def of(cls, records: Iterable[Record], tokenizer: PreTrainedTokenizerBase) -> Self:
-        """Goes through the records, in bounded memory."""
-        tally = ChatTally()
-        chats = tally.counted(record for record in records if isinstance(record, Conversation))
-        sample = reservoir(chats, lambda chat: (chat, 1), CHATS_KEPT)
-        return cls(tally.defaults(tokenizer), sample)
-
-    def needs_all_rows(self, data: DataSpec, report: DataReport) -> bool:
-        """Returns whether this start of the data leaves any decision to the other rows."""
-        if report.names_splits or report.labels or report.answer_numbers.column:
-            return True
-        if data.split_column or any(map(report.may_name_splits, report.column_splits)):
-            return True
-        # Waiting for a whole download is worth its time only if these defaults change later rows.
-        changes_rows = self.defaults.system or self.defaults.thinking.is_off
-        return bool(self.chats and (changes_rows or not data.dataset))
-
-
 class BatchMap(Protocol):
     """Like `Executor.map`, this takes all items at once, and yields their results in order."""
 
@@ -338,11 +311,6 @@ class Preparation:
         return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def _segment_share(record: Record) -> int:
-    """Returns about the characters with which a record counts towards a segment."""
-    return max(num_characters(record), PIECE_CHARACTERS_MIN)
-
-
 class _Segment:
     """Takes pieces until they fill the `room`, and groups them into batches meanwhile."""
 
@@ -365,6 +333,33 @@ class _Segment:
             yield piece, size
             if self.size >= self._room:
                 return
+
+
+@dataclass(frozen=True, slots=True)
+class _Overview:
+    """What some or all of the rows have shown, for the decisions that precede the tokenizing."""
+
+    defaults: PromptDefaults
+    chats: list[Conversation]
+    """A uniform sample of the chats."""
+
+    @classmethod
+    def of(cls, records: Iterable[Record], tokenizer: PreTrainedTokenizerBase) -> Self:
+        """Goes through the records, in bounded memory."""
+        tally = ChatTally()
+        chats = tally.counted(record for record in records if isinstance(record, Conversation))
+        sample = reservoir(chats, lambda chat: (chat, 1), CHATS_KEPT)
+        return cls(tally.defaults(tokenizer), sample)
+
+    def needs_all_rows(self, data: DataSpec, report: DataReport) -> bool:
+        """Returns whether this start of the data leaves any decision to the other rows."""
+        if report.names_splits or report.labels or report.answer_numbers.column:
+            return True
+        if data.split_column or any(map(report.may_name_splits, report.column_splits)):
+            return True
+        # Waiting for a whole download is worth its time only if these defaults change later rows.
+        changes_rows = self.defaults.system or self.defaults.thinking.is_off
+        return bool(self.chats and (changes_rows or not data.dataset))
 
 
 class _RecordStore:
@@ -510,3 +505,8 @@ class _ProgressMeter:
             self._progress(min(done, total), total)
         else:
             self._progress(done, None)
+
+
+def _segment_share(record: Record) -> int:
+    """Returns about the characters with which a record counts towards a segment."""
+    return max(num_characters(record), PIECE_CHARACTERS_MIN)
