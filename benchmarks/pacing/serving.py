@@ -142,7 +142,7 @@ def measure(spec: RunSpec, options: argparse.Namespace, path: Path) -> None:
                 print(stored["blocks"][-1], flush=True)
 
         swarm.give_weights(hosts)
-        server = await swarm.join(hosts[0], STEP_S, flags=("--rollouts",))
+        server = await swarm.join(hosts[0], STEP_S, flags=("--serve",))
         await swarm.join(hosts[1], STEP_S)
         if not await swarm.until(lambda: is_serving(server), READY_S):
             raise RuntimeError(f"the node does not serve after {READY_S:.0f} s")

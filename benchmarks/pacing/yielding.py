@@ -106,7 +106,7 @@ def measure(spec: RunSpec, options: argparse.Namespace, path: Path) -> None:
 
     async def script(swarm: Swarm) -> JsonObject:
         swarm.give_weights(hosts)
-        server = await swarm.join(hosts[0], serving.STEP_S, flags=("--rollouts",))
+        server = await swarm.join(hosts[0], serving.STEP_S, flags=("--serve",))
         await swarm.join(hosts[1], serving.STEP_S)
         if not await swarm.until(lambda: serving.is_serving(server), READY_S):
             raise RuntimeError(f"the node does not serve after {READY_S:.0f} s")

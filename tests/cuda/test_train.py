@@ -96,7 +96,7 @@ def test_the_colours_of_pictures_are_learnt_in_bf16(
 @pytest.mark.exhaustive
 def test_a_card_serves_the_adapter_that_it_trains(homes: Homes, tmp_path: Path) -> None:
     base, chats = write_checkpoint(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
-    options = ["--rollouts", "--epochs", "1000", "--precision", "bf16"]
+    options = ["--serve", "--epochs", "1000", "--precision", "bf16"]
     owner = homes.train("3090", base, chats, *options)
     old = answer_beyond(owner, 0)
     assert answer_beyond(owner, old["policy_versions"][0])["logprobs"] != old["logprobs"]

@@ -83,7 +83,7 @@ async def node_context(
         if options.flags.follow:
             status.follows = await asyncio.to_thread(history_of, node_dir.directory, name)
         traffic = status.traffic
-        requests = LocalRequests(expects_worker=options.compute.rollouts)
+        requests = LocalRequests(expects_worker=options.compute.serve)
 
         def goes_on() -> bool:
             follows = options.flags.follow and not control.has_left

@@ -267,7 +267,7 @@ def _choose_workload(parts: NodeParts, options: NodeOptions, signed: SignedSpec)
     """Returns the workload for an RL run, for a node that serves text, or for plain training."""
     if signed.spec.traits.rolls_out:
         return RlWorkload(parts, options, signed)
-    if options.compute.rollouts:
+    if options.compute.serve:
         return ServingWorkload(parts, options, signed)
     return Workload()
 

@@ -47,7 +47,7 @@ def compute_options(options: JoinOptions) -> ComputeOptions:
     return ComputeOptions(
         shard=options.shard,
         attach=options.attach,
-        rollouts=options.rollouts,
+        serve=options.serve,
         rollout_backend=options.rollout_backend,
         preferences=Preferences(
             precision=None if options.precision == "auto" else options.precision,
@@ -76,7 +76,7 @@ def require_suitable(options: NodeOptions, spec: RunSpec) -> None:
         raise RefusedOptionError(
             f"--compile is for the node's own learner, but {why}; leave it out"
         )
-    if compute.rollouts:
+    if compute.serve:
         require_servable(spec)
     if flags.pacing_target is not None:
         _require_pacing_target(compute, flags.pacing_target, spec)
@@ -135,7 +135,7 @@ def require_valid_pacing_target(options: JoinOptions) -> None:
     if signed is None:
         return
     flags = JoinOptions(pacing_target=options.pacing_target)
-    compute = ComputeOptions(rollouts=options.rollouts)
+    compute = ComputeOptions(serve=options.serve)
     require_suitable(NodeOptions(flags=flags, compute=compute), signed.spec)
 
 
@@ -207,10 +207,8 @@ def _require_pacing_target(compute: ComputeOptions, target_s: float, spec: RunSp
         raise RefusedOptionError(
             f"--pacing-target must be a number of seconds above 0, such as 0.1, got {target_s}"
         )
-    if not compute.rollouts:
-        raise RefusedOptionError(
-            "--pacing-target is for the node's own completions; add --rollouts"
-        )
+    if not compute.serve:
+        raise RefusedOptionError("--pacing-target is for the node's own completions; add --serve")
     if spec.sync.pacing != "calibrated":
         raise RefusedOptionError(
             f'--pacing-target is for runs with sync.pacing = "calibrated", but the run '

@@ -113,7 +113,7 @@ class JoinOptions(PeerOptions):
 
     IS_NODE: ClassVar[bool] = True
     USUAL = (
-        "INVITE --follow --name --ollama --rollouts --device --precision --upload --memory "
+        "INVITE --follow --name --ollama --serve --device --precision --upload --memory "
         "--threads --hours --traffic --on-battery --data --dir --verbose"
     )
 
@@ -251,12 +251,13 @@ class JoinOptions(PeerOptions):
     limits: Annotated[Mapping[str, str], limit_flags(NAMES)] = field(default_factory=dict)
     """The text of each limit that is given, by the limit's name."""
 
-    rollouts: Annotated[
+    serve: Annotated[
         bool,
         Flag(
             "chat with the model while it trains; the status page gets a chat box, and its port "
             "and that of the other nodes answer OpenAI's API with the newest merge. This takes "
             "memory for a cache, and for a copy of the trained weights",
+            names="--serve --rollouts",
             section=_SERVING,
         ),
         Remembered(),
@@ -274,13 +275,13 @@ class JoinOptions(PeerOptions):
     pacing_target: Annotated[
         float | None,
         Flag(
-            "with --rollouts, in a run with calibrated pacing: the time per token above which a "
+            "with --serve, in a run with calibrated pacing: the time per token above which a "
             "completion is late",
             metavar="SECONDS",
             default_help="twice the median of those that met no merge",
             section=_SERVING,
         ),
-        Remembered(needs="rollouts"),
+        Remembered(needs="serve"),
     ] = None
 
     device: Annotated[

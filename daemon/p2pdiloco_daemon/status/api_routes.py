@@ -12,7 +12,7 @@ MODELS_PATH = "/v1/models"
 RETRY_AFTER_S = 2
 
 NO_WORKER = (
-    "this node generates no text; start it again with `p2pdiloco join --rollouts`, or add that "
+    "this node generates no text; start it again with `p2pdiloco join --serve`, or add that "
     "option to `train`"
 )
 

@@ -20,13 +20,13 @@ def require_servable(spec: RunSpec) -> None:
     """Raises UserError unless a node can answer requests with the run's model."""
     if spec.traits.takes_pictures:
         raise RefusedOptionError(
-            f"--rollouts serves an API that takes no pictures, and the run {spec.name} learns from "
-            "pictures; leave out --rollouts, and ask the export with `p2pdiloco sample --image`"
+            f"--serve offers an API that takes no pictures, and the run {spec.name} learns from "
+            "pictures; leave out --serve, and ask the export with `p2pdiloco sample --image`"
         )
     if not spec.traits.generates_text:
         raise RefusedOptionError(
-            f"--rollouts generates text, which a node cannot do with the model of the run "
-            f"{spec.name}; leave out --rollouts"
+            f"--serve generates text, which a node cannot do with the model of the run "
+            f"{spec.name}; leave out --serve"
         )
 
 
@@ -58,7 +58,7 @@ class ComputeOptions:
     """Whether the model is sharded across the ranks."""
     attach: bool = False
     """Whether a script is the learner, and the node starts none."""
-    rollouts: bool = False
+    serve: bool = False
     """Whether the node also serves completions. In an RL run it generates text in any case."""
     rollout_backend: str = TORCH
     preferences: Preferences = field(default_factory=Preferences)
@@ -69,6 +69,6 @@ class ComputeOptions:
 
     def worker(self, spec: RunSpec) -> str:
         """Returns the backend of the node's rollout worker; empty if it has none."""
-        if not (self.rollouts or workload_needs(spec).has_worker):
+        if not (self.serve or workload_needs(spec).has_worker):
             return ""
         return TORCH if why_not_vllm(spec) else self.rollout_backend

@@ -101,7 +101,7 @@ def objection_to_offloading(spec: RunSpec, wanted: Preferences, traits: DeviceTr
 def objection_to_streaming(spec: RunSpec, wanted: Preferences, traits: DeviceTraits) -> str | None:
     """Returns why a learner that can offload activations cannot stream layers, if it cannot."""
     if not wanted.may_stream:
-        return "--rollouts generates text, which needs the whole model for each token"
+        return "--serve generates text, which needs the whole model for each token"
     if not spec.adapter:
         return "the run trains all weights"
     if smallest_fit(spec, wanted, traits).precision != "4bit":

@@ -69,6 +69,7 @@ def test_a_plain_join_takes_the_last_options_and_says_so(
         ("--stay --credit --micro-batch 2", "--forget stay --forget micro-batch", "--credit"),
         ("--no-upnp", "--stay", "--no-upnp --stay"),
         ("--no-upnp", "--forget no-upnp", ""),
+        ("--serve --pacing-target 1", "--forget serve", ""),
         ("--rollouts --pacing-target 1", "--forget rollouts", ""),
         ("--stay --credit", "--forget all --port 0 --compile", "--compile"),
     ],
@@ -89,11 +90,11 @@ def test_an_option_that_was_refused_is_not_kept(
     start: Join, node: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
-        raise UserError("leave out --rollouts")
+        raise UserError("leave out --serve")
 
     start("--stay")
     monkeypatch.setattr(node_process, "_train", refuse)
-    assert main(["join", "--rollouts"]) == 2
+    assert main(["join", "--serve"]) == 2
     assert remembered_options(node) == ("--port=0", "--stay")
 
 

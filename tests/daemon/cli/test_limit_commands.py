@@ -85,7 +85,7 @@ def test_a_paused_node_imports_no_torch() -> None:
 
 def test_a_pause_keeps_every_option_that_the_directory_does_not() -> None:
     words = (
-        "join --dir /n --port 0 --listen [::]:1 --stay --via a --via b --attach --rollouts --shard "
+        "join --dir /n --port 0 --listen [::]:1 --stay --via a --via b --attach --serve --shard "
         "--allow-code 0123456789ab --rollout-backend vllm --pacing-target 0.5 --device cpu "
         "--devices 2 --data /d --base /b --precision bf16 --micro-batch 2 "
         "--gradient-checkpointing on --supervisor-fd 0 --credit --events --compile "

@@ -51,7 +51,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     directory = tmp_path / "my node"
     lock_directory(directory).close()
     (directory / "join.json").write_text("{}")
-    remember_options(directory, ["--port=8701", "--rollouts"])
+    remember_options(directory, ["--port=8701", "--serve"])
     remember_last_node(directory)
     return directory
 
@@ -88,7 +88,7 @@ def test_install_status_and_remove(command: Command, node: Path, tmp_path: Path)
     code, said = command("install")
     assert code == 0 and "loginctl enable-linger" in said and "terminal" not in said
     assert (job().python, job().directory) == (Path(sys.executable), node)
-    assert job().options == ("--port=8701", "--rollouts")
+    assert job().options == ("--port=8701", "--serve")
     assert changes(tmp_path) == [f"--user enable {unit}", "--user restart p2pdiloco.service"]
     code, said = command("status")
     assert code == 0 and "is running" in said and str(unit) in said

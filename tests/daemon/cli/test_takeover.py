@@ -103,11 +103,11 @@ def test_an_invalid_pacing_target_leaves_the_server_running(
     paced = RunSpec(name="run", sync=SyncSpec(pacing="calibrated", slack_steps=4))
     monkeypatch.setattr(NodeDirectory, "spec", lambda _: SimpleNamespace(spec=paced))
     with pytest.raises(UserError, match="seconds above 0"):
-        run_join(server, "--rollouts", "--pacing-target=-1")
-    with pytest.raises(UserError, match="add --rollouts"):
+        run_join(server, "--serve", "--pacing-target=-1")
+    with pytest.raises(UserError, match="add --serve"):
         run_join(server, "--pacing-target=0.1")
     assert has_lease(server.directory)
-    assert run_join(server, "--rollouts", "--pacing-target=0.1") == 0
+    assert run_join(server, "--serve", "--pacing-target=0.1") == 0
 
 
 def test_a_damaged_file_of_limits_leaves_the_server_running(server: Server) -> None:

@@ -37,7 +37,7 @@ def test_the_saved_options_of_a_node_keep_their_form_and_meaning() -> None:
     words = SAVED_BY_JOIN.split()
     assert JoinOptions.from_saved(words) == (parse_options(words), [])
     saved = parse_options(["p2pdiloco:secret", "--name=a", *words]).to_saved()
-    assert sorted(saved) == sorted(words)
+    assert sorted(saved) == sorted(SAVED_BY_JOIN.replace("--rollouts", "--serve").split())
     assert parse_options(["--device=auto", "--listen=0.0.0.0:0"]).to_saved() == ["--port=8700"]
     assert f"--base={Path.cwd() / 'auto'}" in parse_options(["--base", "auto"]).to_saved()
 

@@ -65,7 +65,7 @@ def test_train_and_a_friend_start_together_and_reach_the_export_across_a_kill(
         assert " join " not in command_lines and PREFIX not in command_lines
         killed.kill()
 
-        owner = started(stack, tmp_path, "again", [*words, "--rollouts"])
+        owner = started(stack, tmp_path, "again", [*words, "--serve"])
         again = read_invite(owner.line_starting(PREFIX))
         assert again.bootstraps == read_invite(invite).bootstraps
         wait_until("the killed command's children to end", killed.left_nothing)
@@ -103,7 +103,7 @@ def test_a_friend_who_stays_holds_the_rows_only_while_the_run_goes_on(tmp_path: 
     words = command(tmp_path, "--epochs", "1", "--no-train", "--stay", "--dir", str(peer))
 
     def start_anna(invite: str | None) -> NodeProcess:
-        anna = NodeProcess(tmp_path / "anna", invite, options=("--stay", "--rollouts"))
+        anna = NodeProcess(tmp_path / "anna", invite, options=("--stay", "--serve"))
         stack.callback(anna.end)
         return anna
 
@@ -142,7 +142,7 @@ def command_lines_below(owner: PagedDaemon) -> str:
 
 def serving_with_a_friend(stack: ExitStack, folder: Path, *more: str) -> PagedDaemon:
     """Starts a LoRA run of two, and checks that the owner's answers follow its adapter."""
-    words = command(folder, "--rollouts", "--wait-for", "2", "--epochs", "1000", *more)
+    words = command(folder, "--serve", "--wait-for", "2", "--epochs", "1000", *more)
     owner = started(stack, folder, "owner", words)
     stack.callback(NodeProcess(folder / "anna", owner.line_starting(PREFIX)).end)
     old = answer_beyond(owner, 0)
@@ -197,7 +197,7 @@ def others(status: JsonObject) -> list[JsonObject]:
 def test_with_stay_the_final_model_answers_until_ctrl_c_and_only_then(tmp_path: Path) -> None:
     words = command(tmp_path, "--end-tokens", "500", "--no-evaluate")
     with ExitStack() as stack:
-        for name, more in (("first", ["--rollouts"]), ("remembering", [])):
+        for name, more in (("first", ["--serve"]), ("remembering", [])):
             owner = started(stack, tmp_path, name, [*words, *more, "--stay"])
             owner.line_starting("the page stays up with the final model")
             num_merges = sum(each["version"] for each in owner.get()["fragments"])
@@ -260,7 +260,7 @@ def test_a_pause_or_a_crash_stops_only_the_owners_learner(tmp_path: Path) -> Non
         return [each for each in children if "learner" in " ".join(each.cmdline())]
 
     with ExitStack() as stack:
-        words = command(tmp_path, "--epochs", "1000", "--rollouts")
+        words = command(tmp_path, "--epochs", "1000", "--serve")
         owner = started(stack, tmp_path, "owner", words)
         invite = owner.line_starting(PREFIX)
         directory = owner.until("merges", merged)["directory"]

@@ -41,7 +41,7 @@ def boot(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstrapProcess]
 
 @pytest.fixture(scope="module")
 def node(boot: BootstrapProcess) -> Iterator[NodeProcess]:
-    serving = NodeProcess(boot.directory.with_name("node"), boot.invite, options=["--rollouts"])
+    serving = NodeProcess(boot.directory.with_name("node"), boot.invite, options=["--serve"])
     try:
         wait_until("the worker to serve", lambda: state_of(serving) == "serving")
         yield serving

@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.timeout(3600),
 ]
 
-VLLM = ("--rollouts", "--rollout-backend", "vllm")
+VLLM = ("--serve", "--rollout-backend", "vllm")
 RL_WITH_LORA = """
 name = "served"
 model.checkpoint = "{base}"

@@ -2,5 +2,5 @@
 
 A node chooses its workload once, and from then on calls it without asking what kind of run this is.
 `interface.py` is also the workload of a run that learns from data, which adds nothing. `serving.py`
-extends it for `--rollouts`, and `rl.py` extends that.
+extends it for `--serve`, and `rl.py` extends that.
 """

@@ -54,7 +54,7 @@ class ServingWorkload(Workload):
         return not (compute.attach or compute.shard)
 
     def add_routes(self, server: web.Application) -> None:
-        if self._options.compute.rollouts:
+        if self._options.compute.serve:
             add_api(server.router, self._completions.handle)
 
     @asynccontextmanager

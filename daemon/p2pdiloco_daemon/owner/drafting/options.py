@@ -183,7 +183,7 @@ class DraftOptions(Options):
     base: str | None = None
     """A folder that is known to hold the base of the adapter `model`, for `train --from`."""
     needs_text_model: bool = field(default=False, compare=False)
-    """Whether `train` has `--gguf`, `--ollama` or `--rollouts`, which take no pictures."""
+    """Whether `train` has `--gguf`, `--ollama` or `--serve`, which take no pictures."""
     expects_friends: bool = field(default=False, compare=False)
     """Whether `train` expects friends, because of `--invite` or `--wait-for`."""
     has_deadline: bool = field(default=False, compare=False)

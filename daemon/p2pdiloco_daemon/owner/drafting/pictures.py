@@ -37,7 +37,7 @@ def require_learnable_pictures(
         if options.adapter == "none":
             obstacle = "they cannot be learnt with --adapter none"
         elif options.needs_text_model:
-            obstacle = "--gguf, --ollama and --rollouts take no pictures"
+            obstacle = "--gguf, --ollama and --serve take no pictures"
     elif reads_text and not data.pictures.is_link:
         obstacle = (
             f"{model.name if model else 'a new model'} reads only text; name a vision-language "

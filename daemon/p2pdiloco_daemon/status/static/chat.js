@@ -42,7 +42,7 @@ export const chat = {
     if (!rollouts) this.model = null;
     if (this.isServing && !this.model) this.look();
     const hasWorker = Boolean(rollouts || learning || waits);
-    setText("chat-command", `p2pdiloco ${overview ? "train" : "join"} --rollouts${status.state === "finished" ? " --stay" : ""}`);
+    setText("chat-command", `p2pdiloco ${overview ? "train" : "join"} --serve${status.state === "finished" ? " --stay" : ""}`);
     byId("chat-off").hidden = hasWorker;
     for (const id of ["chat-why", "chat-log", "chat-form"]) byId(id).hidden = !hasWorker;
     this.draw();

@@ -86,7 +86,7 @@ def examine(target: Target, options: JoinOptions) -> Iterator[Finding]:
 
 
 def _memory_needs(spec: RunSpec, options: JoinOptions, devices: Sequence[str]) -> MemoryEstimate:
-    asks_for_worker = options.rollouts or options.rollout_backend != TORCH
+    asks_for_worker = options.serve or options.rollout_backend != TORCH
     worker = options.rollout_backend if asks_for_worker else ""
     preferences = compute_options(options).preferences
     learner_devices = () if options.attach else devices

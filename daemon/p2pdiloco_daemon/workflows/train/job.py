@@ -80,10 +80,8 @@ if TYPE_CHECKING:
 def run_train(options: TrainOptions) -> int:
     """Runs `train`, and returns the exit code of the export, or 130 if it was stopped before."""
     _require_own_names(options.invitees)
-    if options.no_train and options.node.rollouts:
-        raise UserError(
-            "--rollouts needs the learner that --no-train leaves out; choose one of them"
-        )
+    if options.no_train and options.node.serve:
+        raise UserError("--serve needs the learner that --no-train leaves out; choose one of them")
     require_valid_variable()  # This checks the environment variable that names the relays.
     if options.ollama is not None:
         require_valid_name(options.ollama)
@@ -103,7 +101,7 @@ def _train(options: TrainOptions, get_forkserver: GetForkserver) -> int:
     draft = read_spec_file(path, current_keys)
     if draft.model.module:
         raise UserError(f"{path} is a script's run; `p2pdiloco.attach` trains it")
-    if options.node.rollouts:
+    if options.node.serve:
         require_servable(draft)
     owner = owner_of(path, draft, options.peer.dir)
     directory, changes = directory_for(draft, owner, options.peer.dir)

@@ -29,7 +29,7 @@ from p2pdiloco_daemon.training.rollout_backends import VLLM
 from p2pdiloco_daemon.workflows.export.launch import Repository, repository_of
 
 NODE_FIELDS = (
-    *("limits", "rollouts", "rollout_backend", "pacing_target", "device", "devices", "shard"),
+    *("limits", "serve", "rollout_backend", "pacing_target", "device", "devices", "shard"),
     *("precision", "micro_batch", "gradient_checkpointing", "compile"),
 )
 """The options of `train` that are for the learner. Others, like `port`, only share a name."""
@@ -41,7 +41,7 @@ class TrainOptions(Options):
 
     USUAL = (
         "--model --data --eval-data --epochs --lr --max-length --from --until --invite --wait-for "
-        "--device --rollouts --out --ollama --gguf --push"
+        "--device --serve --out --ollama --gguf --push"
     )
 
     file: Annotated[
@@ -85,7 +85,7 @@ class TrainOptions(Options):
         bool,
         Flag(
             "after the export, keep the status page up and serve late members until Ctrl-C; with "
-            "--rollouts, the final model goes on answering"
+            "--serve, the final model goes on answering"
         ),
     ] = False
     no_train: Annotated[
@@ -163,7 +163,7 @@ class TrainOptions(Options):
         awaits_invites = bool(self.invitees) and not is_gossip
         return replace(
             self.draft,
-            needs_text_model=bool(self.gguf or self.ollama or self.node.rollouts),
+            needs_text_model=bool(self.gguf or self.ollama or self.node.serve),
             expects_friends=awaits_invites or (self.peer.wait_for or 0) > 1,
             has_deadline=self.until is not None,
             loads_in_4bit=_loads_in_4bit(self.node),

@@ -324,7 +324,7 @@ def test_a_model_larger_than_the_card_is_admitted_if_the_ram_holds_the_rest(
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
-        ({"rollouts": True}, "--rollouts generates text"),
+        ({"serve": True}, "--serve generates text"),
         ({"preferences": Preferences(precision="bf16")}, "the base is not held in 4 bits"),
         ({"preferences": Preferences(compiles=True)}, "--compile is on"),
         ({"preferences": Preferences(gradient_checkpointing=False)}, "--gradient-checkpointing"),

@@ -190,7 +190,7 @@ def test_estimates_count_the_worker_where_it_runs() -> None:
 
 def test_a_member_may_not_quantize_the_base_of_an_rl_run_alone() -> None:
     wanted = Preferences(precision="4bit")
-    options = ComputeOptions(preferences=wanted, rollouts=True)
+    options = ComputeOptions(preferences=wanted, serve=True)
     node = NodeOptions(flags=JoinOptions(), compute=options)
     require_suitable(node, run(False))
     with pytest.raises(UserError, match="must generate with the same one"):
@@ -204,7 +204,7 @@ def test_a_member_is_admitted_only_if_its_worker_fits_as_well(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     wanted = Preferences(precision="float32")
-    options = ComputeOptions(preferences=wanted, rollouts=True)
+    options = ComputeOptions(preferences=wanted, serve=True)
     spec = run(is_rl)
     free_bytes = resources.memory_to_join(spec, options).host_bytes - DAEMON_FIXED_BYTES - 1
     monkeypatch.setattr(resources, "free_host_bytes", lambda: free_bytes)

@@ -9,9 +9,9 @@ from p2pdiloco_daemon.training.compute_options import ComputeOptions
 CALIBRATED = SyncSpec(pacing="calibrated", slack_steps=4)
 
 
-def require(target_s: float, sync: SyncSpec = CALIBRATED, *, rollouts: bool = True) -> None:
+def require(target_s: float, sync: SyncSpec = CALIBRATED, *, serve: bool = True) -> None:
     options = NodeOptions(
-        flags=JoinOptions(pacing_target=target_s), compute=ComputeOptions(rollouts=rollouts)
+        flags=JoinOptions(pacing_target=target_s), compute=ComputeOptions(serve=serve)
     )
     require_suitable(options, RunSpec(name="run", sync=sync))
 
@@ -24,7 +24,7 @@ def test_a_target_is_a_positive_time(target_s: float) -> None:
 
 def test_a_target_that_would_have_no_effect_is_refused() -> None:
     require(0.1)
-    with pytest.raises(UserError, match="add --rollouts"):
-        require(0.1, rollouts=False)
+    with pytest.raises(UserError, match="add --serve"):
+        require(0.1, serve=False)
     with pytest.raises(UserError, match='has "fixed"'):
         require(0.1, SyncSpec())

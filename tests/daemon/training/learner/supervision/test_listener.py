@@ -91,10 +91,10 @@ def test_a_script_that_has_just_left_does_not_keep_the_next_out(
     ("spec", "options", "message"),
     [
         ('model.module = "m"', {}, "call of p2pdiloco.attach"),
-        ('model.module = "m"', {"attach": True, "rollouts": True}, "leave out --rollouts"),
+        ('model.module = "m"', {"attach": True, "serve": True}, "leave out --serve"),
         (
             'task = "vision"\nmodel.preset = "tiny-vit"\ndata.paths = "p"',
-            {"rollouts": True},
+            {"serve": True},
             "text",
         ),
         ('data.source = "own"', {"attach": True, "data": ("a",)}, "leave out --data"),

@@ -408,7 +408,7 @@ def test_a_node_without_a_worker_says_how_to_get_one() -> None:
             session.get(MODELS_PATH) as response,
         ):
             assert response.status == 404
-            assert "join --rollouts" in (await response.json())["error"]["message"]
+            assert "join --serve" in (await response.json())["error"]["message"]
 
     asyncio.run(run())
 
