@@ -27,7 +27,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.strategies.quorum import timing
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.text import TextTask
-from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
+from p2pdiloco_daemon.owner.drafting.run_draft import pretrained_draft
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
 from p2pdiloco_daemon.owner.preflight.run_writing import Built

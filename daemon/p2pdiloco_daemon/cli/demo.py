@@ -36,9 +36,9 @@ from p2pdiloco_daemon.options.flags import Flag, Options
 from p2pdiloco_daemon.options.numbers import count_of, positive_number_of
 from p2pdiloco_daemon.options.shared import DEVICE
 from p2pdiloco_daemon.owner.drafting.choices import vision_draft
-from p2pdiloco_daemon.owner.drafting.drafts import pretrained_draft
 from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of, data_of
 from p2pdiloco_daemon.owner.drafting.model_facts import inspect_checkpoint
+from p2pdiloco_daemon.owner.drafting.run_draft import pretrained_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory, make_private
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch

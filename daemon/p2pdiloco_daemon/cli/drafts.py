@@ -20,9 +20,8 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco_daemon.options.flags import Flag, Nested, Operand, Options
 from p2pdiloco_daemon.options.numbers import count_of
 from p2pdiloco_daemon.options.shared import JSON, RUN_FILE
-from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
-from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
+from p2pdiloco_daemon.owner.drafting.run_draft import draft_run, resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.owner.preflight.launch import CheckRequest
 from p2pdiloco_daemon.owner.preflight.signing import build_draft

@@ -33,7 +33,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.relay_choice import (
     choose_relays,
     named_relays,
 )
-from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.owner.drafting.run_draft import resolve_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import set_sequence_length
 from p2pdiloco_daemon.owner.preflight.forecast import MEMBERS
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input, subject_of

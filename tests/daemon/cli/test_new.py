@@ -32,7 +32,7 @@ from p2pdiloco_daemon.cli import demo
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.options.numbers import token_count
 from p2pdiloco_daemon.owner.drafting import run_draft
-from p2pdiloco_daemon.owner.drafting.defaults import resolve_draft
+from p2pdiloco_daemon.owner.drafting.run_draft import resolve_draft
 from p2pdiloco_daemon.training import column_choice
 
 MODEL = "some/model-0.5B"

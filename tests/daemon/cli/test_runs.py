@@ -20,7 +20,7 @@ from p2pdiloco_daemon.storage.exports import EXPORTED_FILE, EXPORTS_FILE, export
 from p2pdiloco_daemon.storage.files import lock_directory, write_json
 from p2pdiloco_daemon.storage.local_runs import Need, named_run, take_directory
 from p2pdiloco_daemon.training.run_result import Result, SignedResult, write_result
-from p2pdiloco_daemon.workflows.train.export_note import ExportNote
+from p2pdiloco_daemon.workflows.train.model_folder import ExportNote
 
 Output = pytest.CaptureFixture[str]
 

@@ -17,7 +17,7 @@ from p2pdiloco_daemon.storage.files import read_json
 from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE
 from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
 from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
-from p2pdiloco_daemon.workflows.train.export_note import ExportNote
+from p2pdiloco_daemon.workflows.train.model_folder import ExportNote
 
 FIXTURES = Path(__file__).parents[2] / "fixtures"
 MEMBERS_FILE = "first-peer/members.json"

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pdiloco.data.classification.folders import LAYOUT
+from p2pdiloco.data.tables.columns import ColumnChoice, as_flags, names_in
 from p2pdiloco.errors import UserError
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.recipes.drafts import (
@@ -38,11 +39,13 @@ from p2pdiloco.spec.data import TOKENS_MAX
 from p2pdiloco.spec.task import checked_data_task, task_traits
 from p2pdiloco.spec.toml import with_keys
 from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
-from p2pdiloco_daemon.owner.drafting.options import DraftOptions
-from p2pdiloco_daemon.owner.drafting.pictures import picture_notes, picture_settings, task_of
-from p2pdiloco_daemon.owner.drafting.settings import COLUMN_KEYS, with_settings
+from p2pdiloco_daemon.owner.drafting.options import COLUMN_KEYS, DraftOptions, with_settings
 from p2pdiloco_daemon.owner.preflight.launch import Survey, with_targets
 from p2pdiloco_daemon.system.terminal import Detail
+from p2pdiloco_daemon.training.column_choice import doubt_about_pictures
+
+TEXT_ALONE = "To learn the text alone, add --task chat or --task text"
+
 
 _IN_4BIT = "rl.load_in_4bit"
 _PROMPT_TOKENS = 512
@@ -71,7 +74,7 @@ def choose_draft(
             "the task is taken to be vision, which classifies images; --task chooses another"
         )
     if draft.traits.takes_pictures and data.is_sampled and data.pictures:
-        notes += picture_notes(options, data.pictures)
+        notes += _picture_notes(options, data.pictures)
     notes += data.notes
     if data.tokens:
         draft = _fitted(draft, data.tokens)
@@ -97,7 +100,9 @@ def described_run(
     if options.is_rl:
         draft = _rl_draft(options, name, model, data)
     else:
-        draft = _data_draft(replace(options, task=task_of(options, model, data)), name, model, data)
+        draft = _data_draft(
+            replace(options, task=_task_of(options, model, data)), name, model, data
+        )
     if model:
         draft = _with_start(draft, model)
     if options.is_rl and options.has_deadline:
@@ -114,7 +119,7 @@ def described_run(
     if not data.is_sampled:
         return draft
     if draft.traits.takes_pictures:
-        return with_settings(draft, picture_settings(options, data.pictures))
+        return with_settings(draft, _picture_settings(options, data.pictures))
     draft = with_settings(draft, _reading_settings(draft, options, data))
     # All members of an RL run hold the base as the owner's node does.
     is_implied = options.loads_in_4bit is not None and _IN_4BIT not in options.settings
@@ -133,6 +138,32 @@ def refuse_contradictions(options: DraftOptions) -> None:
         raise UserError("an RL run learns from its own rollouts; name its tasks with --prompts")
     if options.epochs:
         raise UserError("--epochs cannot be counted in an RL run; use --end-tokens")
+
+
+def require_learnable_pictures(
+    options: DraftOptions, model: ModelFacts | None, data: DataFacts
+) -> None:
+    """Raises UserError if no task is named, and the run could not learn the data's pictures.
+
+    A model whose config is unknown is left to the check.
+    """
+    if options.task or not data.pictures:
+        return
+    obstacle = None
+    reads_text = model.reads_only_text if model else not _task_of(options, model, data)
+    if model and model.takes_pictures:
+        if options.adapter == "none":
+            obstacle = "they cannot be learnt with --adapter none"
+        elif options.needs_text_model:
+            obstacle = "--gguf, --ollama and --serve take no pictures"
+    elif reads_text and not data.pictures.is_link:
+        obstacle = (
+            f"{model.name if model else 'a new model'} reads only text; name a vision-language "
+            "model, such as --model HuggingFaceTB/SmolVLM-256M-Instruct, or train a classifier of "
+            "images with --task vision"
+        )
+    if obstacle:
+        raise UserError(f"the data has pictures, but {obstacle}. {TEXT_ALONE}")
 
 
 def with_implied(options: DraftOptions) -> DraftOptions:
@@ -255,7 +286,7 @@ def _pretrained_draft(
 def _with_start(draft: RunSpec, model: ModelFacts) -> RunSpec:
     """Returns the draft with the adapter and the tokenizer that it starts from.
 
-    If the model's width is unknown, so is its rate, which `defaults.py` then chooses.
+    If the model's width is unknown, so is its rate, which `resolve_draft` then chooses.
     """
     data = draft.data.model_copy(update={"tokenizer": model.tokenizer} if model.tokenizer else {})
     inner = draft.inner if model.width else InnerSpec()
@@ -330,3 +361,44 @@ def _end(options: DraftOptions, end: EndSpec, tokens: Survey | None) -> tuple[En
             f"the run lasts {end.epochs:g} {unit} of the data of all who have joined{advice}"
         )
     return end, notes
+
+
+def _task_of(options: DraftOptions, model: ModelFacts | None, data: DataFacts) -> str | None:
+    """Returns the task that the options name, or else the one that pictures or images suggest."""
+    if options.task:
+        return options.task
+    if data.pictures and model and model.takes_pictures:
+        return "pictures"
+    if options.preset:
+        return "vision" if options.preset in VISION_PRESETS else None
+    return "vision" if data.is_mostly_images or (model and model.classifies_images) else None
+
+
+def _picture_settings(options: DraftOptions, choice: ColumnChoice | None) -> dict[str, object]:
+    """Returns the settings with which the task pictures reads the data.
+
+    Raises UserError if it is not clear which columns to learn from.
+    """
+    if choice is None:  # `check` says what is wrong with the data, if anything is.
+        return dict(options.columns)
+    if not choice.is_clear:
+        raise UserError(doubt_about_pictures(choice, f"{TEXT_ALONE}. "))
+    settings: dict[str, object] = {f"data.{key}": value for key, value in choice.keys.items()}
+    if "completion_column" in choice.keys:
+        settings["data.labelled"] = options.settings.get("data.labelled", True)
+    if choice.question and "data.question" not in options.settings:
+        settings["data.question"] = choice.question
+    return settings
+
+
+def _picture_notes(options: DraftOptions, choice: ColumnChoice) -> list[str]:
+    """Returns the notes that tell the owner of `_picture_settings`."""
+    notes: list[str] = []
+    if names_in(choice.keys):
+        notes.append(Detail(f"the columns are read as with {as_flags(choice.keys)}"))
+    if choice.question and "data.question" not in options.settings:
+        notes.append(
+            f'the model is asked "{choice.question}" about each picture; --set data.question=TEXT '
+            "chooses another question"
+        )
+    return notes

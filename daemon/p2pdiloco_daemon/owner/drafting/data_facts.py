@@ -7,27 +7,31 @@ rows are then read as the run that they and the options describe would read them
 import asyncio
 import os
 import sys
+from collections import deque
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from p2pdiloco.data.checks.refusals import settled
 from p2pdiloco.data.classification.folders import look_like_images
+from p2pdiloco.data.formats.reservoir import until_full
+from p2pdiloco.data.limits import EmptyFileError
+from p2pdiloco.data.reader import read_sources
 from p2pdiloco.data.tables.columns import Keys
-from p2pdiloco.data.tables.survey import SampleCache
+from p2pdiloco.data.tables.survey import CHARACTERS_MAX, ROWS_MAX, SampleCache
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import DataSpec, RunSpec
-from p2pdiloco.spec.task import task_traits
+from p2pdiloco.spec.task import TaskTraits, task_traits
 from p2pdiloco.spec.toml import read_tables
-from p2pdiloco_daemon.owner.drafting.choices import described_run
+from p2pdiloco_daemon.owner.drafting.choices import described_run, require_learnable_pictures
 from p2pdiloco_daemon.owner.drafting.facts import DataFacts, ModelFacts
 from p2pdiloco_daemon.owner.drafting.locations import data_of, eval_paths_of, rl_files_of
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
-from p2pdiloco_daemon.owner.drafting.pictures import require_learnable_pictures
-from p2pdiloco_daemon.owner.drafting.row_check import checked_rows
 from p2pdiloco_daemon.owner.preflight.launch import SURVEY, Survey, SurveyRequest
 from p2pdiloco_daemon.owner.trl_arguments import read_script, settings_of
 from p2pdiloco_daemon.storage.local_runs import name_from
@@ -88,7 +92,7 @@ def inspect_data(
     if has_rows and (reading or not draft.task or draft.traits.marks_answers):
         facts = _with_columns(facts, draft, base, reading, cache, must_settle)
     with timer("checking the rows"):
-        shown = checked_rows(described_run(options, name, model, facts), base, cache)
+        shown = _checked_rows(described_run(options, name, model, facts), base, cache)
     return replace(facts, reading={**facts.reading, **shown})
 
 
@@ -170,3 +174,31 @@ def _named_for_pictures(options: DraftOptions) -> Keys:
     settings = options.settings
     named = {key.removeprefix("data."): settings[key] for key in given if key in settings}
     return TypeAdapter(Keys).validate_python(named)
+
+
+def _checked_rows(draft: RunSpec, base: Path, cache: SampleCache) -> dict[str, object]:
+    """Returns the keys of [data] that the rows settle, if the data is small enough to read now.
+
+    Raises UserError if they leave a doubt, or if a named file is empty. Larger data, and any other
+    fault, which an edit of the draft may mend, is left to the check that precedes the signing.
+    """
+    traits = draft.traits
+    has_rows = traits.has_sequences and traits.reader == TaskTraits().reader
+    if not (has_rows and draft.data.paths) or draft.data.max_tokens:
+        return {}
+    data = with_defaults(draft).data
+    try:
+        sources, report = cache.listing(data, base)
+        records = (record for _, record in read_sources(sources, data, report))
+        head = until_full(islice(records, ROWS_MAX), lambda each: len(str(each)), CHARACTERS_MAX)
+        deque(head, maxlen=0)
+        if next(records, None):
+            return {}
+    except EmptyFileError:
+        raise
+    except UserError:
+        return {}
+    numbers = settled(data, report).answer_numbers
+    if numbers in (data.answer_numbers, "text"):  # A stale "text" would hide a change of the data.
+        return {}
+    return {"answer_numbers": numbers}

@@ -44,8 +44,8 @@ from p2pdiloco_daemon.workflows.export.hints import how_far
 from p2pdiloco_daemon.workflows.export.launch import PUSH, Repository, Written
 from p2pdiloco_daemon.workflows.export.ollama import import_command, in_shell
 from p2pdiloco_daemon.workflows.export.unchecked_work import SoloWork
-from p2pdiloco_daemon.workflows.train.export_note import ExportNote
 from p2pdiloco_daemon.workflows.train.model_folder import (
+    ExportNote,
     ModelFolder,
     Writer,
     export_bytes,

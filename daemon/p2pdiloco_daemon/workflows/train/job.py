@@ -32,7 +32,12 @@ from p2pdiloco_daemon.member.option_checks import (
     require_suitable,
 )
 from p2pdiloco_daemon.member.options import JoinOptions, NodeOptions
-from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, RELAY_INVITE
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import (
+    OWNER_NAME,
+    RELAY_INVITE,
+    OwnerFiles,
+)
+from p2pdiloco_daemon.owner.bootstrap_peer.files.people import PLACEHOLDER_PREFIX
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.owner.preflight.launch import Hardware, OnBase, OwnNode, require_gguf
 from p2pdiloco_daemon.owner.preflight.signing import with_unsigned_keys
@@ -67,7 +72,6 @@ from p2pdiloco_daemon.workflows.export.freshness import saved_progress
 from p2pdiloco_daemon.workflows.export.launch import Repository
 from p2pdiloco_daemon.workflows.train.continuation import continued, who_gets_data
 from p2pdiloco_daemon.workflows.train.export import FinalExport
-from p2pdiloco_daemon.workflows.train.invitees import INVITES_MAX, choose_invitees
 from p2pdiloco_daemon.workflows.train.ollama import OllamaRequest
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 from p2pdiloco_daemon.workflows.train.spec import leaves_length_open, spec_file_for
@@ -75,6 +79,12 @@ from p2pdiloco_daemon.workflows.train.until import Until
 
 if TYPE_CHECKING:
     from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeerOptions
+
+INVITES_MAX = 16
+"""The most invites that `train` prints, because more would scroll out of a terminal.
+
+`p2pdiloco invite` makes any number of further ones.
+"""
 
 
 def run_train(options: TrainOptions) -> int:
@@ -199,7 +209,7 @@ def _serve(
         # A friend may still join, or a program may be waiting for an invite.
         prints_invites = not (only_shows_result and sys.stdout.isatty())
         invitees = (
-            choose_invitees(options.invitees, peer.owner_files, num_own) if prints_invites else ()
+            _choose_invitees(options.invitees, peer.owner_files, num_own) if prints_invites else ()
         )
         peer = replace(
             peer,
@@ -326,3 +336,62 @@ def _require_own_names(names: Sequence[str]) -> None:
             raise UserError(f"--invite {name!r}: that name is empty or taken; choose another")
     if len(names) > INVITES_MAX:
         raise UserError(f"--invite takes {INVITES_MAX} names; `p2pdiloco invite` makes more")
+
+
+def _choose_invitees(given: Sequence[str], files: OwnerFiles, num_own: int) -> tuple[str, ...]:
+    """Returns the names for which invites are printed.
+
+    Names of the form friend-N are added until there is at least one, and enough for the members
+    that the run waits for, beside the `num_own` nodes of the owner.
+    """
+    names = _named_invitees(given, files)
+    num_wanted = min(INVITES_MAX, max(1, files.run.spec.sync.wait_for - num_own))
+    num_missing = max(0, num_wanted - len(names))
+    placeholders = [f"{PLACEHOLDER_PREFIX}{number}" for number in range(1, num_wanted + 1)]
+    unused = [name for name in placeholders if name not in names]
+    invitees = (*names, *unused[:num_missing])
+    _tell_of_members(invitees, files)
+    return invitees
+
+
+def _named_invitees(given: Sequence[str], files: OwnerFiles) -> Sequence[str]:
+    """Returns the `given` names, or else those of the last start.
+
+    A new run takes those of the last try on the same data and model. A machine that follows the
+    owner no longer gets the run if the `given` names leave its user out.
+    """
+    earlier = files.invitees()
+    people = files.people()
+    if people is None:
+        return given or earlier
+    membership_id = files.run.membership_id
+    if given:
+        if left_out := set(earlier).difference(given):
+            people.withdraw(membership_id, left_out)
+        return given
+    if not (earlier or files.run.run_id):
+        return people.of_last_try(files.invited_run().subject)
+    run = people.run(membership_id)
+    withdrawn = {each.name for each in run.invites.values() if each.is_withdrawn} if run else ()
+    return [name for name in earlier if name not in withdrawn]
+
+
+def _tell_of_members(invitees: Sequence[str], files: OwnerFiles) -> None:
+    """Says which of the invitees need not be sent their invites, and which must be."""
+    people = files.people()
+    if people is None:
+        return
+    run = files.invited_run()
+    members = []
+    for name in invitees:
+        earlier = people.earlier_invites(run, name)
+        if any(not invite.is_revoked for invite in earlier):
+            members.append(name)
+        elif earlier:
+            say(f"{name} was revoked, and takes part again only if you send the new invite")
+    if members:
+        are = "is a member" if len(members) == 1 else "are members"
+        say(
+            f"{', '.join(members)} {are} already, and `p2pdiloco join --follow` takes this run by "
+            "itself; the invites below are for a new machine or a script"
+        )

@@ -8,10 +8,14 @@ one goes to a numbered folder, such as NAME-model-2.
 import asyncio
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 from typing import IO
+
+from pydantic import BaseModel
 
 from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.owner.bootstrap_peer.evaluation.run_result import RunResult
@@ -28,13 +32,33 @@ from p2pdiloco_daemon.system.processes.shared_memory import open_weights_file
 from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
 from p2pdiloco_daemon.system.progress import Count, CountFollower
 from p2pdiloco_daemon.workflows.export.launch import WRITE, WriteRequest, Written
-from p2pdiloco_daemon.workflows.train.export_note import ExportNote
-from p2pdiloco_daemon.workflows.train.spec import numbered
 
 CHILD_FIXED_BYTES = 10**9
 """The memory of an export besides the run's trained values, of which it holds one copy."""
 
 _CARD = "README.md"
+
+
+class ExportNote(BaseModel, frozen=True):
+    """The note in the owner's directory of which model was exported last, and to which folder.
+
+    It is written before the export starts too, so that the leftovers of a kill can be found.
+    """
+
+    path: str
+    """The absolute path of the export's folder."""
+    merges: tuple[int, int]
+    """The number of the run's last rollback, and the number of merges of its final model."""
+    tokens: int
+    """The final model's tokens, which tell apart two lineages with the same number of merges."""
+    is_earlier: bool | None = None
+    """Whether the folder has an earlier model that was better, or None if that is not known."""
+    is_written: bool = True
+    """False until the folder has the whole of this model."""
+    is_done: bool = True
+    """False until the model is chosen for good, and has reached Ollama and the hub if it was to."""
+    card_written_ns: int | None = None
+    """The modification time of the folder's card. While it holds, the folder is as we left it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +236,12 @@ def is_an_export(directory: Path) -> bool:
     with suppress(OSError):
         return b"\n- p2pdiloco\n" in (directory / _CARD).read_bytes()  # the model card's tag
     return False
+
+
+def numbered(path: Path) -> Iterator[Path]:
+    """Yields run.toml, run-2.toml, run-3.toml and so on."""
+    yield path
+    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
 
 
 def is_numbered(path: Path, first: Path) -> bool:

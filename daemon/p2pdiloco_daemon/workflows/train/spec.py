@@ -14,9 +14,9 @@ import os
 import re
 import shlex
 import unicodedata
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import count
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
@@ -26,26 +26,36 @@ from p2pdiloco.recipes.sameness import run_changes
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.task import data_task_names
 from p2pdiloco.spec.toml import read_spec_file
-from p2pdiloco_daemon.owner.drafting.options import END_KEYS, DraftOptions
+from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import MembersFile, read_members
+from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OWNER_NAME, OwnerFiles
+from p2pdiloco_daemon.owner.drafting.options import (
+    END_KEYS,
+    DraftOptions,
+    excluded_columns,
+    shapes_with,
+    with_settings,
+)
 from p2pdiloco_daemon.owner.drafting.run_draft import draft_run
-from p2pdiloco_daemon.owner.drafting.settings import excluded_columns, shapes_with, with_settings
 from p2pdiloco_daemon.owner.drafting.spec_file import keys_set_by_options, write_draft
 from p2pdiloco_daemon.owner.preflight.input_record import changed_input
+from p2pdiloco_daemon.owner.preflight.signing import read_signed_spec
 from p2pdiloco_daemon.owner.run_file import (
     directory_for,
     inherit_invites,
     owner_key_path,
     read_owner,
 )
-from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.storage.layout import SPEC_FILE
-from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, name_from
+from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
+from p2pdiloco_daemon.storage.files import logging_store_errors, read_json
+from p2pdiloco_daemon.storage.layout import SPEC_FILE, is_in_use
+from p2pdiloco_daemon.storage.local_runs import OWN_DATA_NAME, name_from, run_of
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.forkserver import GetForkserver, no_forkserver
 from p2pdiloco_daemon.system.terminal import Detail, say
 from p2pdiloco_daemon.upgrade.local_files import record_inputs
 from p2pdiloco_daemon.upgrade.run_file import current_keys, read_run_file
-from p2pdiloco_daemon.workflows.train.earlier_run import is_delivered, may_have_trained
+from p2pdiloco_daemon.workflows.export.freshness import saved_progress
+from p2pdiloco_daemon.workflows.train.model_folder import ExportNote, numbered
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 STEM_CHARS_MAX = 40
@@ -184,12 +194,6 @@ def _is_free(path: Path) -> bool:
     return not (os.path.lexists(path) or os.path.lexists(owner_key_path(path)))
 
 
-def numbered(path: Path) -> Iterator[Path]:
-    """Yields run.toml, run-2.toml, run-3.toml and so on."""
-    yield path
-    yield from (path.with_stem(f"{path.stem}-{number}") for number in count(2))
-
-
 def _with_defaults_of_train(options: DraftOptions) -> DraftOptions:
     """Applies the defaults in which `train` differs from `new`.
 
@@ -234,7 +238,7 @@ def _outdated(path: Path, named_directory: Path | None) -> _OutdatedRun | None:
 def _leave_behind(run: _OutdatedRun, new_file: Path, options: TrainOptions) -> None:
     """Says that a new run takes the place of `run`. Raises UserError if that may waste work."""
     what = f"{run.change} since the run of {run.file} was signed"
-    if is_delivered(run.directory) or not may_have_trained(run.directory):
+    if _is_delivered(run.directory) or not _may_have_trained(run.directory):
         say(f"{what}, so this is a new run; the old one is kept, and earlier invites belong to it")
         return
     raise UserError(
@@ -243,6 +247,37 @@ def _leave_behind(run: _OutdatedRun, new_file: Path, options: TrainOptions) -> N
         "To start a new run with new invites, and keep the old one:\n"
         f"  {options.command_for(new_file, describes_run=True)}"
     )
+
+
+def _is_delivered(directory: Path) -> bool:
+    """Returns whether `train` has exported the run's model, and the run was not extended since."""
+    note = read_json(directory / EXPORTED_FILE, ExportNote)
+    if not (note and note.is_done):
+        return False
+    run = run_of(directory)
+    with suppress(UserError):  # The peer reports the damage in its directory when it starts.
+        return any(saved_progress(peer, run).is_at_end for peer in run.peers)
+    return False
+
+
+def _may_have_trained(directory: Path) -> bool:
+    """Returns False only if this machine knows that nobody has trained in the run.
+
+    Once any other member was admitted, it cannot know. That member may have passed the run on to
+    further ones, and they may train while the owner is away.
+    """
+    signed = read_signed_spec(directory)
+    if signed is None:
+        return False
+    run = run_of(directory)
+    if is_in_use(directory) or any(saved_progress(peer, run).num_merges for peer in run.peers):
+        return True
+    known = read_members(directory) or MembersFile()
+    members = [each for each in known.members if each.is_member and not each.is_relay]
+    if any(each.invite_name != OWNER_NAME for each in members):
+        return True
+    waits = signed.spec.sync.wait_for > 1 and not OwnerFiles(directory, signed).orders().has_start
+    return not waits and any(each.last_seen for each in members)
 
 
 def _changes_by_options(path: Path, found: RunSpec, options: DraftOptions) -> list[str]:

@@ -31,7 +31,7 @@ from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import write_json
 from p2pdiloco_daemon.storage.ownership import claim_directory
 from p2pdiloco_daemon.workflows.train import spec
-from p2pdiloco_daemon.workflows.train.export_note import ExportNote
+from p2pdiloco_daemon.workflows.train.model_folder import ExportNote
 from tests.support.picture_chats import read_picture_chats
 
 ROW = '{"question": "Why?", "answer": "Because."}\n'

@@ -17,8 +17,12 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.storage.directories import people_directory
-from p2pdiloco_daemon.workflows.train.continuation import continued, who_gets_data
-from p2pdiloco_daemon.workflows.train.inherited import EarlierSettings, inherit
+from p2pdiloco_daemon.workflows.train.continuation import (
+    EarlierSettings,
+    continued,
+    inherit,
+    who_gets_data,
+)
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
 
 TUNED = """

@@ -23,7 +23,7 @@ from p2pdiloco_daemon.workflows.export.launch import Written
 from p2pdiloco_daemon.workflows.train import export as train_export
 from p2pdiloco_daemon.workflows.train import model_folder
 from p2pdiloco_daemon.workflows.train.export import FinalExport
-from p2pdiloco_daemon.workflows.train.export_note import ExportNote
+from p2pdiloco_daemon.workflows.train.model_folder import ExportNote
 
 CARD = "---\ntags:\n- p2pdiloco\n---\n"
 SCORE = EvaluatedModel(versions=(5,), digests=("0",), tokens=500, loss=1.5)
