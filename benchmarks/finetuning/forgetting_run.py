@@ -18,10 +18,10 @@ from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
 from p2pdiloco.tasks.base import Task
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.owner.drafting.run_draft import pretrained_draft
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 PRECISION: Precision = "bf16"
 MIX_FILE = Path(__file__).with_name("forgetting_mix.jsonl")

@@ -38,8 +38,8 @@ from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.export.modelfile import in_four_bits
 from p2pdiloco.models.checkpoint import load_config
 from p2pdiloco.models.skeleton import meta_model
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 OUTPUT = RESULTS / "gguf_accuracy"

@@ -9,7 +9,7 @@ from benchmarks.convergence.own_data_cells import EPOCHS, File
 from benchmarks.convergence.own_data_rows import Rows, write_base
 from benchmarks.finetuning.banking import Question
 from benchmarks.finetuning.real_clock_job import Workload
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 SMALL_FILE = File("mixed", 600)
 """With so many rows, a swarm merges each fragment at least 25 times. The number was chosen on

@@ -17,8 +17,8 @@ import torch
 from benchmarks.finetuning.worth_runs import Job, Workload
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from p2pdiloco.models.memory.fit import Precision
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 OUTPUT = RESULTS / "mixed_bases"
 WORKLOAD = Workload(CHAT_MODEL, problems=750, steps=50, batch_size=1, seed=1)

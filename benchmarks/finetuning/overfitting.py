@@ -38,7 +38,6 @@ from p2pdiloco.recipes.drafts import epochs_for
 from p2pdiloco.spec import AdapterSpec, DataSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.tasks import open_task
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.owner.drafting.run_draft import pretrained_draft
 from p2pdiloco_daemon.owner.preflight.build import build_run
 from p2pdiloco_daemon.owner.preflight.inputs import Inputs
@@ -46,6 +45,7 @@ from p2pdiloco_daemon.storage.average_files import Averaged, with_newest
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.storage.scratch import Scratch
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 from p2pdiloco_daemon.workflows.doctor.comparisons import weights_of
 
 RESULT = RESULTS / "overfitting"

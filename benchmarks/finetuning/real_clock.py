@@ -50,9 +50,9 @@ from benchmarks.harness.finetuning.forecast import PHASES
 from benchmarks.harness.network import lab
 from benchmarks.harness.reporting import RESULTS, machine, read_json, table, write
 from p2pdiloco.learn.mixed_precision import fastest_precision
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 SEEDS = (0, 1, 2)
 NUM_PARAMETERS = 135_000_000

@@ -16,7 +16,7 @@ from benchmarks.finetuning.trl_setting import TrlSetting
 from benchmarks.harness.reporting import REPOSITORY
 from p2pdiloco.recipes.drafts import FINE_TUNING_EPOCHS
 from p2pdiloco.spec import AdapterSpec
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 JOBS = ("answers", "intents")
 TRAIN_PROBLEMS = 160

@@ -15,8 +15,8 @@ from benchmarks.harness.finetuning.forecast import printed_forecast
 from benchmarks.harness.launchers import Executed
 from benchmarks.harness.network.lab import Lab, Rate, open_lab
 from p2pdiloco_bootstrap.membership.invite import PREFIX
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.status.view import JsonObject
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 UPLINK_MBIT = 20
 HELD_OUT_STRIDE = 4

@@ -15,7 +15,7 @@ from benchmarks.finetuning.trl_setting import GROUPED, Candidates, TrlSetting
 from benchmarks.finetuning.trl_steps import Row, TrlSteps
 from benchmarks.harness.reporting import machine, table
 from p2pdiloco.spec import AdapterSpec
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 CHOSEN = {
     "answers": (2e-3, TrlSetting(2, "sdpa", GROUPED)),

@@ -35,8 +35,8 @@ from benchmarks.finetuning.worth_daemons import run_daemons, uplink_mbit_s
 from benchmarks.finetuning.worth_runs import CELL, FIT, MEMBERS, Job, Workload
 from benchmarks.harness.reporting import RESULTS, commit, read_json, table, write
 from p2pdiloco.spec import InnerSpec, RunSpec
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.system.libraries import quiet_libraries
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 
 def ladder_of(arms: Mapping[str, Any]) -> dict[int, float]:

@@ -39,13 +39,13 @@ from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import ModelSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.identity import Identity
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
 from p2pdiloco_daemon.owner.preflight.signing import prepare_run
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
 from p2pdiloco_daemon.training.rl.held_out import play_unseen
 from p2pdiloco_daemon.training.rl.user_code.contents import TRAINING
 from p2pdiloco_daemon.workflows.demo import orders
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 from p2pdiloco_daemon.workflows.demo.warm_start import write_warm_start
 
 OUTPUT = RESULTS / "rl_agent"

@@ -12,7 +12,7 @@ from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.export.settings import editing
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec, InnerSpec, RunSpec
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 
 BATCH_SIZE, RATE = 2, 5e-3
 SUMS = [(f"What is {a} plus {a + 7}?", f"Ahoy! That makes {2 * a + 7}.") for a in range(80)]

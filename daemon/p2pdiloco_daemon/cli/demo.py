@@ -14,9 +14,7 @@ import os
 import shutil
 import sys
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
 
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import (
@@ -26,37 +24,30 @@ from p2pdiloco.spec import (
     InnerSpec,
     ModelSpec,
     OuterSpec,
-    Preset,
     RlSpec,
     RunSpec,
     SyncSpec,
 )
-from p2pdiloco_daemon.network.ports import port_number, require_free
-from p2pdiloco_daemon.options.flags import Flag, Options
-from p2pdiloco_daemon.options.numbers import count_of, positive_number_of
-from p2pdiloco_daemon.options.shared import DEVICE
+from p2pdiloco_daemon.network.ports import require_free
 from p2pdiloco_daemon.owner.drafting.choices import vision_draft
 from p2pdiloco_daemon.owner.drafting.locations import checkpoint_of, data_of
 from p2pdiloco_daemon.owner.drafting.model_facts import inspect_checkpoint
 from p2pdiloco_daemon.owner.drafting.run_draft import pretrained_draft
 from p2pdiloco_daemon.owner.drafting.spec_file import write_draft
-from p2pdiloco_daemon.storage.directories import STATUS_PORT, data_directory, make_private
+from p2pdiloco_daemon.storage.directories import data_directory, make_private
 from p2pdiloco_daemon.storage.files import locked_scratch, remove_killed_scratch
 from p2pdiloco_daemon.system.output import require_output
 from p2pdiloco_daemon.system.processes.forkserver import COMMANDS, running_forkserver
 from p2pdiloco_daemon.workflows.demo import orders, reading
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL, NODES_MAX, DemoOptions
 from p2pdiloco_daemon.workflows.demo.outcome import report
 from p2pdiloco_daemon.workflows.demo.sample_data import write_digits, write_word_problems
 from p2pdiloco_daemon.workflows.demo.script import (
     SPEC_FILE,
-    DemoOptions,
     claim_demo_directory,
     run_demo,
 )
 from p2pdiloco_daemon.workflows.demo.warm_start import NUM_DEMONSTRATIONS, write_warm_start
-
-NODES_MAX = 16
-"""The most nodes of a demo. More training processes would only overload one machine."""
 
 _SYNC: dict[str, dict[str, object]] = {
     "quorum": {"strategy": "quorum"},
@@ -76,8 +67,6 @@ GUESSING = RunSpec(
 )
 """The draft of `--task rl --preset tiny`, in which a new model learns to guess a number."""
 
-CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-"""The pretrained model of the tasks chat, rl and agent, unless `--model` names another."""
 
 _WORD_PROBLEMS = DataSpec(source="files", paths=("word-problems.jsonl",))
 _DIGITS = DataSpec(source="files", paths=("digits",))
@@ -85,79 +74,7 @@ _UNFINISHED = ".unfinished-warm-start-"
 """The prefix of the temporary folder in which the task agent is prepared."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class DemoFlags(Options):
-    USUAL = "--nodes --minutes --task --strategy --device --dir"
-
-    nodes: Annotated[
-        int, Flag("how many nodes to start", parse=count_of("nodes", NODES_MAX), metavar="N")
-    ] = 3
-    minutes: Annotated[
-        float | None,
-        Flag(
-            "end after this many minutes",
-            parse=positive_number_of("minutes"),
-            metavar="N",
-            default_help="at Ctrl-C",
-        ),
-    ] = None
-    dir: Annotated[
-        Path | None,
-        Flag(
-            "keep everything here, so that the demo can resume",
-            default_help="a temporary directory, of which the checkpoint is kept",
-        ),
-    ] = None
-    port: Annotated[
-        int, Flag("the port of the first node's status page; the others follow", parse=port_number)
-    ] = STATUS_PORT
-    device: Annotated[str, DEVICE] = "auto"
-    json: Annotated[bool, Flag("print the outcome as one JSON object on the last line")] = False
-
-    # These describe a new demo, and are None unless they are given.
-    strategy: Annotated[
-        Literal["quorum", "diloco", "gossip", "factored"] | None,
-        Flag("quorum, diloco, gossip or factored", metavar="NAME", default_help="quorum"),
-    ] = None
-    task: Annotated[
-        Literal["text", "chat", "vision", "rl", "agent"] | None,
-        Flag(
-            "text, chat, vision, rl or agent; chat fine-tunes a pretrained model with LoRA, vision "
-            "reads printed digits, rl teaches a pretrained model from rewards to answer questions "
-            "about a text, and agent teaches it to chain tool calls, from a few demonstrations and "
-            "then from rewards",
-            metavar="TASK",
-            default_help="text",
-        ),
-    ] = None
-    model: Annotated[
-        str | None,
-        Flag(
-            "the pretrained model of --task chat, rl, agent or vision",
-            default_help=f"{CHAT_MODEL}, 269 MB; none for vision",
-            one_of="model",
-        ),
-    ] = None
-    preset: Annotated[
-        Preset | None,
-        Flag(
-            "the new model of --task text or vision; with --task rl it learns to guess a number, "
-            "and nothing is downloaded",
-            default_help="tiny, or for vision tiny-vit",
-            one_of="model",
-        ),
-    ] = None
-    data: Annotated[
-        str | None,
-        Flag(
-            "the data of --task chat or vision",
-            metavar="PATH",
-            default_help="generated word problems, or digits",
-        ),
-    ] = None
-
-
-def run(options: DemoFlags) -> int:
+def run(options: DemoOptions) -> int:
     """Runs `train`, and several nodes that `join` it on this machine.
 
     Each is a process of its own with its own identity, learner and status page. They train a small
@@ -174,16 +91,7 @@ def run(options: DemoFlags) -> int:
     os.environ.update(OMP_NUM_THREADS="1", GOMP_SPINCOUNT="0")  # the same as in `join`
     try:
         with running_forkserver(COMMANDS) as forkserver:  # One import of torch serves all commands.
-            demo = DemoOptions(
-                directory=work,
-                checkpoint=checkpoint,
-                num_nodes=options.nodes,
-                first_port=options.port,
-                minutes=options.minutes,
-                device=options.device,
-                forkserver=forkserver,
-            )
-            outcome = asyncio.run(run_demo(demo))
+            outcome = asyncio.run(run_demo(options, work, checkpoint, forkserver))
     except KeyboardInterrupt, asyncio.CancelledError:  # Aborted, so nobody needs the logs.
         if is_temporary:
             shutil.rmtree(work)
@@ -198,7 +106,7 @@ def run(options: DemoFlags) -> int:
     return 0 if has_succeeded else 1
 
 
-def _draft(options: DemoFlags) -> RunSpec | None:
+def _draft(options: DemoOptions) -> RunSpec | None:
     """Returns the draft that the options describe, or None if no option describes a run."""
     strategy = options.strategy
     task = options.task
@@ -226,7 +134,7 @@ def _draft(options: DemoFlags) -> RunSpec | None:
     return _with_strategy(draft, strategy)
 
 
-def _rl_draft(options: DemoFlags) -> RunSpec:
+def _rl_draft(options: DemoOptions) -> RunSpec:
     task = f"--task {options.task}"
     if options.strategy not in (None, "quorum"):
         raise UserError(f"{task} is learnt with --strategy quorum, got {options.strategy}")
@@ -245,7 +153,7 @@ def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
     return draft.model_copy(update={"sync": sync})
 
 
-def _prepare_directory(options: DemoFlags) -> Path:
+def _prepare_directory(options: DemoOptions) -> Path:
     """Creates the demo's directory, by default a temporary one, and returns it.
 
     For a new demo it also writes the spec and any generated data, and trains the agent's warm
@@ -292,7 +200,7 @@ def _make_directory(named: Path | None) -> Path:
     return Path(tempfile.mkdtemp(prefix="run-", dir=parent))
 
 
-def _write_agent_task(options: DemoFlags, work: Path) -> None:
+def _write_agent_task(options: DemoOptions, work: Path) -> None:
     """Trains the warm start of the task agent, and writes it and the task's files to `work`.
 
     They are made in a temporary folder, so a new demo can still use `work` after an interruption.

@@ -6,18 +6,13 @@ This module finds what the names stand for. `p2pdiloco_daemon.workflows.evaluate
 import os
 import sys
 from contextlib import redirect_stdout
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
 
 from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError
 from p2pdiloco.models.earlier import ADAPTER_CONFIG, model_below
 from p2pdiloco_daemon.cli.node_client import ask_to_save
-from p2pdiloco_daemon.member.options import OWN_READING
-from p2pdiloco_daemon.options.flags import Flag, Operand, Options
-from p2pdiloco_daemon.options.numbers import count_of
-from p2pdiloco_daemon.options.shared import DEVICE, JSON
 from p2pdiloco_daemon.owner.drafting.locations import data_of, hub_name_in
 from p2pdiloco_daemon.status.figures import plural
 from p2pdiloco_daemon.storage.layout import SPEC_FILE
@@ -40,54 +35,7 @@ from p2pdiloco_daemon.workflows.export.freshness import (
 )
 
 
-@dataclass(frozen=True, kw_only=True)
-class EvalFlags(Options):
-    USUAL = "RUN|MODEL --data --wrong --no-base --json --device"
-
-    models: Annotated[
-        tuple[str, ...],
-        Operand(
-            "a run's name, a model's folder, or a name on the hub; a run, which the beginning of "
-            "its id names too, stands for the model that `export` would write. A model may be an "
-            "adapter",
-            metavar="RUN|MODEL",
-            nargs="*",
-            default_help="the only run that is running, else the one started last",
-        ),
-    ] = ()
-    data: Annotated[
-        tuple[str, ...],
-        Flag(
-            "the test rows, in any format that `train` reads; files, folders or glob patterns",
-            metavar="PATH",
-            nargs="+",
-        ),
-    ]
-    wrong: Annotated[
-        Path | None,
-        Flag(
-            "write the missed rows to this new .csv, .xlsx or .jsonl; it has the models' answers, "
-            "and `train` can read it. Where answers are long, it gets those with the highest loss",
-            metavar="FILE",
-        ),
-    ] = None
-    no_base: Annotated[bool, Flag("do not score the models' base")] = False
-    max_length: Annotated[
-        int | None,
-        Flag(
-            "the most tokens of an example",
-            parse=count_of("tokens", 1 << 20),
-            metavar="N",
-            default_help="2048, or a run's length if that is more",
-        ),
-    ] = None
-    device: Annotated[str, DEVICE] = "auto"
-    json: Annotated[bool, JSON] = False
-    set: Annotated[tuple[str, ...], OWN_READING] = ()
-    """How the files are read, as `data.KEY=VALUE`."""
-
-
-def run(options: EvalFlags) -> int:
+def run(options: EvalOptions) -> int:
     """Scores language models and their base on every row of your test files.
 
     It prints the loss and, where answers are short, the exact match and the commonest confusions.
@@ -96,14 +44,16 @@ def run(options: EvalFlags) -> int:
 
     Example: p2pdiloco eval intents --data test.csv --wrong wrong.csv
     """
-    job = _options(options)
+    options = _checked(options)
+    models = [_named(name) for name in dict.fromkeys(options.models)]
+    models = models or [_of_run(None, choose_run(None, Need.ANY, Purpose.READ))]
     quiet_libraries()
     # Imported late, because torch takes seconds and mistakes should be reported at once.
     from p2pdiloco_daemon.workflows.evaluate.job import evaluate
     from p2pdiloco_daemon.workflows.evaluate.report import paragraphs_of
 
     with redirect_stdout(sys.stderr):  # Remarks and questions are no part of the result.
-        report = evaluate(job, tell=lambda line: print(printable(line)))
+        report = evaluate(options, models, tell=lambda line: print(printable(line)))
     if options.json:
         print(report.model_dump_json(indent=2))
         return 0
@@ -113,31 +63,22 @@ def run(options: EvalFlags) -> int:
         which = "missed row" if has_accuracy else "row"
         why = "" if has_accuracy else " with the highest loss"
         print(f"\n{report.wrong_file} has the {plural(report.num_wrong_rows, which)}{why}.")
-    elif job.wrong:
-        print(f"\nNo row was missed, so {job.wrong} was not written.")
+    elif options.wrong:
+        print(f"\nNo row was missed, so {options.wrong} was not written.")
     return 0
 
 
-def _options(options: EvalFlags) -> EvalOptions:
+def _checked(options: EvalOptions) -> EvalOptions:
+    """Returns the options with their paths settled. Raises UserError for any that cannot work."""
     data = data_of(options.data, Path())
     if data.dataset:
         raise UserError(f"--data {data.dataset}: no such file or folder; it takes local files")
-    settings = options.set
-    if any(each.startswith("data.max_tokens=") for each in settings):
+    if any(each.startswith("data.max_tokens=") for each in options.set):
         raise UserError("`eval` scores every row; leave out data.max_tokens")
     wrong = Path(os.path.expanduser(options.wrong)) if options.wrong else None
     if wrong:
         require_writable(wrong)
-    models = tuple(map(_named, dict.fromkeys(options.models)))
-    return EvalOptions(
-        models=models or (_of_run(None, choose_run(None, Need.ANY, Purpose.READ)),),
-        paths=data.paths,
-        settings=settings,
-        length=options.max_length,
-        wrong=wrong,
-        scores_base=not options.no_base,
-        device=options.device,
-    )
+    return replace(options, data=data.paths, wrong=wrong)
 
 
 def _named(name: str) -> NamedRun | NamedModel:

@@ -43,7 +43,6 @@ from p2pdiloco_daemon.storage.node_directory import open_directory
 from p2pdiloco_daemon.storage.page_file import note_page
 from p2pdiloco_daemon.system.processes.command import cli_command
 from p2pdiloco_daemon.training import rollout_backends as backends
-from p2pdiloco_daemon.workflows.demo.script import DemoOptions
 
 COMMANDS = ("demo", "new", "bootstrap", "join", "status", "export", "sample", "simulate")
 
@@ -190,8 +189,8 @@ def test_demo_leaves_a_directory_of_others_alone(
 def test_a_demo_that_is_broken_off_leaves_nothing(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def broken_off(options: DemoOptions) -> JsonObject:
-        assert (options.directory / "run.toml").exists()
+    async def broken_off(options: object, directory: Path, *_: object) -> JsonObject:
+        assert (directory / "run.toml").exists()
         raise asyncio.CancelledError
 
     monkeypatch.setattr(demo, "data_directory", lambda: home)

@@ -21,7 +21,7 @@ from p2pdiloco.export.gguf_types import GGUF_TYPES, estimated_bytes
 from p2pdiloco.export.weights import BLOCK_ROWS
 from p2pdiloco.recipes import fine_tuning
 from p2pdiloco.spec import AdapterSpec, DataSpec
-from p2pdiloco_daemon.cli.demo import CHAT_MODEL
+from p2pdiloco_daemon.workflows.demo.options import CHAT_MODEL
 from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
 SMALL_TYPES = [kind for kind, each in GGUF_TYPES.items() if each.bits < 8]

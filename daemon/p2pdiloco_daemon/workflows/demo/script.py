@@ -16,7 +16,6 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
 
@@ -38,6 +37,7 @@ from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import calling_on_signals
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.workflows.demo import orders, reading
+from p2pdiloco_daemon.workflows.demo.options import DemoOptions
 from p2pdiloco_daemon.workflows.demo.outcome import Node, outcome_of, progress_line
 from p2pdiloco_daemon.workflows.demo.sample_data import SAMPLE_QUESTION
 
@@ -63,20 +63,6 @@ _OPTIONAL_FILES = (
 """Files that only some checkpoints have. Leftovers would change the meaning of a new one."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DemoOptions:
-    directory: Path
-    """The directory with the run's file. It also gets the peers' directories and logs."""
-    checkpoint: Path
-    """The folder for the exported model. An earlier checkpoint there is replaced."""
-    num_nodes: int
-    first_port: int
-    minutes: float | None
-    """How long to train, or None to train until Ctrl-C or the run's end."""
-    device: str
-    forkserver: Forkserver | None
-
-
 def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
     """Marks the directory as a demo's, unless a demo has already run in it.
 
@@ -91,12 +77,17 @@ def claim_demo_directory(directory: Path, num_nodes_max: int) -> None:
     log.touch()
 
 
-async def run_demo(options: DemoOptions) -> JsonObject:
+async def run_demo(
+    options: DemoOptions, directory: Path, checkpoint: Path, forkserver: Forkserver | None
+) -> JsonObject:
     """Runs the demo, and returns its outcome. Raises UserError if a command fails.
+
+    `directory` has the run's file, and gets the peers' directories and logs. The exported model
+    goes to `checkpoint`, where it replaces an earlier one.
 
     Once the nodes run, a first stop signal ends the run. Any other signal cancels the demo.
     """
-    demo = _Demo(options)
+    demo = _Demo(options, directory, forkserver)
     with calling_on_signals(demo.on_signal):
         _say("starting the run ...")
         await demo.take_back_end()
@@ -104,18 +95,22 @@ async def run_demo(options: DemoOptions) -> JsonObject:
             await demo.start(commands)
             await demo.watch()
             await demo.end()
-        await asyncio.to_thread(move_checkpoint, options.directory / EXPORT, options.checkpoint)
-        return outcome_of(demo.owner.status, demo.nodes) | await demo.try_model()
+        await asyncio.to_thread(move_checkpoint, directory / EXPORT, checkpoint)
+        return outcome_of(demo.owner.status, demo.nodes) | await demo.try_model(checkpoint)
 
 
 class _Demo:
     """The commands of one demo, and the newest status of each."""
 
-    def __init__(self, options: DemoOptions) -> None:
+    def __init__(
+        self, options: DemoOptions, directory: Path, forkserver: Forkserver | None
+    ) -> None:
         self.owner = Node(OWNER)
-        self.nodes = [Node(f"node-{index + 1}") for index in range(options.num_nodes)]
+        self.nodes = [Node(f"node-{index + 1}") for index in range(options.nodes)]
         self._options = options
-        self._owners_directory = options.directory / OWNER
+        self._directory = directory
+        self._forkserver = forkserver
+        self._owners_directory = directory / OWNER
         self._commands: dict[str, ChildCommand] = {}
         self._invites: list[str] = []
         self._output = CommandOutput(lambda _line: None, self._on_event)
@@ -138,8 +133,8 @@ class _Demo:
         """Starts `train`, and then a `join` with each of its invites."""
         options = self._options
         train = [
-            *("train", str(options.directory / SPEC_FILE), "--no-train", "--stay"),
-            *(f"--dir={self._owners_directory}", f"--out={options.directory / EXPORT}"),
+            *("train", str(self._directory / SPEC_FILE), "--no-train", "--stay"),
+            *(f"--dir={self._owners_directory}", f"--out={self._directory / EXPORT}"),
             *("--listen=127.0.0.1", "--no-upnp", "--port=0", "--status-port=0"),
             *("--invite", *(node.name for node in self.nodes)),
         ]
@@ -150,8 +145,8 @@ class _Demo:
         # The user is the run's owner, and so agrees to its code.
         consent = [f"--allow-code={spec.code_digest}"] if spec.task_code else []
         for index, node in enumerate(self.nodes):
-            directory = options.directory / node.name
-            port = options.first_port + index
+            directory = self._directory / node.name
+            port = options.port + index
             # Each node gets one thread, because they all share this machine.
             join = [
                 *("join", f"--dir={directory}", f"--port={port}", "--stay", "--threads=1"),
@@ -194,9 +189,9 @@ class _Demo:
                 while not all(node.end or node.is_finished for node in self.nodes):
                     await self._refresh()
 
-    async def try_model(self) -> JsonObject:
+    async def try_model(self, folder: Path) -> JsonObject:
         """Returns the checkpoint, the command that tries it, and what that prints for a prompt."""
-        checkpoint = str(self._options.checkpoint)
+        checkpoint = str(folder)
         prompt = _prompt(await self._spec())
         command = ["sample", checkpoint, *(("--prompt", prompt) if prompt else ("--image", "FILE"))]
         return {
@@ -220,7 +215,7 @@ class _Demo:
         for peer in (self.owner, *self.nodes):
             command = self._commands.get(peer.name)
             peer.exit_code = command.returncode if command else None
-            status = await _status_in(self._options.directory / peer.name)
+            status = await _status_in(self._directory / peer.name)
             peer.status = status or peer.status  # A peer that has died keeps its last status.
         if self.owner.end:
             cause = self._output.error or f"see {self._log(OWNER)}"
@@ -234,7 +229,7 @@ class _Demo:
         with TemporaryFile("w+") as output, await asyncio.to_thread(log_path.open, "ab") as log:
             command = await start_command(
                 arguments,
-                self._options.forkserver,
+                self._forkserver,
                 stdout_fd=output.fileno(),
                 stderr_fd=log.fileno(),
             )
@@ -260,7 +255,7 @@ class _Demo:
         with await asyncio.to_thread(self._log(name).open, "ab") as log:
             command = await ChildCommand.start(
                 arguments,
-                self._options.forkserver,
+                self._forkserver,
                 invite=invite,
                 output=output,
                 log_fd=log.fileno(),
@@ -272,7 +267,7 @@ class _Demo:
             await command.stop()
 
     def _log(self, name: str) -> Path:
-        return self._options.directory / f"{name}.log"
+        return self._directory / f"{name}.log"
 
 
 def move_checkpoint(export: Path, checkpoint: Path) -> None:

@@ -21,21 +21,23 @@ from p2pdiloco_daemon.workflows.evaluate.wrong_rows import write_wrong_rows
 from p2pdiloco_daemon.workflows.export.saved_models import run_in
 
 
-def evaluate(options: EvalOptions, tell: Callable[[str], None]) -> Report:
-    """Scores the models, and writes the file of `--wrong`. Raises UserError.
+def evaluate(
+    options: EvalOptions, wanted: Sequence[NamedRun | NamedModel], tell: Callable[[str], None]
+) -> Report:
+    """Scores the `wanted` models, and writes the file of `--wrong`. Raises UserError.
 
     `tell` gets the lines that say how the files were read, and what was left out or cut.
     """
     with ExitStack() as stack:
-        models = [_opened(each, stack) for each in options.models]
-        rows = read_rows(options.paths, options.settings, options.length, models)
+        models = [_opened(each, stack) for each in wanted]
+        rows = read_rows(options.data, options.set, options.max_length, models)
         if options.wrong and not rows.has_answers:
             raise UserError(
                 "--wrong needs questions with answers and models with a chat template, and these "
                 "rows are scored as plain text; leave it out"
             )
         named = [Job(each, tokenized(rows, each)) for each in models]
-        bases = list(_bases(named)) if options.scores_base else []
+        bases = [] if options.no_base else list(_bases(named))
         reports = (rows.report, *(job.rows.report for job in named))
         for line in dict.fromkeys(line for report in reports for line in report.lines()):
             tell(line)
