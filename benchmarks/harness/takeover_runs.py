@@ -17,10 +17,9 @@ from p2pdiloco.protocol.trust.merge_limits import attest, norm_limit_after, step
 from p2pdiloco.protocol.wire import Committed
 from p2pdiloco.simulation import faults
 from p2pdiloco.simulation.disk import State, digest, genesis_digest
-from p2pdiloco.simulation.machine import KeyedSigner, Machine, credential_for
+from p2pdiloco.simulation.machine import RUN_ID, KeyedSigner, Machine, credential_for
 from p2pdiloco.simulation.order_runs import END_S, new_world, start_with_outages
 from p2pdiloco.simulation.recovery import ADAPTIVE_RESUME_S, finish, run_until
-from p2pdiloco.simulation.runtime import RUN_ID
 from p2pdiloco.simulation.schedule import inflict
 from p2pdiloco.simulation.world import World
 

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.planning.adaptive import (
     STEP_MIN_S,
+    UPLINK_ASSUMED,
     UPLINK_MIN,
     Measurements,
     RoundPlan,
@@ -31,8 +32,6 @@ from p2pdiloco.planning.link_budget import mbit_s_of
 
 LINK_SHARE = 0.7
 """The share of a period in which Mix1 may use the uplink. The rest is left for its handshake."""
-UPLINK_ASSUMED = 5e6 / 8
-"""The uplink that the plan assumes until a member has measured its own, in bytes per second."""
 DENSITIES = tuple(num / 128 for num in range(8, 65))
 """The densities that a sparse difference may have, from 1/16 to 1/2. Below 1/16, a partner's copy
 of our parameters would fall too far behind."""

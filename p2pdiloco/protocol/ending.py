@@ -244,7 +244,7 @@ class Ending:
         agreement too. Each wait has a time limit.
         """
         node = self.node
-        heads = self.node.heads
+        heads = node.heads
         compared = self._heartbeats_to_compare()
         waited_s = (node.now - max(self._drained_at, self._awaited_at)) / node.membership.slowness
         agreeing = {m.peer: h for m, h in compared if h.is_drained and h.heads == heads}

@@ -97,7 +97,7 @@ class StateFetcher:
     def state_damaged(self, event: events.StateDamaged) -> None:
         """Stops using the state, and reloads it from our own disk or from a peer."""
         node = self.node
-        register = self.node.registers[event.fragment]
+        register = node.registers[event.fragment]
         if register.distrusted or register.version != event.version:
             return
         register.damaged += 1
@@ -119,7 +119,7 @@ class StateFetcher:
     def catch_up_failed(self, event: events.CatchUpFailed) -> None:
         """Backs off from the fragment and its donor, and gives the learner the version reached."""
         node = self.node
-        register = self.node.registers[event.fragment]
+        register = node.registers[event.fragment]
         pursuit = register.pursuit
         register.pursuit = None
         assert pursuit, f"fragment {event.fragment} was not being caught up"

@@ -79,7 +79,7 @@ class Audits:
         """Fetches all inputs at once, each from the first of the candidates that serves it."""
         world = self.world
         record = action.record
-        done_at = self.world.now
+        done_at = world.now
         for author, (wanted, num_bytes, _) in _inputs_of(record):
             peers = (machine.name, author, *action.donors)
             source = next((p for p in peers if self._serves(machine, p, wanted)), None)

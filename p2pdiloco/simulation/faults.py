@@ -14,10 +14,10 @@ from p2pdiloco.protocol import wire
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.simulation.disk import Disk, State, digest
-from p2pdiloco.simulation.machine import KeyedSigner, Machine
+from p2pdiloco.simulation.machine import RUN_ID, KeyedSigner, Machine
 from p2pdiloco.simulation.mixing import VectorLoss
 from p2pdiloco.simulation.network import Quality
-from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID
+from p2pdiloco.simulation.runtime import GENESIS_DONOR
 from p2pdiloco.simulation.world import World
 from p2pdiloco.strategies.quorum.election import term_of
 

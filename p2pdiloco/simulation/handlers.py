@@ -260,7 +260,7 @@ class ActionHandlers:
         deadline = world.now + transfer.catch_up.stream_s
         parent = transfer.donors[0]
         wait_s = STALL_S
-        if self.world.reaches(machine, parent):
+        if world.reaches(machine, parent):
             chunks = range(num_chunks(self._num_bytes(transfer)))
             wait_s = max(self._carry_chunk(machine, parent, transfer) for _ in chunks)
         wait_s = min(wait_s, transfer.catch_up.stream_s)
@@ -270,7 +270,7 @@ class ActionHandlers:
         """Completes a stream once the parent has the merge. A failed stream becomes a
         plain fetch."""
         world = self.world
-        parent = self.world.reaches(machine, transfer.donors[0])
+        parent = world.reaches(machine, transfer.donors[0])
         if parent and not parent.lying and world.now < deadline:
             if _has_item(parent, transfer):
                 world.compute(machine, APPLY_S, partial(self._item_arrives, machine, transfer))

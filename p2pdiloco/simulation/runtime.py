@@ -33,7 +33,6 @@ from p2pdiloco.simulation.machine import (
     Machine,
     invite_key,
 )
-from p2pdiloco.simulation.machine import RUN_ID as RUN_ID
 from p2pdiloco.simulation.network import HALL_LINKS, HOME, LinkKind, Network, Quality
 from p2pdiloco.spec import Manifest, RunSpec
 from p2pdiloco.spec.genesis import GenesisSpec, Predecessor, TensorLayout

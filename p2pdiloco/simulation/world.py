@@ -29,8 +29,8 @@ from p2pdiloco.simulation.disk import State, genesis_digest
 from p2pdiloco.simulation.endings import Endings
 from p2pdiloco.simulation.handlers import DataPlane
 from p2pdiloco.simulation.learner import LEARNER_START_S, Training
-from p2pdiloco.simulation.machine import INBOX_MAX, OWNER_KEY, KeyedSigner, Machine
-from p2pdiloco.simulation.runtime import GENESIS_DONOR, RUN_ID, Runtime, Swarm, Trace
+from p2pdiloco.simulation.machine import INBOX_MAX, OWNER_KEY, RUN_ID, KeyedSigner, Machine
+from p2pdiloco.simulation.runtime import GENESIS_DONOR, Runtime, Swarm, Trace
 from p2pdiloco.strategies.settings import config_from_spec
 
 ANNOUNCED_S = 60.0

@@ -28,6 +28,7 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import takewhile
 
 from p2pdiloco.protocol.ids import PeerId
+from p2pdiloco.protocol.learning.speed import GAP_MAX_S
 from p2pdiloco.protocol.names import name_list
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import (
@@ -50,8 +51,6 @@ REGAINED_SHARE = 0.1
 
 One that keeps coming and going therefore slows the run by at most this share.
 """
-GAP_MAX_S = 30.0
-"""A longer gap between two updates means that this machine has slept, and counts as this."""
 HEAD_START_SHARE_MAX = 0.5
 """A head start is at most this share of the run, so that the rates are still high after it."""
 

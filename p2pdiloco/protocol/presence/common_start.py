@@ -51,7 +51,7 @@ class CommonStart:
     def _reason_to_start(self) -> str | None:
         """Returns why the wait is over, or None if it goes on."""
         node = self._node
-        num = self._node.config.wait_for
+        num = node.config.wait_for
         if node.is_ending or node.orders.has_start:
             return "the owner has ordered it"
         heard = [h for _, h in node.membership.recent_heartbeats(node.now, MEMBERS_MAX)]
@@ -65,7 +65,7 @@ class CommonStart:
     def _sentence(self) -> str:
         """Describes whom the run is waiting for. Returns "" while this node is still loading."""
         node = self._node
-        num = self._node.config.wait_for
+        num = node.config.wait_for
         if node.has_learner and not node.is_loaded:
             return ""
         known = node.membership.members.values()

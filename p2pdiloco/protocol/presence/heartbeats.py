@@ -43,7 +43,7 @@ class Heartbeats:
     def broadcast(self) -> None:
         """Sends this period's heartbeat, and sets the deadline for the next."""
         state = self.state
-        membership = self.state.membership
+        membership = state.membership
         self.deadline = state.now + membership.heartbeat_s
         message = self._build()
         audience = membership.audience(state.now, state.rng)
@@ -94,7 +94,7 @@ class Heartbeats:
     def _review_skipping(self) -> None:
         """Decides whether heartbeats may be skipped at present, and ends the expired skips."""
         state = self.state
-        membership = self.state.membership
+        membership = state.membership
         is_stretched = membership.tells_all(state.now)
         membership.own_mb_s = state.uplink_mb_s if is_stretched else None
         is_steady = (state.ready or state.config.is_owner) and not state.is_ending
@@ -107,7 +107,7 @@ class Heartbeats:
         That number follows from the uplink in this very message, as the peer's timeout for us does.
         """
         state = self.state
-        membership = self.state.membership
+        membership = state.membership
         state.send(peer, message)
         member = membership.members.get(peer)
         stretch = membership.stretch(member.uplink_mb_s) if member else 1
@@ -132,7 +132,7 @@ class Heartbeats:
 
     def _build(self) -> Heartbeat:
         state = self.state
-        log = self.state.orders
+        log = state.orders
         self._sequence += 1
         may_be_awaited = state.awaits_start or state.data_size or log.roster.entries
         is_sealed = state.end.sealed_by == state.me

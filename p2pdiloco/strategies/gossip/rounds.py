@@ -46,7 +46,7 @@ from p2pdiloco.protocol.signed.lineage import Chain
 from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import CoreState, RoundOutcome
 from p2pdiloco.protocol.wire import Heartbeat, Link, LinkStage, Mixing
-from p2pdiloco.strategies.gossip.adoption import LEAP_MAX, GossipFetcher
+from p2pdiloco.strategies.gossip.adoption import LEAP_MAX
 from p2pdiloco.strategies.gossip.pair_exchange import LinkHistory, PairExchanges
 
 OWN_PACE = 2
@@ -108,9 +108,8 @@ class GossipRound:
 class Gossiper:
     """Runs this node's rounds."""
 
-    def __init__(self, node: CoreState, follower: GossipFetcher, plan: GossipPlan):
+    def __init__(self, node: CoreState, plan: GossipPlan):
         self.node = node
-        self.follower = follower
         self.plan = plan
         self.rounds: list[GossipRound | None] = [None for _ in node.registers]
         self._before: list[GossipRound | None] = [None for _ in node.registers]
@@ -149,20 +148,6 @@ class Gossiper:
             if round_.outers and round_.grace_until is not None:
                 limits += [self._limit(round_, peer) for peer in round_.outers.waiting_for()]
         return min(limits, default=None)
-
-    # ---------------------------------------------------------------- getting a state
-
-    def heartbeat(self, sender: PeerId, heartbeat: Heartbeat) -> None:
-        """Takes in the sender's token counts, and lets the fetcher look for a state to copy."""
-        self.node.tally.take(heartbeat.tallies)
-        self.follower.heartbeat(sender, heartbeat)
-
-    def records_fetched(self, event: events.RecordsFetched) -> None:
-        self.follower.records_fetched(event)
-
-    def state_reached(self, event: events.StateReached) -> None:
-        self.rounds[event.fragment] = None
-        self.follower.state_reached(event)
 
     # ---------------------------------------------------------------- what partners say
 

@@ -4,8 +4,7 @@ from p2pdiloco.compress.codec import PIECE_VALUES, expected_bytes
 from p2pdiloco.compress.quantize import QUANTIZERS, WireFormat
 from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.mixing import Part, end_tensors, part_of
-from p2pdiloco.planning.gossip import RETURNING_MAX as RETURNING_MAX
-from p2pdiloco.planning.gossip import MixSizes
+from p2pdiloco.planning.gossip import RETURNING_MAX, MixSizes
 from p2pdiloco.protocol.mixing_plan import GossipPlan, Topology
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.topology import PAIRS, Groups, exponential, hypercube, ring

@@ -103,7 +103,7 @@ class GossipStrategy(Strategy):
         plan = state.config.gossip
         assert plan
         self.fetcher = GossipFetcher(state)
-        self.gossiper = Gossiper(state, self.fetcher, plan)
+        self.gossiper = Gossiper(state, plan)
         self.last_mix = LastMix(state, plan.sizes, plan.seed) if plan.sizes else None
         self._trained: deque[tuple[float, int]] = deque()
         """The time and the number of tokens of each of the learner's recent steps."""
@@ -173,9 +173,10 @@ class GossipStrategy(Strategy):
             case events.FragmentInstalled():
                 self.gossiper.installed(event)
             case events.RecordsFetched():
-                self.gossiper.records_fetched(event)
+                self.fetcher.records_fetched(event)
             case events.StateReached():
-                self.gossiper.state_reached(event)
+                self.gossiper.rounds[event.fragment] = None
+                self.fetcher.state_reached(event)
             case _:
                 self.gossiper.handle(event)
 
@@ -186,7 +187,8 @@ class GossipStrategy(Strategy):
                 if any(head.tokens_total for head in message.heads):
                     raise PeerError("it claims merges, but this run gossips")
                 if self.heartbeats.receive(sender, message):
-                    self.gossiper.heartbeat(sender, message)
+                    self.state.tally.take(message.tallies)
+                    self.fetcher.heartbeat(sender, message)
             case Mixing():
                 self._mixing(sender, message)
             case _:

@@ -219,7 +219,7 @@ class Auditor:
         Otherwise a member could evict the proof against itself with false records of invented keys.
         """
         node = self.node
-        keys = list(self.node.proofs)
+        keys = list(node.proofs)
         counts = Counter(map(node.invite_of, keys))
         spare = (p for p in keys if not node.credential_of(p) or counts[node.invite_of(p)] > 1)
         return next(spare, keys[0])

@@ -87,7 +87,7 @@ class Follower(StateFetcher):
         The next merge is applied at once. For any other heavier record, we ask for its lineage.
         """
         node = self.node
-        register = self.node.registers[record.fragment]
+        register = node.registers[record.fragment]
         if register.chain and register.chain.judge(record) is Verdict.KNOWN:
             return  # Gossip brings each record several times, and we check its signature only once.
         if node.config.is_robust and record.epoch != node.epoch:
@@ -192,7 +192,7 @@ class Follower(StateFetcher):
     def records_fetched(self, event: events.RecordsFetched) -> None:
         """Checks a donor's records, and begins a catch-up towards those that we may follow."""
         node = self.node
-        register = self.node.registers[event.fragment]
+        register = node.registers[event.fragment]
         if register.asked != event.peer:
             return
         register.asked = None
@@ -380,7 +380,7 @@ class Follower(StateFetcher):
     def state_reached(self, event: events.StateReached) -> None:
         """Records one step of a catch-up. After the last step, the learner gets the new version."""
         node = self.node
-        register = self.node.registers[event.fragment]
+        register = node.registers[event.fragment]
         pursuit = register.pursuit
         assert pursuit, f"fragment {event.fragment} was not being caught up"
         # A step without a record has loaded the snapshot.

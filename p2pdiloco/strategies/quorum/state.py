@@ -26,8 +26,9 @@ from p2pdiloco.planning.link_budget import DENSE, HELPLESS_S, PERIOD_LONG_S, mer
 from p2pdiloco.planning.rollouts import plan_waits
 from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
+from p2pdiloco.protocol.learning.learner import STILL_MIN_S, STILL_STEPS
 from p2pdiloco.protocol.learning.speed import is_behind, learning_speed
-from p2pdiloco.protocol.membership import Heard, Member, weight
+from p2pdiloco.protocol.membership import Heard, weight
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Term
 from p2pdiloco.protocol.wire import Committed, Heartbeat
@@ -60,9 +61,6 @@ is still alive.
 """
 SYNCS_KEPT = 9
 """The plan rests on the median of this many sync times, which a failed round does not move."""
-STALLED_STEPS = 10
-STALLED_MIN_S = 5.0
-"""A learner counts as slow once it has taken no step for this long and `STALLED_STEPS` updates."""
 DRAIN_GATHERINGS = 10
 """At the end of the run, steps that no round has merged in this many timeouts are given up."""
 TURNOVERS_MIN = 32
@@ -341,7 +339,7 @@ class QuorumState(CoreState):
             has_decayed = self.config.decays and self._is_at_end() and not self.last_merge_s
             return is_outpaced and has_decayed
         idle_s = self.now - self.learner.stepped_at
-        is_stalled = idle_s > max(STALLED_MIN_S, STALLED_STEPS * self.update_s)
+        is_stalled = idle_s > max(STILL_MIN_S, STILL_STEPS * self.update_s)
         return is_stalled or bool(self.learner.at_loop_end) or is_outpaced
 
     def share_to_keep(self, register: QuorumRegister) -> float:
@@ -381,9 +379,7 @@ class QuorumState(CoreState):
         is_sealed = self.end.sealed_by or self.seal_in_force
         return bool(is_sealed or has_final_rollback or (head and head.is_final))
 
-    def has_last_work(
-        self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
-    ) -> bool:
+    def has_last_work(self, register: QuorumRegister, ready: Heard) -> bool:
         """Returns whether, at the end of the run, some learner still has work to be merged."""
         if self.end.since is None or self.change or self.is_closed(register):
             return False
@@ -416,9 +412,7 @@ class QuorumState(CoreState):
         stepped = {invite for invite, heartbeat in here if heartbeat.local_steps[p]}
         return len(stepped) <= 1 and self.invite_of(self.me) not in stepped
 
-    def _all_have_stopped(
-        self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
-    ) -> bool:
+    def _all_have_stopped(self, register: QuorumRegister, ready: Heard) -> bool:
         """Returns whether every member could answer a last round, or has had time to stop."""
         assert self.end.since is not None
         p = register.index
@@ -534,7 +528,7 @@ class QuorumState(CoreState):
         """Returns whether `peer` is the candidate for this attempt, as seen from here."""
         return peer == self.drawing(round_id.fragment, *round_id.fence).first
 
-    def is_due(self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]) -> bool:
+    def is_due(self, register: QuorumRegister, ready: Heard) -> bool:
         """Returns whether the fragment's period is over, and nothing puts its round off."""
         if self.is_ending:
             return self.has_last_work(register, ready) and self._all_have_stopped(register, ready)
@@ -621,9 +615,7 @@ class QuorumState(CoreState):
                 )
         return learners
 
-    def learners(
-        self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
-    ) -> Sequence[tuple[int, bool]]:
+    def learners(self, register: QuorumRegister, ready: Heard) -> Sequence[tuple[int, bool]]:
         """Returns each active learner's steps on our version, and whether it asks for time.
 
         Our own learner comes first, followed by those in `ready`. A member on another version
@@ -633,7 +625,7 @@ class QuorumState(CoreState):
         return [(steps, asks) for steps, asks, _ in self._learners(register, ready)]
 
     def _learners(
-        self, register: QuorumRegister, ready: Sequence[tuple[Member, Heartbeat]]
+        self, register: QuorumRegister, ready: Heard
     ) -> Sequence[tuple[int, bool, float]]:
         """Returns the same as `learners`, and each learner's step time as well."""
         p = register.index

@@ -27,7 +27,7 @@ from p2pdiloco.protocol.actions import (
 )
 from p2pdiloco.protocol.ids import PeerId, RoundId, sentence
 from p2pdiloco.protocol.learning.steering import member_factor_of
-from p2pdiloco.protocol.membership import Heard, Member
+from p2pdiloco.protocol.membership import Heard
 from p2pdiloco.protocol.signed.lineage import COUNTER_LIMIT, Contributor, Record, check_group
 from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
@@ -165,7 +165,7 @@ class Synchronizer:
     def _open_what_is_due(self) -> None:
         """Opens at most one round, or sets `explanation` to why it opens none."""
         node = self.node
-        times = self.node.times
+        times = node.times
         if not self.owned:
             self.explanation = "not the synchronizer"
             return
@@ -219,9 +219,7 @@ class Synchronizer:
             for other in node.registers
         )
 
-    def _why_none_is_due(
-        self, free: Sequence[QuorumRegister], ready: Sequence[tuple[Member, Heartbeat]]
-    ) -> str:
+    def _why_none_is_due(self, free: Sequence[QuorumRegister], ready: Heard) -> str:
         node = self.node
         asking = 0
         for register in free:
@@ -296,7 +294,7 @@ class Synchronizer:
         alive.
         """
         node = self.node
-        most = self.node.config.contributors_max
+        most = node.config.contributors_max
         if not self.timing.has_two_stages():
             return {}
         known = node.membership.members.values()
@@ -488,7 +486,7 @@ class Synchronizer:
     def merged(self, event: events.RoundMerged) -> None:
         """Signs and commits the merge that the shell has made for our round."""
         node = self.node
-        register = self.node.registers[event.round.fragment]
+        register = node.registers[event.round.fragment]
         round_ = register.round
         chain = register.chain
         if not round_ or round_.id != event.round or round_.stage is not RoundStage.MERGING:
