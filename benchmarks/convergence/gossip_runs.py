@@ -12,6 +12,14 @@ import numpy.typing as npt
 import torch
 
 from benchmarks.convergence.joint_stream import JointStream
+from benchmarks.harness.convergence.gossip_factors import (
+    DILOCO,
+    GLOBAL_M1,
+    GLOBAL_M1_LOCAL_M2,
+    PAIRWISE,
+    Factors,
+    disagreement_limit,
+)
 from benchmarks.harness.model_measures import (
     held_out_loss,
     output_disagreement,
@@ -27,7 +35,6 @@ from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.optim.mixing import (
     Exchanged,
     WorkerState,
-    disagreement_limit,
     finish_round,
     mix_gradients,
     mix_parameters,
@@ -35,13 +42,6 @@ from p2pdiloco.optim.mixing import (
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import Row, Topology
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec
-from p2pdiloco.strategies.gossip.factors import (
-    DILOCO,
-    GLOBAL_M1,
-    GLOBAL_M1_LOCAL_M2,
-    PAIRWISE,
-    Factors,
-)
 from p2pdiloco.strategies.gossip.topology import Groups, everybody, exponential, hypercube, ring
 
 WORKERS = 8

@@ -18,7 +18,7 @@ partners. Momentum is never averaged: the paper saw periodic loss spikes from th
 exact average of all, every theta_i is the same, Mix1 has nothing to do, and the round is DiLoCo.
 
 This form is not checked against the paper's appendix A; it follows from its text and its bound
-on disagreement (`disagreement_limit`). How a failed partner counts is our choice: as the identity,
+on disagreement, which the tests check. How a failed partner counts is our choice: as the identity,
 see `strategies/gossip/topology.py`.
 
 Unlike replicas under a synchronizer, workers that gossip differ by design, so sums here need not be
@@ -40,32 +40,6 @@ from p2pdiloco.protocol.mixing_plan import Row
 SHALLOW_LAYERS = 2
 """The number of layers that Mix2 needs besides the embedding and the head. Together, these tensors
 are 43 % of the paper's model."""
-
-
-def disagreement_limit(
-    rho1: float, rho2: float, learning_rate: float = 1.0, momentum_factor: float = 0.0
-) -> float:
-    """Returns the mean squared distance of the workers from their mean, in the steady state.
-
-    The distance is taken before the mixes. Its unit is the drift of a worker in one round's inner
-    steps, modelled as independent noise. `rho1` and `rho2` are the shares of the squared
-    disagreement that Mix1 and Mix2 leave: 0 for an exact average, 1 for no mix. Only tests and
-    benchmarks call this function.
-
-    Plain steps of rate 1 give the paper's 1 + rho2 / (1 - rho1). The outer step is derived here:
-    private momentum s remembers differences that Mix1 has taken out of the starts x, so with
-    Nesterov they enter again. With S, C, V the settled means of |s|^2, <x, s>, |x|^2 about the mean
-    and mixes as independent random projections (exact averages, random groups):
-
-        S = rho2 / (1 - mu^2)        C = -lr ((1 + mu) rho2 + mu^3 S) / (1 - mu rho1)
-        V = (lr^2 ((1 + mu)^2 rho2 + mu^4 S) - 2 lr mu^2 rho1 C) / (1 - rho1)
-    """
-    lr = learning_rate
-    mu = momentum_factor
-    momentum = rho2 / (1 - mu**2)
-    crossed = -lr * ((1 + mu) * rho2 + mu**3 * momentum) / (1 - mu * rho1)
-    entering = lr**2 * ((1 + mu) ** 2 * rho2 + mu**4 * momentum)
-    return 1 + (entering - 2 * lr * mu**2 * rho1 * crossed) / (1 - rho1)
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from benchmarks.harness.convergence.gossip_factors import DILOCO, Factors
 from p2pdiloco.optim.fragments import Fragment, plan_fragments
 from p2pdiloco.optim.merge import MergeRule
 from p2pdiloco.optim.mixing import (
@@ -20,7 +21,6 @@ from p2pdiloco.optim.mixing import (
     mix_parameters,
 )
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.strategies.gossip.factors import DILOCO, Factors
 from p2pdiloco.strategies.gossip.topology import everybody
 from tests.golden.test_synchronous_diloco import (
     EMBEDDING,

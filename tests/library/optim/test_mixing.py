@@ -9,6 +9,14 @@ from cases import exhaustive
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from benchmarks.harness.convergence.gossip_factors import (
+    DILOCO,
+    GLOBAL_M1,
+    GLOBAL_M1_LOCAL_M2,
+    PAIRWISE,
+    Factors,
+    disagreement_limit,
+)
 from p2pdiloco.optim.fragments import Fragment, TensorSlot
 from p2pdiloco.optim.merge import norm
 from p2pdiloco.optim.mixing import (
@@ -16,7 +24,6 @@ from p2pdiloco.optim.mixing import (
     Exchanged,
     WorkerState,
     complete_mix,
-    disagreement_limit,
     finish_round,
     mix_gradients,
     mix_parameters,
@@ -24,13 +31,6 @@ from p2pdiloco.optim.mixing import (
 )
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.mixing_plan import ALONE, Row
-from p2pdiloco.strategies.gossip.factors import (
-    DILOCO,
-    GLOBAL_M1,
-    GLOBAL_M1_LOCAL_M2,
-    PAIRWISE,
-    Factors,
-)
 from p2pdiloco.strategies.gossip.topology import PAIRS, ring
 
 Vector = npt.NDArray[np.float32]
