@@ -8,58 +8,43 @@ is built from `protocol/`, and leaves the merges to one of the `strategies/`. Th
 `optim/`. ARCHITECTURE.md has a map of all packages.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
 from p2pdiloco import _torchscript  # noqa: F401
+lazy from p2pdiloco.compress.codec import decode, encode
+lazy from p2pdiloco.errors import P2PDilocoError, PayloadError, UserError
+lazy from p2pdiloco.learn.inner_loop import InnerLoop
+lazy from p2pdiloco.learn.text import TextStream, open_text
+lazy from p2pdiloco.models.presets import build_model, embedding_names, parameter_shapes
+lazy from p2pdiloco.optim.fragments import Fragment, plan_fragments
+lazy from p2pdiloco.optim.merge import merge, token_weight
+lazy from p2pdiloco.optim.outer import nesterov_step
+lazy from p2pdiloco.spec import RunSpec
+lazy from p2pdiloco_daemon.workflows.attach.callback import SwarmCallback
+lazy from p2pdiloco_daemon.workflows.attach.owner import new_run
+lazy from p2pdiloco_daemon.workflows.attach.spec_files import parse_spec, read_spec_file
+lazy from p2pdiloco_daemon.workflows.attach.swarm import Swarm, attach
 
-if TYPE_CHECKING:
-    from p2pdiloco.compress.codec import decode as decode
-    from p2pdiloco.compress.codec import encode as encode
-    from p2pdiloco.errors import P2PDilocoError as P2PDilocoError
-    from p2pdiloco.errors import PayloadError as PayloadError
-    from p2pdiloco.errors import UserError as UserError
-    from p2pdiloco.learn.inner_loop import InnerLoop as InnerLoop
-    from p2pdiloco.learn.text import TextStream as TextStream
-    from p2pdiloco.learn.text import open_text as open_text
-    from p2pdiloco.models.presets import build_model as build_model
-    from p2pdiloco.models.presets import embedding_names as embedding_names
-    from p2pdiloco.models.presets import parameter_shapes as parameter_shapes
-    from p2pdiloco.optim.fragments import Fragment as Fragment
-    from p2pdiloco.optim.fragments import plan_fragments as plan_fragments
-    from p2pdiloco.optim.merge import merge as merge
-    from p2pdiloco.optim.merge import token_weight as token_weight
-    from p2pdiloco.optim.outer import nesterov_step as nesterov_step
-    from p2pdiloco.spec import RunSpec as RunSpec
-    from p2pdiloco_daemon.workflows.attach.callback import SwarmCallback as SwarmCallback
-    from p2pdiloco_daemon.workflows.attach.owner import new_run as new_run
-    from p2pdiloco_daemon.workflows.attach.spec_files import parse_spec as parse_spec
-    from p2pdiloco_daemon.workflows.attach.spec_files import read_spec_file as read_spec_file
-    from p2pdiloco_daemon.workflows.attach.swarm import Swarm as Swarm
-    from p2pdiloco_daemon.workflows.attach.swarm import attach as attach
-else:
-    _EXPORTS = {
-        ".compress.codec": ["decode", "encode"],
-        ".errors": ["P2PDilocoError", "PayloadError", "UserError"],
-        ".learn.inner_loop": ["InnerLoop"],
-        ".learn.text": ["TextStream", "open_text"],
-        ".models.presets": ["build_model", "embedding_names", "parameter_shapes"],
-        ".optim.fragments": ["Fragment", "plan_fragments"],
-        ".optim.merge": ["merge", "token_weight"],
-        ".optim.outer": ["nesterov_step"],
-        ".spec": ["RunSpec"],
-        "p2pdiloco_daemon.workflows.attach.callback": ["SwarmCallback"],
-        "p2pdiloco_daemon.workflows.attach.owner": ["new_run"],
-        "p2pdiloco_daemon.workflows.attach.spec_files": ["parse_spec", "read_spec_file"],
-        "p2pdiloco_daemon.workflows.attach.swarm": ["Swarm", "attach"],
-    }
-    __all__ = [name for names in _EXPORTS.values() for name in names]
-
-    def __getattr__(name):
-        for module, names in _EXPORTS.items():
-            if name in names:
-                return getattr(import_module(module, __name__), name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-    def __dir__():
-        return [*globals(), *__all__]
+__all__ = [
+    "Fragment",
+    "InnerLoop",
+    "P2PDilocoError",
+    "PayloadError",
+    "RunSpec",
+    "Swarm",
+    "SwarmCallback",
+    "TextStream",
+    "UserError",
+    "attach",
+    "build_model",
+    "decode",
+    "embedding_names",
+    "encode",
+    "merge",
+    "nesterov_step",
+    "new_run",
+    "open_text",
+    "parameter_shapes",
+    "parse_spec",
+    "plan_fragments",
+    "read_spec_file",
+    "token_weight",
+]

@@ -15,7 +15,7 @@ LISTED = dict(re.findall(r"^\| `(\w+)(?:\((.*?)\))?`", PAGE, re.MULTILINE))
 
 
 def test_the_page_and_type_checkers_see_exactly_the_exported_names() -> None:
-    typed = re.findall(r"import (\w+) as \1", inspect.getsource(p2pdiloco))
+    typed = re.findall(r"lazy from \S+ import (\w+)", inspect.getsource(p2pdiloco))
     assert sorted(LISTED) == sorted(p2pdiloco.__all__) == sorted(typed)
     assert set(LISTED) <= set(dir(p2pdiloco))
     assert not hasattr(p2pdiloco, "nothing")
