@@ -18,19 +18,21 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.compress.dense import widen
-from p2pdiloco.compress.levels import Levels, fit_levels_quickly, read_levels
 from p2pdiloco.compress.quantize import Bytes, Vector, WireFormat, check_finite
 from p2pdiloco.compress.sparse import (
     CHUNK_VALUES,
     DENSITY_DEFAULT,
     KEY_MAGNITUDE,
     Keys,
+    Levels,
     Mask,
     Totals,
     as_chunks,
+    fit_levels_quickly,
     keys_of,
     level_bytes,
     num_kept,
+    read_levels,
 )
 from p2pdiloco.errors import PayloadError
 

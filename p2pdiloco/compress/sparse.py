@@ -1,7 +1,8 @@
 """The codec `sparse`: the largest values of each chunk, in 2 bits.
 
 As in SparseLoCo (arXiv 2508.15706), a value that is sent keeps its sign and gets one of two
-magnitudes, which are fitted to its chunk.
+magnitudes, the *levels*, which are fitted to its chunk. The largest magnitudes get the high level,
+and the other nonzero ones the low level. Each level is the mean of its magnitudes.
 
     levels    for each chunk, the low and the high magnitude as bf16
     symbols   a byte each: gap << 2 | is_negative << 1 | is_high   skips `gap` <= 62 zeros, sets one
@@ -21,7 +22,6 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pdiloco.compress.dense import widen
-from p2pdiloco.compress.levels import Levels, fit_levels, read_levels
 from p2pdiloco.compress.norms import sum_of_squares
 from p2pdiloco.compress.quantize import Bytes, Vector, check_finite
 from p2pdiloco.errors import PayloadError
@@ -36,10 +36,6 @@ DENSITY_MIN = 1 / 256
 DENSITY_DEFAULT = 1 / 32
 DENSITY_MAX = 1 / 2
 
-type Positions = npt.NDArray[np.intp]
-type Mask = npt.NDArray[np.bool_]
-type Keys = npt.NDArray[np.int32]
-
 _SKIPPED = 63
 _SKIP = _SKIPPED << 2
 
@@ -52,6 +48,19 @@ _TIE_RANKS = np.arange(CHUNK_VALUES, dtype=np.int32) * _TIE_STEP % CHUNK_VALUES
 winners evenly over the chunk, and so over the tensors that share it."""
 _RANK_TO_COLUMN = np.int32(pow(_TIE_STEP, -1, CHUNK_VALUES))
 """The factor that turns a rank back into its column, modulo the length of a chunk."""
+
+_LEVEL_MIN = 0x0080
+"""The bit pattern of the smallest positive normal bf16. Some machines flush smaller numbers to
+zero."""
+_LEVEL_MAX = 0x7F7F
+"""The bit pattern of the largest finite bf16."""
+
+_STRIDE = 32
+"""The distance between the splits that `fit_levels_quickly` tries first."""
+
+type Positions = npt.NDArray[np.intp]
+type Mask = npt.NDArray[np.bool_]
+type Keys = npt.NDArray[np.int32]
 
 
 class Totals(NamedTuple):
@@ -197,6 +206,90 @@ def keys_of(chunks: Vector) -> Keys:
     return keys
 
 
+type Levels = npt.NDArray[np.uint16]
+type _Doubles = npt.NDArray[np.float64]
+
+
+class Fit(NamedTuple):
+    """Each chunk's levels, and the smallest magnitude that gets the high one."""
+
+    levels: Levels
+    smallest_high: Vector
+
+
+def read_levels(packed: Bytes) -> Levels:
+    """Returns the levels that these bytes hold. Raises PayloadError if any is invalid."""
+    levels = packed.view(np.uint16).reshape(-1, 2)
+    if ((levels < _LEVEL_MIN) | (levels > _LEVEL_MAX)).any():
+        raise PayloadError("sparse levels that are not positive, out of range or not finite")
+    return levels
+
+
+def fit_levels(rising: Vector) -> Fit:
+    """Returns the levels of least squared error for these sorted magnitudes, a row per chunk.
+
+    Every split is tried. A few outliers, such as a small tensor of another scale, therefore get a
+    level of their own.
+    """
+    falling = rising[:, ::-1]
+    sum_high = falling.astype(np.float64).cumsum(axis=1)
+    num_high = np.arange(1.0, falling.shape[1] + 1)
+    return _Splits(sum_high, num_high, sum_high[:, -1:], _count_nonzero(rising)).fit(falling)
+
+
+def fit_levels_quickly(rising: Vector) -> Fit:
+    """Works like `fit_levels`, but first tries only the splits between blocks of `_STRIDE`.
+
+    It then tries all splits in the two blocks beside the best one, and in that of the outliers.
+    """
+    num_chunks, width = rising.shape
+    if width % _STRIDE:
+        zeros = np.zeros((num_chunks, -width % _STRIDE), np.float32)
+        rising = np.concatenate([zeros, rising], axis=1)
+    blocks = rising.reshape(num_chunks, -1, _STRIDE)
+    sums = np.einsum("cbv->cb", blocks, dtype=np.float64)[:, ::-1]
+    sums_through = sums.cumsum(axis=1)
+    total = sums_through[:, -1:]
+    count = _count_nonzero(rising)
+    num_high = np.arange(1.0, rising.shape[1] + 1).reshape(-1, _STRIDE)
+    best = _Splits(sums_through, num_high[:, -1], total, count).best
+
+    chunks = np.arange(num_chunks)[:, None]
+    tried = np.minimum(best[:, None] + np.arange(-1, 2), len(num_high) - 1)
+    tried[:, 0] = 0
+    falling = blocks[:, ::-1, ::-1][chunks, tried]
+    sum_high = falling.cumsum(axis=2, dtype=np.float64) + (sums_through - sums)[chunks, tried, None]
+    rows = (num_chunks, -1)
+    splits = _Splits(sum_high.reshape(rows), num_high[tried].reshape(rows), total, count)
+    return splits.fit(falling.reshape(rows))
+
+
+class _Splits:
+    """Compares splits, which are given by the sum and the number of their high magnitudes.
+
+    `total` and `count` are the sum and the number of all nonzero magnitudes.
+    """
+
+    def __init__(
+        self, sum_high: _Doubles, num_high: _Doubles, total: _Doubles, count: _Doubles | float
+    ) -> None:
+        sum_low = total - sum_high
+        self._low = sum_low / np.maximum(count - num_high, 1)
+        self._high = sum_high / num_high
+        # The squared error is least where the levels explain the largest sum of squares.
+        explained = np.multiply(self._low, sum_low, out=sum_low)
+        explained += self._high * sum_high
+        self.best: npt.NDArray[np.intp] = explained.argmax(axis=1)
+
+    def fit(self, smallest_high: Vector) -> Fit:
+        """Returns the best split's fit, given the smallest high magnitude of each split."""
+        best = np.arange(self.best.size), self.best
+        means = np.array([self._low[best], self._high[best]], np.float32).T
+        rounded = (means.view(np.uint32) + 0x8000) >> 16
+        bounded = np.minimum(np.maximum(rounded, _LEVEL_MIN), _LEVEL_MAX)
+        return Fit(bounded.astype(np.uint16), smallest_high[best])
+
+
 def _gather[T: np.generic](
     values: npt.NDArray[T], indices: npt.NDArray[np.integer]
 ) -> npt.NDArray[T]:
@@ -280,3 +373,11 @@ def _from_symbols(symbols: Bytes) -> tuple[Positions, Bytes]:
         return positions, codes
     found = np.flatnonzero(is_value)
     return _gather(positions, found), _gather(codes, found)
+
+
+def _count_nonzero(rising: Vector) -> _Doubles | float:
+    width = float(rising.shape[1])
+    if rising[:, 0].all():
+        return width
+    counts: _Doubles = width - (rising != 0).argmax(axis=1, keepdims=True)
+    return counts
