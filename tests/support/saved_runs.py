@@ -23,7 +23,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.members_file import (
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.exports import note_folder
-from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE, remember_options
+from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.layout import OPTIONS_FILE
 from p2pdiloco_daemon.storage.replay import saved_heads
 from p2pdiloco_daemon.storage.store import Store
 

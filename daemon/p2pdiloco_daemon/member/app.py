@@ -47,8 +47,13 @@ from p2pdiloco_daemon.member.provision.provisioner import (
 from p2pdiloco_daemon.member.result_fetch import ResultFetch
 from p2pdiloco_daemon.member.stage_reports import reporting_stages
 from p2pdiloco_daemon.member.workloads.interface import Workload
-from p2pdiloco_daemon.status.events import print_progress, print_result
-from p2pdiloco_daemon.status.progress_line import log_problems, losses_of, show_progress
+from p2pdiloco_daemon.status.progress_line import (
+    log_problems,
+    losses_of,
+    print_progress,
+    print_result,
+    show_progress,
+)
 from p2pdiloco_daemon.status.results import general_lines, result_lines, sample_lines
 from p2pdiloco_daemon.status.view import Status
 from p2pdiloco_daemon.storage.node_storage import NodeStorage

@@ -17,7 +17,7 @@ from p2pdiloco_daemon.member.own_result import stored_result
 from p2pdiloco_daemon.member.owners_rows import OwnersRows, is_over
 from p2pdiloco_daemon.member.result_fetch import ResultFetch
 from p2pdiloco_daemon.member.stage_reports import reporting_result
-from p2pdiloco_daemon.status.events import print_result
+from p2pdiloco_daemon.status.progress_line import print_result
 from p2pdiloco_daemon.system.signals import run_until, stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL
 from p2pdiloco_daemon.system.waiting import first_of

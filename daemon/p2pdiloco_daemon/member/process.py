@@ -58,10 +58,9 @@ from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.owners_rows import complete_deletion
 from p2pdiloco_daemon.member.standby import StandbyOutcome, build_standby
 from p2pdiloco_daemon.storage.files import logging_store_errors
-from p2pdiloco_daemon.storage.join_options import remember_options
+from p2pdiloco_daemon.storage.join_options import remember_options, remember_paths
 from p2pdiloco_daemon.storage.layout import is_undelivered
 from p2pdiloco_daemon.storage.node_directory import open_directory
-from p2pdiloco_daemon.storage.own_paths import remember_paths
 from p2pdiloco_daemon.storage.page_file import note_page
 from p2pdiloco_daemon.system.imports import freeze_objects
 from p2pdiloco_daemon.system.log import configure_logging

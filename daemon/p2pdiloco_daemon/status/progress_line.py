@@ -6,6 +6,8 @@ whether it is a problem.
 
 A node with its own output runs `show_progress`. One that another program has started runs
 `log_problems` instead.
+
+With `--json`, `print_progress` and `print_result` also give the status as events.
 """
 
 import asyncio
@@ -13,20 +15,26 @@ import logging
 import math
 import re
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 from p2pdiloco.display import printable, rough_duration, short_id
 from p2pdiloco.protocol.names import DEFAULT_INVITE
 from p2pdiloco_daemon.status.figures import change_words, plural, speed_words
 from p2pdiloco_daemon.status.findings import Cause, Finding
 from p2pdiloco_daemon.status.stages import MemberStage
-from p2pdiloco_daemon.status.view import Member, NodeState, Remaining, Run, Status
+from p2pdiloco_daemon.status.view import JsonObject, Member, NodeState, Remaining, Run, Status
 from p2pdiloco_daemon.status.whole_run import Evaluation
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.private_text import printable_message, unmarked
 from p2pdiloco_daemon.system.progress import BYTE, LiveBar, live_line, stopwatch_time
-from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
+from p2pdiloco_daemon.system.terminal import (
+    ESSENTIAL,
+    REPORTED_CAUSE,
+    is_printing_events,
+    print_event,
+)
 
 POLL_S = 1.0
 LOG_EVERY_S = 30.0
@@ -54,6 +62,9 @@ _AT_WORK = (Cause.TRAINING, Cause.ALONE, Cause.ISOLATED, Cause.FOLLOWING)
 
 _TOLD_ONCE = (Cause.LITTLE_GAIN,)
 """The causes that judge the whole run. One warning tells them, and then only the page does."""
+EVENT_POLL_S = 2.0
+"""A night then has at most 15,000 events of progress."""
+
 
 logger = logging.getLogger(__name__)
 
@@ -218,6 +229,33 @@ def losses_of(status: Status) -> Iterator[str]:
         yield from _evaluations(status.overview.evaluation, status.run)
 
 
+def print_result(status: Status, paths: Mapping[str, Path]) -> None:
+    """Prints the `result` event of a finished node, with the folders that it has exported."""
+    if not is_printing_events():
+        return
+    document = status.to_json()
+    print_event(
+        "result",
+        run={"id": status.run.id, "name": status.run.name},
+        is_final=bool(status.completion and status.completion.is_final),
+        result=document["result"],
+        results=document["results"],
+        directory=status.directory,
+        paths={name: str(path.absolute()) for name, path in paths.items()},
+    )
+
+
+async def print_progress(read_status: Callable[[], Status]) -> None:
+    """Prints each change of the progress, until cancelled. It returns if no events are wanted."""
+    printed = None
+    while is_printing_events():
+        progress = _progress_of(read_status())
+        if progress != printed:
+            print_event("progress", **progress)
+            printed = progress
+        await asyncio.sleep(EVENT_POLL_S)
+
+
 def _evaluations(evaluation: Evaluation, run: Run) -> Iterator[str]:
     count = evaluation.num_examples
     sample = f" on {plural(count, 'example')}" if count else ""
@@ -319,3 +357,19 @@ def _name_of(member: Member, status: Status) -> str:
         return printable(member.name)
     invite_name = member.invite_name if status.overview else None
     return printable(invite_name or short_id(member.peer))
+
+
+def _progress_of(status: Status) -> JsonObject:
+    """Returns the fields of a `progress` event, by their names in the status's JSON."""
+    document = status.to_json()
+    completion = document["completion"] or {}
+    evaluation = document["overview"]["evaluation"] if document["overview"] else {}
+    return {
+        **{name: document[name] for name in ("state", "sentence", "remaining")},
+        **{
+            name: completion.get(name)
+            for name in ("tokens_merged", "end_tokens", "percent", "left_s")
+        },
+        "held_out_loss": evaluation.get("loss"),
+        "held_out_reward": evaluation.get("reward"),
+    }

@@ -14,7 +14,7 @@ from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFile
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
 from p2pdiloco_daemon.storage.exports import EXPORTED_FILE
 from p2pdiloco_daemon.storage.files import read_json
-from p2pdiloco_daemon.storage.join_options import OPTIONS_FILE
+from p2pdiloco_daemon.storage.layout import OPTIONS_FILE
 from p2pdiloco_daemon.storage.local_runs import OWNER_FILE
 from p2pdiloco_daemon.upgrade.local_files import upgrade_local_files
 from p2pdiloco_daemon.workflows.train.model_folder import ExportNote

@@ -19,7 +19,7 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.record import load_kept
 from p2pdiloco_daemon.status.view import JsonObject
-from p2pdiloco_daemon.storage.own_paths import remembered_paths
+from p2pdiloco_daemon.storage.join_options import remembered_paths
 
 pytestmark = [
     pytest.mark.loopback,

@@ -14,7 +14,7 @@ from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.member.provision.child_calls import TOKENIZE, ByteCount, TokenizeRequest
-from p2pdiloco_daemon.storage.own_paths import remember_paths, remembered_paths
+from p2pdiloco_daemon.storage.join_options import remember_paths, remembered_paths
 from p2pdiloco_daemon.system.private_text import private
 from p2pdiloco_daemon.system.processes.call import ChildFailed, Timeouts, call_in_child
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver

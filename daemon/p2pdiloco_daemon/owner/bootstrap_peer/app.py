@@ -65,8 +65,8 @@ from p2pdiloco_daemon.owner.bootstrap_peer.order_delivery import (
 )
 from p2pdiloco_daemon.owner.bootstrap_peer.rendezvous_peer import keep_rendezvous
 from p2pdiloco_daemon.status.app import listen_for_page, serving_page
-from p2pdiloco_daemon.status.events import print_progress
 from p2pdiloco_daemon.status.findings import Cause
+from p2pdiloco_daemon.status.progress_line import print_progress
 from p2pdiloco_daemon.storage.directories import STATUS_PORT
 from p2pdiloco_daemon.storage.genesis_states import genesis_path
 from p2pdiloco_daemon.storage.node_directory import PEER_KEY, NodeDirectory

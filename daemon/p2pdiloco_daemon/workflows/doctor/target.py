@@ -12,9 +12,9 @@ from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_bootstrap.membership.invite import Invite
 from p2pdiloco_daemon.status.figures import JsonObject
 from p2pdiloco_daemon.storage.files import read_small
+from p2pdiloco_daemon.storage.join_options import remembered_paths
 from p2pdiloco_daemon.storage.layout import CERTIFICATE_FILE, SPEC_FILE, is_in_use
 from p2pdiloco_daemon.storage.node_directory import NodeDirectory, joined_run
-from p2pdiloco_daemon.storage.own_paths import remembered_paths
 from p2pdiloco_daemon.workflows.doctor.finding import Finding, Level
 
 

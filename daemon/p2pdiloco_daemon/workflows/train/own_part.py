@@ -13,8 +13,8 @@ from p2pdiloco.views import MemberView
 from p2pdiloco_daemon.owner.bootstrap_peer.context import BootstrapPeer, BootstrapPeerOptions
 from p2pdiloco_daemon.owner.bootstrap_peer.members_writer import MembersWriter
 from p2pdiloco_daemon.owner.bootstrap_peer.observer import Observer
-from p2pdiloco_daemon.status.events import print_result
 from p2pdiloco_daemon.status.findings import Remaining
+from p2pdiloco_daemon.status.progress_line import print_result
 from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.system.waiting import Changes, first_of, in_background
 from p2pdiloco_daemon.workflows.train.export import FinalExport

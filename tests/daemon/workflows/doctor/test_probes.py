@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco_daemon.storage.own_paths import remember_paths
+from p2pdiloco_daemon.storage.join_options import remember_paths
 from p2pdiloco_daemon.system.sensors import container_limit_bytes
 from p2pdiloco_daemon.workflows.doctor.deadline import within
 from p2pdiloco_daemon.workflows.doctor.dialing import dial_all
