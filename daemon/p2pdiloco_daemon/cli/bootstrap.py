@@ -7,8 +7,8 @@ from typing import Annotated
 from p2pdiloco_daemon.options.flags import Nested, Options
 from p2pdiloco_daemon.options.shared import RUN_FILE
 from p2pdiloco_daemon.owner.bootstrap_peer.options import BootstrapOptions
-from p2pdiloco_daemon.owner.start import run_bootstrap
 from p2pdiloco_daemon.upgrade.run_file import read_run_file
+lazy from p2pdiloco_daemon.owner import start  # The help need not wait for this.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,5 +34,5 @@ def run(options: BootstrapCommand) -> int:
     Example: p2pdiloco bootstrap run.toml --wait-for 2
     """
     options.peer.require_known_forget()
-    run_bootstrap(options.file, read_run_file(options.file), options.peer)
+    start.run_bootstrap(options.file, read_run_file(options.file), options.peer)
     return 0

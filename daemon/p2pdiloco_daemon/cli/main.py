@@ -16,6 +16,7 @@ from p2pdiloco_daemon.system.log_file import close_log_file, write_to_log_file
 from p2pdiloco_daemon.system.output import queue_output
 from p2pdiloco_daemon.system.processes.command import enable_events, hide_secrets, send_event
 from p2pdiloco_daemon.system.terminal import as_printed, choose_output, print_event, printing_events
+lazy from p2pdiloco_daemon.cli.pasted_invite import with_whole_invite  # It needs pydantic.
 
 _DAEMONS = {"bootstrap", "demo", "join", "relay", "train"}
 """The long-running commands, which must keep running even if their output blocks or fails."""
@@ -54,9 +55,6 @@ def _run(words: Sequence[str]) -> int:
     if command.name in _DAEMONS:
         queue_output()  # This must happen before a library keeps a reference to a stream.
     if command.name in _READ_INVITES:
-        # Imported late, because it needs pydantic, which the quick commands do without.
-        from p2pdiloco_daemon.cli.pasted_invite import with_whole_invite
-
         words = with_whole_invite(words)
     hide_secrets(["p2pdiloco", *words])
     values = command.parse(words[1:])

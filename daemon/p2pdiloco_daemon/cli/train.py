@@ -1,7 +1,7 @@
 """`p2pdiloco train`: does the owner's whole job, from writing the spec to exporting the model."""
 
-from p2pdiloco_daemon.workflows.train.job import run_train
 from p2pdiloco_daemon.workflows.train.options import TrainOptions
+lazy from p2pdiloco_daemon.workflows.train import job  # The help need not wait for this.
 
 
 def run(options: TrainOptions) -> int:
@@ -15,4 +15,4 @@ def run(options: TrainOptions) -> int:
 
     Example: p2pdiloco train --model Qwen/Qwen3-0.6B --data chats.jsonl --invite anna ben
     """
-    return run_train(options)
+    return job.run_train(options)
