@@ -58,6 +58,9 @@ _LEVEL_MAX = 0x7F7F
 _STRIDE = 32
 """The distance between the splits that `fit_levels_quickly` tries first."""
 
+type Levels = npt.NDArray[np.uint16]
+type _Doubles = npt.NDArray[np.float64]
+
 type Positions = npt.NDArray[np.intp]
 type Mask = npt.NDArray[np.bool_]
 type Keys = npt.NDArray[np.int32]
@@ -68,6 +71,13 @@ class Totals(NamedTuple):
 
     num_sent: int
     squares: float
+
+
+class Fit(NamedTuple):
+    """Each chunk's levels, and the smallest magnitude that gets the high one."""
+
+    levels: Levels
+    smallest_high: Vector
 
 
 class SparsePiece(Protocol):
@@ -204,17 +214,6 @@ def keys_of(chunks: Vector) -> Keys:
     keys = chunks.view(np.int32) & KEY_MAGNITUDE
     keys |= _TIE_RANKS[: chunks.shape[1]]
     return keys
-
-
-type Levels = npt.NDArray[np.uint16]
-type _Doubles = npt.NDArray[np.float64]
-
-
-class Fit(NamedTuple):
-    """Each chunk's levels, and the smallest magnitude that gets the high one."""
-
-    levels: Levels
-    smallest_high: Vector
 
 
 def read_levels(packed: Bytes) -> Levels:
