@@ -210,7 +210,7 @@ def test_a_confirmed_model_gives_way_only_to_a_lineage_at_the_end(is_confirmed: 
 
 
 def test_the_architecture_shows_every_transition() -> None:
-    page = (Path(__file__).parents[4] / "ARCHITECTURE.md").read_text()
+    page = (Path(__file__).parents[3] / "ARCHITECTURE.md").read_text()
     for cause in EndCause:
         sources = [stage for stage in EndStage if cause in TRANSITIONS[stage]]
         [target] = {TRANSITIONS[stage][cause] for stage in sources}
