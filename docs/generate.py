@@ -43,6 +43,8 @@ from p2pdiloco_daemon.status.view import Status
 DOCS = Path(__file__).parent
 MARKER = "<!-- `make docs` generates the rest of this page from the source. -->\n"
 
+HOMES = ("new", "bootstrap", "join", "invite", "export")
+"""The commands under which a shared flag is described, if one of them has it."""
 NEW_OPTIONS = {
     "New model": "",
     "Gossip": "",
@@ -89,42 +91,49 @@ def commands() -> Iterator[str]:
         yield _table([group.value.capitalize(), "Purpose"], listed)
     usual = {_identity(each) for c in COMMANDS.values() for each in c.usual_arguments().values()}
     homes: dict[tuple[str, ...], str] = {}
-    # These borrow most of their flags from other commands, so they come last.
-    for command in sorted(COMMANDS.values(), key=lambda each: each.name in ("train", "doctor")):
-        for argument in _shown(command):
-            homes.setdefault(_identity(argument), command.name)
+    for name in (*HOMES, *COMMANDS):
+        for argument in _shown(COMMANDS[name]):
+            homes.setdefault(_identity(argument), name)
     for command in COMMANDS.values():
         described, further = [], []
-        shared: dict[str, list[str]] = {}
+        shared: dict[str, list[Argument]] = {}
         for argument in _shown(command):
             home = homes[_identity(argument)]
             is_operand = isinstance(argument.flag, Operand)
             if home != command.name and not is_operand:
-                shared.setdefault(home, []).append(argument.names[0])
+                shared.setdefault(home, []).append(argument)
             elif is_operand or _identity(argument) in usual:
                 described.append(f"- {_usage(argument)}: {argument.help}")
             else:
                 further.append(_usage(argument))
         others = [f"Further options: {', '.join(further)}."] if further else []
-        others += [_borrowed(home, flags) for home, flags in shared.items()]
+        others += [_borrowed(COMMANDS[home], flags) for home, flags in shared.items()]
         yield from (f"## {command.name}", command.description, "\n".join(described))
         yield "\n".join(others)
 
 
 def _shown(command: Command) -> list[Argument]:
-    return [each for each in command.options.arguments() if each.flag.help]
+    """Returns the arguments that are not hidden, the operands first."""
+    shown = [each for each in command.options.arguments() if each.flag.help]
+    return sorted(shown, key=lambda each: not isinstance(each.flag, Operand))
 
 
 def _identity(argument: Argument) -> tuple[str, ...]:
-    return (*argument.names, argument.summary)
+    return (*argument.names, argument.summary, argument.default_note)
 
 
 def _usage(argument: Argument) -> str:
     return f"`{argument.usage(' '.join(argument.names))}`"
 
 
-def _borrowed(home: str, flags: Sequence[str]) -> str:
-    return f"As for {_link(home)}: {', '.join(f'`{flag}`' for flag in flags)}."
+def _borrowed(home: Command, taken: Sequence[Argument]) -> str:
+    """Names the flags that a command shares with `home`, or else the fewer that it does not."""
+    names = [each.names[0] for each in taken]
+    flags = [each.names[0] for each in _shown(home) if not isinstance(each.flag, Operand)]
+    others = [flag for flag in flags if flag not in names]
+    if 0 < 2 * len(others) < len(names):
+        return f"As for {_link(home.name)}: all but `{'`, `'.join(others)}`."
+    return f"As for {_link(home.name)}: `{'`, `'.join(names)}`."
 
 
 def _link(command: str) -> str:

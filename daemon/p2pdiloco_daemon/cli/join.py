@@ -19,7 +19,7 @@ def run(options: JoinOptions) -> int:
 
     Example: p2pdiloco join INVITE --name anna --upload 5mbit
     """
-    # Imported late, because the commands that only share these options do not need it.
+    # Imported late, because neither the help nor `service` needs it.
     from p2pdiloco_daemon.member.process import run_join
 
     options.require_known_forget()

@@ -66,7 +66,7 @@ class ServiceOptions(Options):
     join_options: Annotated[
         tuple[str, ...],
         Operand(
-            "for install, after `--`: options of `join`; such as -- --device cpu --port 8701",
+            "for install: options of `join`; they follow `--`, as in -- --device cpu",
             metavar="JOIN_OPTION",
             nargs="*",
             default_help="those with which the node was last started",

@@ -90,8 +90,8 @@ class BootstrapOptions(PeerOptions):
     port: Annotated[
         int,
         Flag(
-            "the port for the other nodes; for TCP and UDP. It need not be open to the outside if "
-            "they meet at a relay",
+            "the port for the other nodes; it serves TCP and UDP, and need not be open to the "
+            "outside if they meet at a relay",
             parse=port_number,
             default_help=f"{PORT}, or the next that is free",
             section=NETWORK,

@@ -55,7 +55,7 @@ _HYPERPARAMETERS = (
         "--learning-rate --lr",
         float,
         "RATE",
-        "the peak learning rate, such as 2e-4; it is AdamW's",
+        "AdamW's peak learning rate, such as 2e-4",
     ),
     _setting(
         "inner.batch_size",
@@ -179,8 +179,8 @@ class DraftOptions(Options):
     data: Annotated[
         tuple[str, ...],
         Flag(
-            "files or folders to learn from, or a dataset on the hub; also glob patterns. It is "
-            "sent to the members. Images are in one folder per class",
+            "files or folders to learn from, or a dataset on the hub; glob patterns work too. "
+            "It is sent to the members. Images are in one folder per class",
             metavar="PATH",
             nargs="+",
             default_help="the King James Bible",
@@ -190,7 +190,7 @@ class DraftOptions(Options):
     eval_data: Annotated[
         tuple[str, ...],
         Flag(
-            "your validation files, in the formats of --data; for text or chats. The model is "
+            "your validation files, in the formats of --data; a model of text or chats is "
             "evaluated on them, and they are sent to the members",
             metavar="PATH",
             nargs="+",
@@ -258,7 +258,7 @@ class DraftOptions(Options):
     assignments: Annotated[
         tuple[tuple[str, object], ...],
         Flag(
-            "set any other key of the run's file; such as inner.warmup_steps=10; may be repeated",
+            "set any other key, such as inner.warmup_steps=10; may be repeated",
             names="--set",
             parse=_assignment,
             metavar="KEY=VALUE",
