@@ -45,7 +45,7 @@ async def capped_pair() -> AsyncIterator[tuple[Throttle, Recorder, Stream]]:
     throttle, ours = Throttle(), Recorder()
     throttle.set_cap(UPLOAD_CAP_MIN)
     near, far = [await asyncio.open_connection(sock=each) for each in socket.socketpair()]
-    attach(ours, near, throttle, "bert")
+    attach(ours, near, throttle)
     async with asyncio.timeout(PATIENCE_S):
         yield throttle, ours, far
         far[1].close()
