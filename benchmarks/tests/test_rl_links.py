@@ -45,7 +45,7 @@ def test_slow_cards_finish_long_answers_and_merge_together(tmp_path: Path) -> No
 def test_a_learner_that_begins_to_crawl_delays_only_that_step(tmp_path: Path) -> None:
     workload = Workload(cards=(BEST,) * 3, num_groups=6, crawls_from=2, steps=(1, 6))
     usual_s, delayed_s, *later_s = measure(workload, tmp_path).steps_s
-    assert delayed_s < 2.2 * usual_s and max(later_s) < 1.2 * usual_s
+    assert delayed_s < 1.4 * usual_s and max(later_s) < 1.2 * usual_s
 
 
 @pytest.mark.exhaustive
