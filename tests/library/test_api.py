@@ -1,5 +1,6 @@
 """docs/reference/api.md describes exactly what the package exports."""
 
+import ast
 import inspect
 import re
 import subprocess
@@ -15,7 +16,9 @@ LISTED = dict(re.findall(r"^\| `(\w+)(?:\((.*?)\))?`", PAGE, re.MULTILINE))
 
 
 def test_the_page_and_type_checkers_see_exactly_the_exported_names() -> None:
-    typed = re.findall(r"lazy from \S+ import (\w+)", inspect.getsource(p2pdiloco))
+    source = ast.parse(inspect.getsource(p2pdiloco))
+    imports = [each for each in source.body if isinstance(each, ast.ImportFrom) and each.is_lazy]
+    typed = [alias.name for each in imports for alias in each.names]
     assert sorted(LISTED) == sorted(p2pdiloco.__all__) == sorted(typed)
     assert set(LISTED) <= set(dir(p2pdiloco))
     assert not hasattr(p2pdiloco, "nothing")
