@@ -191,7 +191,7 @@ def _read(options: DoctorOptions, invite: Invite | None) -> tuple[Target, JoinOp
     joined = JoinOptions.parsed(given).merged(earlier)
     if target.run and not target.is_running:
         require_free(*joined.listen, "--listen")
-    return target, options
+    return target, joined
 
 
 def _default_directory(invite: Invite | None, wanted: str | None) -> Path | None:
