@@ -363,13 +363,13 @@ def test_readers_of_two_states_have_each_read_whole_once(
 ) -> None:
     fill(store, 9)
     read = list[int]()
-    unpack = store._unpack
+    read_state = store._state
 
-    def count(fragment: int, entry: Entry, body: bytes) -> FragmentState | None:
+    def count(fragment: int, entry: Entry) -> FragmentState | None:
         read.append(entry.version)
-        return unpack(fragment, entry, body)
+        return read_state(fragment, entry)
 
-    monkeypatch.setattr(store, "_unpack", count)
+    monkeypatch.setattr(store, "_state", count)
     for _ in range(3):
         for version in (4, 8):
             assert store.state_part(0, version, state_at(version).digest)
