@@ -10,7 +10,6 @@ import torch
 from p2pdiloco.models.hardware import devices
 from p2pdiloco.models.hardware.devices import DeviceTraits, FloatType
 
-_HALF_TYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _MPS_FRACTION_MAX = 2.0
 _CDNA_ARCHITECTURES = ("gfx90a", "gfx94", "gfx95")
 _RDNA3_ARCHITECTURES = ("gfx11", "gfx12")
@@ -82,7 +81,7 @@ def has_native_bf16(device: torch.device) -> bool:
 
 def float_type(precision: str) -> torch.dtype:
     """Returns torch's type for a `devices.FloatType`."""
-    return _HALF_TYPES.get(precision, torch.float32)
+    return {"bf16": torch.bfloat16, "fp16": torch.float16}.get(precision, torch.float32)
 
 
 def select(device: torch.device | str) -> None:
