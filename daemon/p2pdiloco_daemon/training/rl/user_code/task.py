@@ -60,7 +60,7 @@ from p2pdiloco_daemon.training.rl.user_code.contents import (
 
 logger = logging.getLogger(__name__)
 
-NO_REWARD = Failed("every reward is None")
+NO_REWARD = Failed("every reward is None or NaN")
 
 TOLD_AT_ONCE = 5
 TELL_EVERY_S = 60.0

@@ -192,7 +192,7 @@ def test_a_fault_costs_one_call_and_names_its_line(opened: Opener, told: list[st
         "huge": "rewards.py: the reward 1e+30 is beyond",
         "bare": "rewards.py, line 3: reward must return a list",
         "text": "rewards.py, line 3: reward gave the reward '1'",
-        "none": "every reward is None",
+        "none": "every reward is None or NaN",
     }
     if sys.platform == "linux":
         causes["eats"] = "rewards.py, line 11: it needs more memory"
