@@ -17,6 +17,8 @@ from functools import cache
 from itertools import accumulate, count, pairwise
 from operator import mul
 
+from p2pdiloco.models.memory.fit import DECODED_TOKENS_MAX
+
 WIDTHS = (1, 2, 3, 5, 9, 17)
 """Tokens per sequence at which T is measured; between them it is interpolated."""
 _TIMED_S_MAX = 0.25
@@ -70,15 +72,16 @@ class CostTable:
     def measure(self, batches: Sequence[int], timed: Callable[[int, int], float]) -> None:
         """Fills the table. `timed(batch, width)` runs such a step and returns its duration.
 
-        Once steps take longer than `_TIMED_S_MAX`, only one wide step is timed, and its time per
-        token prices all further tokens. A slow step may be mostly a fixed cost, which drafts save.
+        Once steps take longer than `_TIMED_S_MAX`, or more memory than is planned, only one wide
+        step is timed, and its time per token prices all further tokens. A slow step may be mostly a
+        fixed cost, which drafts save.
         """
         timed = cache(timed)
         widest = self._widths[-1]
         wide = next((batch for batch in batches if batch * widest >= _WIDE_TOKENS), batches[-1])
 
         def after(known_s: float, known_tokens: int, batch: int, width: int) -> float:
-            if known_s <= _TIMED_S_MAX:
+            if known_s <= _TIMED_S_MAX and batch * width <= DECODED_TOKENS_MAX:
                 return timed(batch, width)
             token_s = min(known_s / known_tokens, timed(wide, widest) / (wide * widest))
             return known_s + token_s * (batch * width - known_tokens)
@@ -227,7 +230,7 @@ def paying_lengths(
     ranked = sorted(
         ((chance, index) for index, chances in enumerate(path_chances) for chance in chances),
         key=lambda entry: -entry[0],
-    )
+    )[: max(0, DECODED_TOKENS_MAX - batch)]
     expected = float(batch)
     best_rate = expected / seconds(batch, batch)
     best_num = 0

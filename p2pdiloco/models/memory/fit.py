@@ -36,6 +36,9 @@ NF4_BYTES_PER_PARAMETER = 0.57
 """The size of a parameter in NF4: four bits, and a float32 scale for every 64 parameters."""
 DOUBLE_NF4_BYTES_PER_PARAMETER = 0.516
 """The size under double quantization, whose scales have 8 bits. Experts always have it."""
+DECODED_TOKENS_MAX = 256
+"""The most tokens of a rollout worker's decoding step, drafts included. Memory is planned for their
+logits, which take 0.3 GB with a vocabulary of 150,000."""
 UNPACKED_VALUES = 1 << 26
 """The most values of experts that are dequantized at once, unless a single expert has more."""
 

@@ -2,7 +2,15 @@ from itertools import pairwise
 
 import pytest
 
-from p2pdiloco.rollout.costs import WIDTHS, CostTable, Reliability, Searching, paying_lengths
+from p2pdiloco.models.memory.fit import DECODED_TOKENS_MAX
+from p2pdiloco.rollout.costs import (
+    WIDTHS,
+    CostTable,
+    Reliability,
+    Searching,
+    paying_lengths,
+    timed_batches,
+)
 
 
 def linear_table(per_step: float, per_token: float) -> CostTable:
@@ -35,6 +43,20 @@ def test_of_what_would_take_long_only_one_step_is_measured() -> None:
     table.measure([1, 4, 16], timed)
     assert asked == [(1, 1), (1, 2), (1, 3), (4, 17), (4, 1)]
     assert table.seconds(1, 17) == pytest.approx(1.7)
+
+
+@pytest.mark.parametrize("num_rows", [14, 33, 96])
+def test_no_step_has_more_logits_than_memory_is_planned_for(num_rows: int) -> None:
+    sizes: list[int] = []
+
+    def timed(batch: int, width: int) -> float:
+        sizes.append(batch * width)
+        return 0.05  # As on a GPU, further tokens cost nothing.
+
+    table = CostTable()
+    table.measure(timed_batches(num_rows), timed)
+    sizes.append(num_rows + sum(paying_lengths([[0.99] * 32] * num_rows, num_rows, table.seconds)))
+    assert num_rows < sizes[-1] and max(sizes) <= DECODED_TOKENS_MAX
 
 
 def test_sure_drafts_pay_in_a_full_batch_whose_slow_steps_are_mostly_a_fixed_cost() -> None:

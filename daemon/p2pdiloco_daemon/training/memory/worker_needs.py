@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from p2pdiloco.models.hardware.devices import CPU, HALVES, DeviceTraits
 from p2pdiloco.models.memory.config_sizes import config_sizes
 from p2pdiloco.models.memory.fit import (
+    DECODED_TOKENS_MAX,
     USABLE_SHARE,
     Device,
     Fit,
@@ -41,10 +42,8 @@ SPARE_SHARE = 0.5
 need some too."""
 _SPARE_TOKENS = 64
 """Rows are rounded up to multiples of this."""
-_LOGIT_ROWS = 256
-"""The positions whose logits a step with drafts or a scored chunk holds at once."""
 _LOGIT_BYTES = 8
-"""The memory for each of those logits: the value and its log-probability, in float32."""
+"""The memory for each logit of a step: the value and its log-probability, in float32."""
 _SAMPLING_BYTES = 270_000_000
 """The most memory for the noise of a chunk of logits on an accelerator; see `rollout.sampling`."""
 _SAMPLING_BYTES_PER_LOGIT = 24
@@ -196,7 +195,7 @@ def worker_bytes(
     if precision == "4bit" and traits.precision == "float32":
         # The worker holds the embedding and the head in float32.
         weights += (2 if has_own_base else 4) * sizes.num_end_values
-    num_logits = _LOGIT_ROWS * sizes.vocabulary_size
+    num_logits = DECODED_TOKENS_MAX * sizes.vocabulary_size
     logits = _LOGIT_BYTES * num_logits
     if traits.kind != "cpu":
         logits += min(_SAMPLING_BYTES, _SAMPLING_BYTES_PER_LOGIT * num_logits)
