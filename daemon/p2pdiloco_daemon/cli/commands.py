@@ -183,8 +183,8 @@ def command_in(words: Sequence[str]) -> Command:
 class _Print(argparse.Action):
     """Prints the text that its `const` returns, and exits."""
 
-    def __init__(self, *arguments: Any, **settings: Any) -> None:
-        super().__init__(*arguments, nargs=0, **settings)
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(nargs=0, **settings)
 
     def __call__(self, *_: object, **__: object) -> NoReturn:
         print(self.const(), flush=True)
