@@ -97,13 +97,13 @@ ENVIRONMENTS["calculator[:NUMBER]"] = "tasks.rl.environments.calculator:create"
 ENVIRONMENTS["reasoning-gym:NAME"] = "tasks.rl.environments.reasoning:create"
 
 TASK_DEFINITIONS = Registry("p2pdiloco.tasks")
-TASK_DEFINITIONS["text"] = "tasks.definitions:TEXT"
-TASK_DEFINITIONS["chat"] = "tasks.definitions:CHAT"
-TASK_DEFINITIONS["dpo"] = "tasks.definitions:DPO"
-TASK_DEFINITIONS["pictures"] = "tasks.definitions:PICTURES"
-TASK_DEFINITIONS["vision"] = "tasks.definitions:VISION"
-TASK_DEFINITIONS["rl"] = "tasks.definitions:RL"
-TASK_DEFINITIONS["script"] = "tasks.definitions:SCRIPT"
+TASK_DEFINITIONS["text"] = "tasks.definitions.text:TEXT"
+TASK_DEFINITIONS["chat"] = "tasks.definitions.chat:CHAT"
+TASK_DEFINITIONS["dpo"] = "tasks.definitions.dpo:DPO"
+TASK_DEFINITIONS["pictures"] = "tasks.definitions.pictures:PICTURES"
+TASK_DEFINITIONS["vision"] = "tasks.definitions.vision:VISION"
+TASK_DEFINITIONS["rl"] = "tasks.definitions.rl:RL"
+TASK_DEFINITIONS["script"] = "tasks.definitions.script:SCRIPT"
 
 
 _EXTENSION = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}:[A-Za-z0-9._-]{1,64}"

@@ -2,7 +2,7 @@
 
 A `TaskDefinition` holds all that is known about a task without torch, so that a daemon can follow a
 run without loading a model. The parts that need torch are in the task's subclass of
-`tasks.base.Task`. The built-in definitions are in `tasks/definitions.py`.
+`tasks.base.Task`. The built-in definitions are in `tasks/definitions/`.
 """
 
 import json

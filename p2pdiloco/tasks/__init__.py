@@ -1,6 +1,6 @@
 """The tasks, which define what a run learns.
 
-Each task has a class in this package, an entry in `definitions.py` and a line in the registry.
+Each task has a class in this package, a file in `definitions/` and a line in the registry.
 `base.py` says what a task provides: a model, a trainer, an evaluation and an export. Read `text.py`
 for the simplest task, and `rl/` for reinforcement learning.
 """

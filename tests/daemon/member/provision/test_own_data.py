@@ -11,7 +11,7 @@ from tiny_checkpoint import write_checkpoint
 from p2pdiloco.errors import UserError
 from p2pdiloco.spec import DataSpec
 from p2pdiloco.spec.files import RunFiles
-from p2pdiloco.tasks.definitions import PICTURES
+from p2pdiloco.tasks.definitions.pictures import PICTURES
 from p2pdiloco_daemon.cli.join import parse_options
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.own_columns import own_data_spec
