@@ -33,11 +33,11 @@ from p2pdiloco.optim.merge import MergeRule, Vector
 from p2pdiloco.optim.mixing import Exchanged, Part
 from p2pdiloco.optim.paging import Buffer
 from p2pdiloco.optim.replica import StaleBaseError
+from p2pdiloco.planning.gossip import RETURNING_MAX
 from p2pdiloco.protocol import events
 from p2pdiloco.protocol.ids import MixId, PeerId
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.strategies.gossip.settings import (
-    RETURNING_MAX,
     follows_links,
     has_partner_mix2,
     last_wire,
