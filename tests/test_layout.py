@@ -1,4 +1,4 @@
-"""Each package's docstring says which of its parts to read first."""
+"""Each package's docstring says which of its parts to read first, and a program starts last."""
 
 import ast
 import re
@@ -22,3 +22,9 @@ def test_a_package_names_parts_that_exist(package: Path) -> None:
     named = set(re.findall(r"`(\w+\.py|\w+/)`", docstring))
     assert named and named <= modules | packages
     assert all(ast.get_docstring(ast.parse(each.read_text())) for each in package.glob("*.py"))
+
+
+def test_a_module_that_is_executed_defines_everything_before_it_runs() -> None:
+    for module in (each for package in PACKAGES for each in package.glob("*.py")):
+        _, guard, rest = module.read_text().partition('\nif __name__ == "__main__":\n')
+        assert not (guard and re.search(r"^\S", rest, re.MULTILINE)), module

@@ -132,10 +132,6 @@ def _run_node(command: Sequence[str]) -> tuple[int, str]:
     return node.process.returncode, redacted(node.error or node.last_line)
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
-
-
 def _open_log(folder: Path) -> None:
     """Logs to a file, because launchd keeps no output, and to stderr, which systemd keeps."""
     logging.basicConfig(format="%(message)s", level=logging.INFO, stream=sys.stderr)
@@ -147,3 +143,7 @@ def _open_log(folder: Path) -> None:
         logger.warning("%s cannot be written: %s", folder / LOG_FILE, error.strerror)
     else:
         logging.getLogger().addHandler(file)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
