@@ -58,6 +58,7 @@ SAMPLE_S = 10.0
 PACED = Executed((sys.executable, "-P", "-m", "benchmarks.harness.paced_node"))
 CHILDREN = {
     "benchmarks.harness.paced_learner": "learner",
+    "p2pdiloco_daemon.training.learner.child.process": "learner",
     "p2pdiloco_bootstrap.tunnel.process": "tunnel",
     "forkserver": "forkserver",
     "p2pd": "p2pd",
@@ -138,7 +139,7 @@ class Soak:
             written_bytes=self._written_before[daemon.name] + _written_bytes(daemon),
             sent_bytes={kind: each["sent_bytes"] for kind, each in by_kind.items()},
             load=round(os.getloadavg()[0], 1),
-            processes=list(_usages(daemon)),
+            processes=list(usages(daemon)),
         )
 
 
@@ -167,7 +168,7 @@ def _keep_logs(root: Path, folder: Path) -> None:
         shutil.copy(log, folder)
 
 
-def _usages(daemon: PagedDaemon) -> Iterator[Usage]:
+def usages(daemon: PagedDaemon) -> Iterator[Usage]:
     pids = [daemon.process.pid] if daemon.is_alive else []
     for pid in pids + [child.pid for child in daemon.orphans()]:
         with suppress(psutil.Error, OSError, KeyError):  # The process has just ended.

@@ -96,11 +96,13 @@ def _peer(samples: Sequence[Sample], seconds: float) -> Figures:
         "late_merges": merges - earlier,
         "written_bytes": max(sample.written_bytes for sample in samples),
         "sent_bytes": next((each.sent_bytes for each in reversed(samples) if each.sent_bytes), {}),
-        "processes": {kind: _process(each) for kind, each in quarters.items() if any(each[2:])},
+        "processes": {
+            kind: figures_of_process(each) for kind, each in quarters.items() if any(each[2:])
+        },
     }
 
 
-def _process(quarters: Sequence[Sequence[Usage]]) -> Figures:
+def figures_of_process(quarters: Sequence[Sequence[Usage]]) -> Figures:
     """Returns the medians of one kind of process in each quarter, or 0 where there was none."""
     mb = [median([each.memory_bytes for each in quarter] or [0]) / 1e6 for quarter in quarters]
     descriptors = [median([each.descriptors for each in quarter] or [0]) for quarter in quarters]
