@@ -149,8 +149,9 @@ def _rl_draft(options: DemoOptions) -> RunSpec:
 
 def _with_strategy(draft: RunSpec, strategy: str | None) -> RunSpec:
     """Returns the draft with the demo's sync settings for `strategy`, by default quorum."""
-    sync = SyncSpec.model_validate(_SYNC[strategy or "quorum"])
-    return draft.model_copy(update={"sync": sync})
+    given = {name: getattr(draft, name) for name in draft.model_fields_set}
+    # It is validated anew, because other defaults follow the strategy.
+    return RunSpec.model_validate(given | {"sync": _SYNC[strategy or "quorum"]})
 
 
 def _prepare_directory(options: DemoOptions) -> Path:
