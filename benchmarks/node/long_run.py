@@ -20,13 +20,12 @@ from pathlib import Path
 
 from benchmarks.harness.launchers import EXECUTED
 from benchmarks.harness.reporting import RESULTS, table, write
-from benchmarks.harness.swarm import Swarm
+from benchmarks.harness.swarm import Swarm, merged
 from benchmarks.node.soak import usages
 from benchmarks.node.soak_report import Figures, Usage, figures_of_process
 
 OUTPUT = RESULTS / "long_run"
 SAMPLE_S = 2.0
-STANDSTILL_S = 400.0
 DISK_GROWTH_MAX = 0.1
 
 
@@ -46,10 +45,7 @@ def measure(swarm: Swarm, num_merges: int) -> Figures:
             peaks = disk_mb[daemon.name]
             peaks[quarter] = max(peaks[quarter], _num_bytes(daemon.directory) / 1e6)
         time.sleep(SAMPLE_S)
-        status = swarm.first.until(
-            "a further merge", lambda each, last=merges: each["merges_total"] > last, STANDSTILL_S
-        )
-        merges = status["merges_total"]
+        merges = swarm.first.until("a further merge", merged(merges + 1))["merges_total"]
     return {
         "merges": merges,
         "minutes": (time.monotonic() - began) / 60,
