@@ -8,6 +8,7 @@ roles that every node has:
 - `follower.py` fetches and applies the merges that others have made.
 
 `spreading.py` passes merges on, and `stragglers.py` decides how a slow learner takes part.
+`shares_due.py` says when the round of an RL step opens.
 `timing.py` has the waits of adaptive rounds, and those of the paper's fixed rounds.
 
 The other modules are mostly defences. `trust.py` decides what is signed and bounded, `auditor.py`

@@ -34,13 +34,12 @@ from p2pdiloco.protocol.state import STRIKE_MAX_S, CoreState, Term
 from p2pdiloco.protocol.wire import Committed, Heartbeat
 from p2pdiloco.strategies.quorum import election, spreading
 from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, Round
+from p2pdiloco.strategies.quorum.shares_due import ShareProgress, is_step_due
 from p2pdiloco.strategies.quorum.speeds import SpeedCaps, Speeds
 from p2pdiloco.strategies.quorum.spreading import spreader_for
 from p2pdiloco.strategies.quorum.stragglers import (
-    ShareProgress,
     StragglerPolicy,
     UnweightedPolicy,
-    is_step_due,
 )
 from p2pdiloco.strategies.quorum.trust import OpenTrust, trust_of
 
