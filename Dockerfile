@@ -1,4 +1,4 @@
-# A node, or by its command a relay; see docs/reference/installation.md#in-a-container.
+# A node, or by its command a relay; see docs/how-to/install.md#in-a-container.
 
 FROM python:3.15-slim AS build
 # PyTorch's name for a build of torch, such as cpu or cu132.

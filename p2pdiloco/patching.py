@@ -16,7 +16,7 @@ def original(owner: object, name: str) -> Any:
         owner_name = getattr(owner, "__name__", type(owner).__name__)
         raise LibraryError(
             f"p2pdiloco replaces {owner_name}.{name}, which the installed version of that library "
-            "does not have; install the tested versions (docs/reference/installation.md)"
+            "does not have; install the tested versions (docs/how-to/install.md)"
         )
     return getattr(owner, name)
 

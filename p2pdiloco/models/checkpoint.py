@@ -413,7 +413,7 @@ def objection_to_family(table: Mapping[str, object]) -> str | None:
         f"is of the model family {model_type!r}, which transformers {transformers.__version__} "
         f"does not know{own_code}. If a newer transformers knows it, the owner and every member "
         "can try that version, which p2pdiloco was not tested with "
-        "(docs/reference/installation.md): "
+        "(docs/how-to/install.md): "
         f"{upgrade_command('transformers')}"
     )
 

@@ -102,7 +102,7 @@ def run_child_module(module: str, preload_error: Exception | None = None) -> Non
 
 
 def command_for_tested_versions() -> str:
-    """Returns the command that installs the tested versions; see docs/reference/installation.md.
+    """Returns the command that installs the tested versions; see docs/how-to/install.md.
 
     It uses the installer and the source of this installation.
     """

@@ -102,7 +102,7 @@ def test_the_line_is_that_of_the_manual(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(installation, "distribution", lambda _: installed)
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     (tmp_path / "uv-receipt.toml").touch()
-    manual = (Path(__file__).parents[3] / "docs/reference/installation.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/how-to/install.md").read_text()
     assert command_for_tested_versions() in manual.replace("SOURCE", "git+file:///a@1f")
 
 

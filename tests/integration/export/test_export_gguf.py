@@ -185,7 +185,7 @@ def test_the_advised_commands_fetch_the_tested_commit_and_not_the_newest(
 def test_the_manual_names_the_commit_that_was_measured() -> None:
     manual = Path(__file__).parents[3] / "docs"
     commit = gguf_converter.TESTED_COMMIT
-    assert f"checkout {commit}" in (manual / "how-to/export.md").read_text()
+    assert f"checkout {commit}" in (manual / "how-to/ollama.md").read_text()
     assert f"llama.cpp's commit {commit[:7]}" in (manual / "measurements.md").read_text()
 
 

@@ -13,7 +13,7 @@ from p2pdiloco.installation import upgrade_command
 from p2pdiloco.models.checkpoint import read_config
 from p2pdiloco.models.presets import any_config
 
-MANUAL = Path(__file__).parents[3] / "docs/reference/installation.md"
+MANUAL = Path(__file__).parents[3] / "docs/how-to/install.md"
 NEXT = {"model_type": "next_month"}
 
 
