@@ -42,18 +42,20 @@ async def leave_when_finished(
 ) -> None:
     """Waits until the run is finished and saved, reports that through `say`, and calls `leave`.
 
-    If `leave` is None, the node stays and serves the model. Until the report, an amendment by the
-    owner can still reopen the run. `until_result` waits for the results, and returns whether the
-    owner has signed one for this model.
+    If `leave` is None, the node stays and serves the model. `until_result` waits for the results,
+    and returns whether the owner has signed one for this model. Until the report, a late merge or
+    an amendment can still reopen the run, and all these steps are then repeated for its new end.
     """
     while True:
+        await shell.finished.wait()
+        this_end = shell.num_ends
         await final_model_saved(shell)
         shell.save()  # The user may stop the node during the wait, and export.
         has_result = await until_result() if until_result else False
         await asyncio.sleep(LAST_POLL_S)
         is_settled = has_result or _has_missed_final_model(shell)
         is_undelivered = not is_settled and await _is_undelivered(shell)
-        if shell.finished.is_set():
+        if shell.finished.is_set() and shell.num_ends == this_end:
             break
     shell.save()  # An export reads the confirmation from the disk.
     await mark_undelivered(shell, is_undelivered)

@@ -92,6 +92,8 @@ class NodeShell:
         """Notified after each event of the core, and so at least once per heartbeat."""
         self.finished = asyncio.Event()
         """Set while the run is finished."""
+        self.num_ends = 0
+        """How often the run has finished here. A late merge or an amendment makes it end again."""
         self.has_saved_final_model = False
         """Whether the model with which the run is finished was found on the disk."""
         self.is_twin_rumoured = False
@@ -130,11 +132,12 @@ class NodeShell:
                 self.save()  # A snapshot was loaded, and an older ledger would not fit it.
             elif isinstance(event, events.TwinSeen):
                 self.save()  # A restart must continue from the new incarnation.
-            if self.node.is_finished:
-                self.finished.set()
-            else:
+            if not self.node.is_finished:
                 self.finished.clear()
                 self.has_saved_final_model = False
+            elif not self.finished.is_set():
+                self.finished.set()
+                self.num_ends += 1
             self.changes.notify()
             await asyncio.sleep(0)  # A full inbox must not starve the transfers.
         self._gone.set()

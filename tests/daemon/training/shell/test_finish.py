@@ -12,6 +12,7 @@ from tiny_run import Swarm, fixed_run, new_run, play_swarm
 
 from benchmarks.harness.drifting_trainer import TOKENS_PER_STEP
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm
+from p2pdiloco.protocol.events import Woke
 from p2pdiloco.protocol.learning.allowance import Allowance
 from p2pdiloco.protocol.ledger import AFTER_END
 from p2pdiloco.spec import RunSpec
@@ -85,6 +86,35 @@ def test_a_node_owes_the_final_model_until_the_bootstrap_peer_has_it(
             VirtualSwarm.start(swarm, owner)
             await delivering
             assert swarm.digests("first") == swarm.digests(A) and not is_undelivered(tmp_path / A)
+
+    play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
+
+
+@pytest.mark.parametrize("had_result", [False, True])
+def test_a_node_whose_run_ends_again_waits_for_the_new_result(
+    tmp_path: Path, had_result: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A late merge reopens the end for less than the time that the node takes to leave."""
+
+    async def scenario(swarm: Swarm) -> None:
+        swarm.start(A, B)
+        await swarm.train(1)
+        shell = swarm.nodes[A].shell
+        num_waits = 0
+
+        async def until_result() -> bool:
+            nonlocal num_waits
+            num_waits += 1
+            if num_waits > 1:
+                return True
+            with monkeypatch.context() as patch:
+                patch.setattr(type(shell.node), "is_finished", False)
+                await shell.changes.until(lambda: not shell.finished.is_set())
+            shell.post(Woke())
+            return had_result
+
+        await leave_when_finished(shell, lambda _: None, lambda: None, until_result=until_result)
+        assert num_waits == 2
 
     play_swarm(tmp_path, scenario, new_run(end={"tokens": END_TOKENS}))
 
