@@ -2,6 +2,9 @@
 
 Between homes, that is the line to the internet. Traffic with nearer peers does not cross it, and so
 says nothing about it. In a run within one home, the local network is the uplink.
+
+The result can be wrong. Two members in one home each measure the whole link, and a peer behind `ssh
+-L` passes for one on this machine.
 """
 
 from collections.abc import Collection, Mapping

@@ -7,6 +7,9 @@ Starting small keeps the queue short on a link that has just become slower. The 
 TCP's window, and uses up the burst that a traffic shaper, such as a provider's, lets through faster
 than the link's lasting rate.
 
+A probe uses one TCP connection to a peer, so on a fast, lossy path or through a slow relay it can
+report a fraction of the link's rate.
+
 The caller owns the clock and the sockets. Rates are in bytes per second.
 """
 

@@ -3,6 +3,8 @@
 Every byte between two members without a direct connection leaves through a relay's uplink. Each
 user of a relay gets an equal part of it, and announces no more than that part allows. The plan,
 which fills the announced uplinks, then fits the relay too. Rates are in bytes per second.
+
+Shares lag by up to a minute, and do not bind heartbeats.
 """
 
 from collections import Counter

@@ -5,6 +5,9 @@ sequences, and attends to its ancestors only. A node therefore has the same acti
 separate sequence, and its gradient is the sum over those sequences. Sequences that have nothing in
 common lie side by side.
 
+A shared node counts once for each of its sequences in a balancing loss. With dropout, the sequences
+share the dropout of their prefix.
+
 Shapes: B rows, S nodes.
 """
 

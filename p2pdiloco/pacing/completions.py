@@ -3,6 +3,8 @@
 Answers differ in length, so their latency is in seconds per token: the time from the request to its
 last token, divided by the number of tokens. This is the normalized latency of Orca (Yu et al.,
 2022), except that the prompt's tokens count a little too.
+
+The node does not see any time that an answer spends waiting on a full uplink.
 """
 
 from collections import deque

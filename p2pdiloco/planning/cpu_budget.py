@@ -9,6 +9,8 @@ the network, the disk and gossip.
 Merges may take most of a core that has nothing else to do, and little of one that also trains. A
 member that is alone gains nothing from a merge but a saved model, and spends still less.
 
+The plans of RL and gossip do not allow for processor time, and neither do fixed rounds.
+
 Merges use one thread, whatever `--threads` allows. They consist of many short numpy operations,
 between which a thread needs Python's global lock, so a second thread did not shorten a round.
 """

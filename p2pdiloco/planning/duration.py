@@ -2,6 +2,8 @@
 
 The members are taken to be as fast as the owner's machine, ready when it is, and otherwise idle.
 The forecast leaves out pauses, waiting for slow links, and a conversion or upload of the export.
+
+It counts only the first of `--devices`, and no gain from `--compile`.
 """
 
 from dataclasses import dataclass

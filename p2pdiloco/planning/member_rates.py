@@ -15,6 +15,10 @@ keys of an invite together count as one member.
 Whatever one liar claims, the factor of a single honest member stays between 0.4 and 3.35. That of
 two equal ones stays between 0.7 and 2.4, of three between 0.8 and 2, and of nine between 0.9 and
 1.35.
+
+The bounds of a robust merge allow for each member's factor. A member that skips rounds for its slow
+uplink still has less influence. Data that cannot be learnt, such as random labels, may keep a high
+norm and so a high rate; that is not measured.
 """
 
 import math

@@ -9,7 +9,7 @@ Weights that are joined become views of the joint tensor, so nothing is stored t
 sees any in-place update of a parameter. A frozen base is neither joined nor read here. The learner
 shares its memory, and its own modules know how it is stored, in 4 bits or on the host.
 
-The logits differ from those of the ordinary pass only by rounding.
+The logits differ from those of the ordinary pass only by rounding. The pass uses no CUDA graphs.
 
 Shapes: T tokens of the pass, N wanted ones, E width, H query heads, K key-value heads, D head size,
 I inputs and O outputs of a linear layer, R rank of an adapter.

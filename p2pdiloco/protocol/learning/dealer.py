@@ -16,6 +16,9 @@ themselves.
 None of these reports can be verified, so a lie can hide blocks or have them read once more. It
 cannot confine the swarm to a few blocks, however. Reports about epochs that the merged tokens do
 not justify are ignored, and in those epochs each member reads all blocks by itself.
+
+During a partition some blocks are read twice, and work that is refused or lost to a fork is not
+assigned again. Members' own data, RL prompts and scripts' data are not divided in this way.
 """
 
 from collections import deque

@@ -5,6 +5,9 @@ at the same sum, and at the same time left. These speeds steer no round. Rounds 
 within seconds, so they are planned from the last steps, whose speed is `CoreState.tokens_per_s`.
 
 An RL learner also announces its *learning speed*, by which the rollouts are shared out.
+
+The time left is the tokens that are not yet merged, divided by the sum of the speeds. It therefore
+assumes that all work is merged.
 """
 
 from collections import deque

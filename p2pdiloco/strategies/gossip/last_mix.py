@@ -10,6 +10,8 @@ the number of partners. So the mean of the most members has the highest version,
 
 There is only one last mix, and a member that is left out of it loses its newest work. So unlike a
 round, it waits for a member that is silent for a moment, or whose last step is slow.
+
+The states travel in int8, or those of a pretrained model in bf16.
 """
 
 from dataclasses import dataclass, field

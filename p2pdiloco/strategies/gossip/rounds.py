@@ -23,6 +23,9 @@ Mix2 waits for all of its partners, but for at most half a period, or a whole pe
 transit. With `factored`, it waits for K outer gradients, including our own, and then only for the
 grace window. Both ends leave out an exchange that is late. The paper does not treat that case.
 
+Mix2 cannot be a quorum merge, because a merge record certifies one resulting state, and here every
+node's state differs.
+
 In an adaptive run, `planning/gossip.py` chooses H, the densities, and the rounds that have a Mix2.
 The last round of such a run waits for nobody, because `last_mix.py` follows it.
 """

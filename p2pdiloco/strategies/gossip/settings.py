@@ -103,7 +103,10 @@ def mix_sizes(spec: RunSpec) -> MixSizes:
 
 
 def whole_wire(wire: WireFormat) -> WireFormat:
-    """Returns the codec of whole vectors, given that of differences."""
+    """Returns the codec of whole vectors, given that of differences.
+
+    Whole vectors in fewer than 8 bits would raise the disagreement too much.
+    """
     return "int8" if QUANTIZERS[wire].is_coarse else wire
 
 

@@ -2,6 +2,11 @@
 
 The group's round gathers and pulls contributions like any other round. But instead of committing
 the result, the aggregator reports it to the synchronizer as a single contribution.
+
+The aggregator encodes its result like a merge, and signs a group record of its members' tokens. The
+merge record embeds those, so that each member can see that its tokens were merged. Two stages only
+approximate a merge in one, since exact partial sums would be dense. An aggregator that fails costs
+its group one period of one fragment.
 """
 
 from p2pdiloco.display import short_id

@@ -1,4 +1,8 @@
-"""Finds how long this node's merges may pause, without costing it a round or its turn to lead."""
+"""Finds how long this node's merges may pause, without costing it a round or its turn to lead.
+
+Merges do not pause in RL, under gossip or `diloco`, with fixed or two-stage rounds, while the node
+catches up, or at the end of a run.
+"""
 
 from collections.abc import Iterator
 from math import inf

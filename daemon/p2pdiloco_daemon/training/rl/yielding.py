@@ -1,4 +1,9 @@
-"""Makes merges yield to the rollout worker's answers, on a machine that lacks a core for each."""
+"""Makes merges yield to the rollout worker's answers, on a machine that lacks a core for each.
+
+With the default threads, that is only a machine of one core. Transfers, disk writes and the learner
+never pause, because the other members would take that for a slow link, a silent node or a stalled
+learner.
+"""
 
 import asyncio
 from collections.abc import Callable
