@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_daemon.cli import control, doctor, export, service
+from p2pdiloco_daemon.cli import control, doctor, service
 from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.limits.record import load_record
 from p2pdiloco_daemon.member import claim as node_claim
@@ -22,6 +22,7 @@ from p2pdiloco_daemon.status.control import Control
 from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.files import lock_directory
 from p2pdiloco_daemon.storage.page_file import PAGE_FILE, note_page
+from p2pdiloco_daemon.workflows.export import model_choice
 from tests.daemon.status.test_view import status
 
 ASKING = ("status", "pause", "resume", "limit", "leave")
@@ -110,7 +111,7 @@ def test_a_request_goes_to_the_node_joined_last(
     ("words", "module", "first_use"),
     [
         (["join"], node_claim, "why_ended"),
-        (["export", "model"], export, "_require_model"),
+        (["export", "model"], model_choice, "_require_model"),
         (["doctor"], doctor, "read_target"),
         (["service", "install"], service, "why_ended"),
     ],

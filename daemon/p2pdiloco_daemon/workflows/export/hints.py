@@ -5,8 +5,12 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
+from p2pdiloco.export.gguf_types import GGUF_TYPES
 from p2pdiloco.spec.files import PICTURE_RECORD_FILE
-from p2pdiloco_daemon.workflows.export.ollama import MODELFILE
+from p2pdiloco_daemon.workflows.export.ollama import MODELFILE, import_command, in_shell
+
+REQUANTIZED_BITS_MIN = 8
+"""A file with fewer bits is no source for llama-quantize, which would round its weights twice."""
 
 
 def hints_for(
@@ -31,6 +35,22 @@ def hints_for(
         yield _how_to_show_a_picture(directory)
     else:
         yield f"try it: {_sample_command(directory)}"
+
+
+def how_to_import(weights: Path, kind: str) -> Iterator[str]:
+    """Yields the command that gives a GGUF file to Ollama, and those that first make it smaller.
+
+    They do not use Ollama's own quantizer, since its newer releases refuse GGUF files.
+    """
+    from p2pdiloco.export.modelfile import FOUR_BITS, in_four_bits
+
+    yield f"for Ollama: {in_shell(import_command(weights.stem, weights.parent))}"
+    if GGUF_TYPES[kind].bits < REQUANTIZED_BITS_MIN:
+        return
+    small, modelfile = in_four_bits(weights)
+    flags = [] if kind == "f16" else ["--allow-requantize"]
+    quantize = ["llama-quantize", *flags, str(weights), str(small), FOUR_BITS]
+    yield f"for 4-bit: {in_shell(quantize, import_command(small.stem, modelfile))}"
 
 
 def how_far(num_merges: int, tokens: int | None) -> str:
