@@ -30,11 +30,12 @@ logger = logging.getLogger(__name__)
 POLL_S = 1.0
 """The pause between two questions, which also tell the owner which result this node has."""
 FAILURES_MAX = 5
-"""The node stops waiting after so many failures in a row, so that a lost packet does not count."""
+"""The node stops waiting after so many failures in a row. A single one may be a lost packet."""
 RETRY_S = 300.0
 """The pause after that, since each attempt may download weights that a full disk cannot take."""
 WAIT_S = 3600.0
-"""The longest wait for an owner who keeps evaluating. Even a night's result takes less."""
+"""The longest wait for an owner who keeps evaluating. The final evaluation takes less, even
+after a run of a whole night."""
 
 
 class ResultFetch:
@@ -82,7 +83,8 @@ class ResultFetch:
         def is_over() -> bool:
             return bool(self.result) or not (self._is_coming and self._shell.finished.is_set())
 
-        # The owner may have returned since the last question.
+        # The owner may have returned since the last question, so one more is asked before the user
+        # is told of any wait.
         self._is_coming = self._num_failures < FAILURES_MAX
         with suppress(TimeoutError):
             await asyncio.wait_for(self._changes.until(is_over), 2 * POLL_S)
@@ -144,9 +146,9 @@ class ResultFetch:
         fragments = self._shell.storage.replica.fragments
         if len(result.weights) != len(fragments):
             raise PeerError(f"the result has {len(result.weights)} of {len(fragments)} fragments")
-        await asyncio.to_thread(
-            run_result.remove_result, self._directory
-        )  # Its weights are replaced.
+        self._held = None  # The weights of an earlier result are about to be replaced.
+        self._held_tag = "none"
+        await asyncio.to_thread(run_result.remove_result, self._directory)
         for fragment, digest in zip(fragments, result.weights, strict=True):
             place = (self._directory, fragment.index)
             if await asyncio.to_thread(run_result.mapped_weights, *place, digest) is None:
