@@ -2,7 +2,8 @@
 
 Every byte between two members without a direct connection leaves through a relay's uplink. Each
 user of a relay gets an equal part of it, and announces no more than that part allows. The plan,
-which fills the announced uplinks, then fits the relay too. Rates are in bytes per second.
+which fills the announced uplinks, then fits the relay too. Rates are in bytes per second,
+unless a name ends in `mb_s`.
 
 Shares lag by up to a minute, and do not bind heartbeats.
 """
@@ -16,7 +17,7 @@ from p2pdiloco.bandwidth.probe import CAPACITY_MAX
 from p2pdiloco.bandwidth.uplink import SLOW_LINK
 
 SHARE_MIN = 8e3
-"""A member keeps at least 64 kbit/s, whatever peers' records claim about a relay and its users."""
+"""A member keeps at least 64 kbit/s, whatever peers claim about a relay and its users."""
 SLOWDOWN_MAX = 32
 """Likewise, a member keeps at least its own uplink divided by this."""
 
@@ -33,7 +34,7 @@ would measure that peer's queue instead of our uplink."""
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayLoad:
-    """A relay's uplink and users, according to the records of the run's peers."""
+    """A relay's uplink and users, according to what the run's peers publish in the DHT."""
 
     uplink: float
     """The uplink as the relay has measured it, or 0 if the relay does not publish it."""
@@ -121,14 +122,15 @@ def tightest_share(
     least = max(SHARE_MIN, measured / SLOWDOWN_MAX)
     shares = []
     for relay, load in loads.items():
-        if relay == me:
+        if relay == me:  # We are the relay, so all that we send crosses this uplink.
             users = load.users & routes.keys()
             fraction = 1.0
         else:
             users = load.users | {me} | {peer for peer in routes if relay in routes[peer]}
             fraction = carried[relay] / max(1, len(routes))
-        # A connection has two ends, and a link at the top of the probes' scale may be of any speed.
-        if fraction and len(users) >= 2 and 0 < load.uplink < CAPACITY_MAX:
+        has_both_ends = len(users) >= 2  # of at least one connection
+        is_measured = 0 < load.uplink < CAPACITY_MAX  # The probes cannot tell any faster rate.
+        if fraction and has_both_ends and is_measured:
             needs_own_part = not load.is_dedicated and relay not in observers
             num_parts = len(users) + needs_own_part
             rate = max(least, load.uplink / num_parts / fraction)

@@ -39,7 +39,7 @@ class _Offloaded:
 class Offloading:
     """Checkpoints a model's layers, and offloads their inputs in the passes that ask for it.
 
-    The gradient keeps its bits. `remark` receives a sentence for the log if pinning fails.
+    Gradients are bit-identical. `remark` receives a sentence for the log if pinning fails.
     """
 
     def __init__(self, pins_memory: bool, remark: Callable[[str], None]) -> None:
@@ -55,7 +55,7 @@ class Offloading:
         model._set_gradient_checkpointing(True, self._checkpoint)
 
     def begin_pass(self, is_offloaded: bool) -> None:
-        """Gives the buffer to a new pass, so the last one's backward pass must have been queued."""
+        """Reuses the buffer. Call it only after the previous backward pass has been queued."""
         self._is_offloaded = is_offloaded
         self._used_bytes = 0
 

@@ -36,18 +36,19 @@ def start_from(model: PreTrainedModel, folder: Path, base: str) -> None:
     earlier = with_adapter(load_skeleton(base, lambda _: None), folder).get_base_model()
     ours = dict(model.named_parameters())
     for name, value in earlier.named_parameters():
-        layer, is_matrix, half = name.partition(".lora_")
-        if not is_matrix:
+        if ".lora_" not in name:
             continue
+        layer, _, matrix = name.partition(".lora_")
         if name not in ours or ours[name].shape != value.shape:
             raise UserError(
                 f"adapter.start has {layer}, which the run's adapter lacks or has in another "
                 "shape; give adapter.rank and adapter.targets the values that `new` writes, or "
                 f"{_MERGE}"
             )
+        # A layer adds scale * B @ A, so B alone makes up for a difference in scale.
         earlier_scale = earlier.get_submodule(layer).scaling["default"]
         our_scale = model.get_submodule(layer).scaling["default"]
-        factor = earlier_scale / our_scale if "B." in half else 1
+        factor = earlier_scale / our_scale if "B." in matrix else 1
         ours[name].copy_(value * factor)
 
 
@@ -60,8 +61,9 @@ def write_merged(folder: Path, base: str, tokenizer: str, precision: Precision, 
     _require_same_base(folder, base)
     if len(vocabulary) > num_embeddings(model):  # the adapter brings the rows of its added tokens
         model.resize_token_embeddings(len(vocabulary), mean_resizing=False)
-    has_an_end = any(f".{end}." in name for end in ends_of(model) for name in tensor_names(folder))
-    if has_an_end and not adapter_config(folder).get("ensure_weight_tying"):
+    names = tensor_names(folder)
+    adapts_embeddings_or_head = any(f".{end}." in name for end in ends_of(model) for name in names)
+    if adapts_embeddings_or_head and not adapter_config(folder).get("ensure_weight_tying"):
         checkpoint.untie(model)  # merging into one of two tied tensors would change both
     try:
         merged = with_adapter(model, folder).merge_and_unload()

@@ -31,7 +31,7 @@ class Overlap:
 
 
 def overlap_with(tasks: Sequence[Task], rows: TokenizedRows, *, has_answers: bool) -> Overlap:
-    """Searches the shards that this machine has of these runs, the newest run first."""
+    """Searches the shards that this machine has of these runs, which are ordered newest first."""
     if not tasks:
         return Overlap()
     folders = (task.files.data for task in tasks)
@@ -45,8 +45,9 @@ def overlap_with(tasks: Sequence[Task], rows: TokenizedRows, *, has_answers: boo
             sequences = (one for each in Shard(path) for one in each.sequences())
             text = b"".join(_packed(each.tokens) for each in sequences)
             found.update(row for row, own in probes.items() if any(each in text for each in own))
-    first = tasks[-1].spec
-    has_unknown_start = bool(first.adapter and first.adapter.start)
+    oldest = tasks[-1].spec
+    # An adapter from elsewhere has learnt from data that cannot be searched.
+    has_unknown_start = bool(oldest.adapter and oldest.adapter.start)
     return Overlap(frozenset(found), all(map(_has_all_shards, tasks)) and not has_unknown_start)
 
 
