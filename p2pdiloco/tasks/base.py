@@ -20,13 +20,13 @@ from transformers import GenerationConfig, PreTrainedModel, PreTrainedTokenizerB
 
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in
 from p2pdiloco.data.records import Example, Progress
+from p2pdiloco.data.sharding.samples import texts_of
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.export import settings
 from p2pdiloco.export.conventions import (
     CONVENTIONS_FILE,
     OWN_CONVENTIONS_FILE,
     ChatConventions,
-    texts_of,
     tokenizer_as_trained,
 )
 from p2pdiloco.export.origin import Origin

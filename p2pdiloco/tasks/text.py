@@ -13,9 +13,9 @@ from p2pdiloco.data.chat.general_chats import GeneralChat, general_chats
 from p2pdiloco.data.chat.prompt_defaults import PromptDefaults, defaults_in, with_defaults
 from p2pdiloco.data.chat.row_defaults import thinking_off
 from p2pdiloco.data.records import Example
+from p2pdiloco.data.sharding.samples import examples_in
 from p2pdiloco.data.sharding.shards import Shard
 from p2pdiloco.data.sharding.stream import DealtStream, ShardStream
-from p2pdiloco.export.conventions import examples_in
 from p2pdiloco.learn.evaluate import example_losses, output_distributions
 from p2pdiloco.learn.exact_match import Graded, loss_and_matches
 from p2pdiloco.learn.inner_loop import InnerLoop, Stream

@@ -38,6 +38,7 @@ from p2pdiloco.data.chat.row_defaults import (
 from p2pdiloco.data.records import Example
 from p2pdiloco.data.sharding.held_out import HELD_OUT_MAX
 from p2pdiloco.data.sharding.row_formats import RowFormat, pack
+from p2pdiloco.data.sharding.samples import decoded, examples_in, sample_of
 from p2pdiloco.data.sharding.shards import Shard, write_shards
 from p2pdiloco.data.tokenizing.tokenizer import (
     auto_tokenizer,
@@ -50,13 +51,10 @@ from p2pdiloco.export.conventions import (
     CONVENTIONS_FILE,
     OWN_CONVENTIONS_FILE,
     ChatConventions,
-    decoded,
-    examples_in,
     learnt_special_tokens,
-    row_opening_of,
-    sample_of,
 )
 from p2pdiloco.export.origin import ARCHIVE_FILE, keep_origin
+from p2pdiloco.export.plain_chats import prompt_suffix_of
 from p2pdiloco.learn.text import open_tokenizer, read_text, split_text
 from p2pdiloco.models.adapters import add_adapter
 from p2pdiloco.models.presets import build_as_checkpoint, build_model
@@ -266,7 +264,7 @@ def _shown_conventions(
     return ChatConventions(
         special_tokens=learnt_special_tokens(examples, tokenizer),
         thinking=None if thinking == defaults_in(tokenizer).thinking else thinking,
-        row_opening=row_opening_of(examples, tokenizer) if has_rows else None,
+        row_opening=prompt_suffix_of(examples, tokenizer) if has_rows else None,
     )
 
 

@@ -14,11 +14,12 @@ from p2pdiloco.data.checks.refusals import require_few_bad_rows
 from p2pdiloco.data.paths import find_files
 from p2pdiloco.data.records import DataReport, Progress
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED
+from p2pdiloco.data.sharding.samples import examples_in
 from p2pdiloco.data.sharding.shards import shard_writer_for
 from p2pdiloco.data.tokenizing.preparation import BatchMap, Preparation, map_in_process
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, examples_in
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of
 from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.registry import TaskName
 from p2pdiloco.spec import DataSpec

@@ -22,15 +22,10 @@ from transformers import PretrainedConfig, PreTrainedModel
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from p2pdiloco.data.records import Example
+from p2pdiloco.data.sharding.samples import examples_in, texts_of
 from p2pdiloco.data.tokenizing.tokenizer import tokenizer_in_file
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.conventions import (
-    OWN_CONVENTIONS_FILE,
-    conventions_of,
-    examples_in,
-    texts_of,
-    tokenizer_as_trained,
-)
+from p2pdiloco.export.conventions import OWN_CONVENTIONS_FILE, conventions_of, tokenizer_as_trained
 from p2pdiloco.export.origin import keep_origin
 from p2pdiloco.export.prompt_check import require_same_prompts
 from p2pdiloco.export.same_tokens import difference, differences

@@ -13,10 +13,10 @@ from tempfile import TemporaryDirectory
 
 from transformers import AutoConfig, GenerationConfig, PreTrainedModel
 
+from p2pdiloco.data.sharding.samples import texts_of
 from p2pdiloco.data.tokenizing.tokenizer import load_tokenizer
 from p2pdiloco.errors import NotConvertibleError, UserError
 from p2pdiloco.export.card import lineage_of, title_of
-from p2pdiloco.export.conventions import texts_of
 from p2pdiloco.export.gguf_file import TEXT_ALONE, load_export, write_gguf
 from p2pdiloco.export.gguf_tensors import SOURCE_TYPE, requantize
 from p2pdiloco.export.gguf_types import estimated_bytes

@@ -20,8 +20,9 @@ from p2pdiloco.data.chat.rendering import template_marks
 from p2pdiloco.data.paths import locate, shown
 from p2pdiloco.data.prompts import TaskUse, held_out_prompts, read_prompts, require_whole_questions
 from p2pdiloco.data.records import Message
+from p2pdiloco.data.sharding.samples import SAMPLE_SIZE
 from p2pdiloco.errors import UserError
-from p2pdiloco.export.conventions import SAMPLE_SIZE, conventions_of_prompts
+from p2pdiloco.export.conventions import conventions_of_prompts
 from p2pdiloco.spec import RunSpec
 from p2pdiloco.spec.files import RunFiles, sha256_of
 from p2pdiloco.tasks.rl.checks import RolloutConfig
