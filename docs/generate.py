@@ -11,9 +11,9 @@ import io
 import json
 import re
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from enum import Enum
-from itertools import pairwise
+from itertools import compress, pairwise
 from pathlib import Path
 from types import UnionType
 from typing import (
@@ -43,8 +43,10 @@ from p2pdiloco_daemon.status.view import Status
 DOCS = Path(__file__).parent
 MARKER = "<!-- `make docs` generates the rest of this page from the source. -->\n"
 
-HOMES = ("new", "bootstrap", "join", "invite", "export")
+HOMES = ("new", "bootstrap", "join", "export")
 """The commands under which a shared flag is described, if one of them has it."""
+COMMON_COMMANDS_MIN = 5
+"""A flag that this many commands have is described before all commands, and not under each."""
 NEW_OPTIONS = {
     "New model": "",
     "Gossip": "",
@@ -58,9 +60,14 @@ INPUT_KEYS = ("name", "task", "data.source", "data.paths", "rl.code", "model.")
 """Prefixes of the keys that only repeat those options."""
 SIGNED_KEYS = ("genesis",)
 """`bootstrap` adds it."""
+BOUND_SHOWN_MAX = 10_000
+"""A larger upper bound of a key only guards against overflows, and is not shown."""
 ALGORITHM_SECTIONS = ("plan", "pacing", "rounds", "fragments", "disagreement", "dispatching")
 """The sections of the status that serve to study the algorithms. The page links to the docstrings
 of their fields, and does not repeat them."""
+
+type _Identity = tuple[str, ...]
+"""What is equal in two commands' flags if they are the same flag."""
 
 
 def page_text(name: str) -> str:
@@ -83,33 +90,46 @@ def families() -> Iterator[str]:
 def commands() -> Iterator[str]:
     """Yields a section for each command. argparse's own formatting would vary with the terminal.
 
-    The options that some `-h` shows are described, and the others only named. A flag that several
-    commands have is listed under the first, to which the others link.
+    The options that some `-h` shows are described, and the others only named. A flag that a few
+    commands have is listed under one of them, to which the others link.
     """
     for group in Group:
         listed = [[_link(c.name), c.summary] for c in COMMANDS.values() if c.group is group]
         yield _table([group.value.capitalize(), "Purpose"], listed)
     usual = {_identity(each) for c in COMMANDS.values() for each in c.usual_arguments().values()}
-    homes: dict[tuple[str, ...], str] = {}
+    takers: dict[_Identity, dict[str, Argument]] = {}
     for name in (*HOMES, *COMMANDS):
         for argument in _shown(COMMANDS[name]):
-            homes.setdefault(_identity(argument), name)
+            takers.setdefault(_identity(argument), {})[name] = argument
+    common = {key for key, by_command in takers.items() if len(by_command) >= COMMON_COMMANDS_MIN}
+    yield "## Common options"
+    yield "\n".join(_common_flag(takers[key]) for key in takers if key in common)
     for command in COMMANDS.values():
         described, further = [], []
-        shared: dict[str, list[Argument]] = {}
+        shared: dict[str, list[str]] = {}
         for argument in _shown(command):
-            home = homes[_identity(argument)]
+            key = _identity(argument)
+            home = next(iter(takers[key]))
             is_operand = isinstance(argument.flag, Operand)
+            if key in common and not is_operand:
+                continue
             if home != command.name and not is_operand:
-                shared.setdefault(home, []).append(argument)
-            elif is_operand or _identity(argument) in usual:
+                shared.setdefault(home, []).append(argument.names[0])
+            elif is_operand or key in usual:
                 described.append(f"- {_usage(argument)}: {argument.help}")
             else:
                 further.append(_usage(argument))
         others = [f"Further options: {', '.join(further)}."] if further else []
-        others += [_borrowed(COMMANDS[home], flags) for home, flags in shared.items()]
+        others += [_borrowed(COMMANDS[home], flags, common) for home, flags in shared.items()]
         yield from (f"## {command.name}", command.description, "\n".join(described))
         yield "\n".join(others)
+
+
+def _common_flag(by_command: Mapping[str, Argument]) -> str:
+    """Describes a flag, and names the commands that have it."""
+    argument = next(iter(by_command.values()))
+    names = ", ".join(f"`{name}`" for name in COMMANDS if name in by_command)
+    return f"- {_usage(argument)}: {argument.help}. For {names}."
 
 
 def _shown(command: Command) -> list[Argument]:
@@ -118,7 +138,7 @@ def _shown(command: Command) -> list[Argument]:
     return sorted(shown, key=lambda each: not isinstance(each.flag, Operand))
 
 
-def _identity(argument: Argument) -> tuple[str, ...]:
+def _identity(argument: Argument) -> _Identity:
     return (*argument.names, argument.summary, argument.default_note)
 
 
@@ -126,11 +146,10 @@ def _usage(argument: Argument) -> str:
     return f"`{argument.usage(' '.join(argument.names))}`"
 
 
-def _borrowed(home: Command, taken: Sequence[Argument]) -> str:
+def _borrowed(home: Command, names: Sequence[str], common: Collection[_Identity]) -> str:
     """Names the flags that a command shares with `home`, or else the fewer that it does not."""
-    names = [each.names[0] for each in taken]
-    flags = [each.names[0] for each in _shown(home) if not isinstance(each.flag, Operand)]
-    others = [flag for flag in flags if flag not in names]
+    flags = [each for each in _shown(home) if not isinstance(each.flag, Operand)]
+    others = [f.names[0] for f in flags if f.names[0] not in names and _identity(f) not in common]
     if 0 < 2 * len(others) < len(names):
         return f"As for {_link(home.name)}: all but `{'`, `'.join(others)}`."
     return f"As for {_link(home.name)}: `{'`, `'.join(names)}`."
@@ -158,12 +177,13 @@ def spec_keys() -> Iterator[str]:
             path, default = prefix + name, _literal(key.get("default"))
             values = [_literal(run[path]) if path in run else None for run in runs.values()]
             if set(values) - {None, default} and not path.startswith(INPUT_KEYS):
-                chosen.append([f"`{path}`", *(each or "" for each in values), default])
+                changes = ["" if each in (None, default) else str(each) for each in values]
+                chosen.append([f"`{path}`", default, *changes])
                 default = "[by kind](#what-a-new-run-gets)"
-            rows.append([f"`{name}`", default, _allowed(key), key.get("description", "")])
-        sections += [f"## [{prefix[:-1]}]", _line(table["description"])] if prefix else ["## Keys"]
+            rows.append([f"`{name}`", default, _allowed(key), _description(key)])
+        sections += [f"## [{prefix[:-1]}]", _description(table)] if prefix else ["## Keys"]
         sections.append(_table(["Key", "Default", "Values", "Meaning"], rows))
-    yield _table(["Key", *NEW_OPTIONS, "Schema default"], chosen)
+    yield _table(["Key", "Schema default", *NEW_OPTIONS], chosen)
     yield from sections
 
 
@@ -193,6 +213,11 @@ def _literal(value: object) -> str:
     return "" if value in (None, (), []) else f"`{json.dumps(value)}`"
 
 
+def _description(schema: Mapping[str, Any]) -> str:
+    """Returns the description in a JSON schema, with links to the pages that it names."""
+    return re.sub(r"docs/([\w/-]+\.md)", r"[\1](../\1)", _line(schema.get("description", "")))
+
+
 def _allowed(key: Mapping[str, Any]) -> str:
     """Describes the values that a JSON schema allows."""
     key = key.get("anyOf", [key])[0]
@@ -202,7 +227,8 @@ def _allowed(key: Mapping[str, Any]) -> str:
         names = ", ".join(f"`{name}`" for name in built_in)
         return f"{names}, or an [extension](../internals/extending.md)"
     signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
-    bounds = [f"{sign} {key[name]:.10g}" for name, sign in signs.items() if name in key]
+    shown = [name for name in signs if name in key and key[name] <= BOUND_SHOWN_MAX]
+    bounds = [f"{signs[name]} {key[name]:.10g}" for name in shown]
     return " ".join([key["type"], ", ".join(bounds)])
 
 
@@ -244,12 +270,19 @@ class _StatusPage:
     named_metrics: set[str] = dataclasses.field(default_factory=set)
     first_paths: dict[type, str] = dataclasses.field(default_factory=dict)
 
-    def sections(self, path: str, section: Any, document: Mapping[str, Any]) -> Iterator[str]:
-        """Yields a list of the section's fields, and then those of the sections within it."""
+    def sections(
+        self, path: str, section: Any, document: Mapping[str, Any], note: str = ""
+    ) -> Iterator[str]:
+        """Yields a list of the section's fields, and then those of the sections within it.
+
+        `note` is what the enclosing section says of this one.
+        """
         described = _docstrings(type(section))
+        introduction = [described.pop(""), note]
         if path.startswith(ALGORITHM_SECTIONS):
             source = Path(inspect.getfile(type(section))).relative_to(DOCS.parent).as_posix()
-            described = {"": f"{described['']} See [`{type(section).__name__}`](../../{source})."}
+            introduction.append(f"See [`{type(section).__name__}`](../../{source}).")
+            described = {}
         hints = get_type_hints(type(section), include_extras=True)
         rows, plain = [], []
         children: list[str] = []
@@ -264,22 +297,23 @@ class _StatusPage:
                 label += f" ({self.metric(metrics[-1].name)})"
                 meaning.append(metrics[-1].help)
             meaning += [described[name]] if name in described else []
-            if Private() in get_args(hints.get(name)):
-                meaning.append("It [needs the token](#the-token).")
+            is_private = Private() in get_args(hints.get(name))
             if dataclasses.is_dataclass(value):
                 child = f"{path}.{key}".lstrip(".")
                 if (first := self.first_paths.setdefault(type(value), child)) == child:
-                    children += self.sections(child, value, entry)
-                else:
-                    meaning.append(f"It has the fields of `{first}`.")
+                    meaning += ["It is private."] if is_private else []
+                    children += self.sections(child, value, entry, " ".join(meaning))
+                    continue
+                meaning.append(f"It has the fields of `{first}`.")
             if isinstance(value, Enum) and name != "cause":
                 meaning.append(f"One of {', '.join(f'`{each.value}`' for each in type(value))}.")
+            label += " (private)" if is_private else ""
             if meaning:
                 rows.append(f"- {label}: {' '.join(meaning)}")
             else:
                 plain.append(label)
         yield f"### {path}" if path else ""
-        yield described.get("", "")
+        yield _line(" ".join(introduction))
         yield "\n".join([f"- {', '.join(plain)}", *rows] if plain else rows)
         yield from children
 
@@ -319,12 +353,14 @@ def _sample(kind: Any) -> Any:
     return next(iter(kind)) if issubclass(kind, Enum) else kind(1)
 
 
-def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Returns a table without its empty columns, or nothing if it has no rows."""
+    filled = [any(row[i] for row in rows) for i in range(len(head))]
     lines = [
-        "| " + " | ".join(_line(cell).replace("|", r"\|") for cell in row) + " |"
+        "| " + " | ".join(_line(cell).replace("|", r"\|") for cell in compress(row, filled)) + " |"
         for row in (head, ["---"] * len(head), *rows)
     ]
-    return "\n".join(lines) if lines[2:] else ""
+    return "\n".join(lines) if rows else ""
 
 
 def _line(text: str) -> str:

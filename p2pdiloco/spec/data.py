@@ -62,7 +62,7 @@ _TableColumns = Annotated[tuple[str, ...], Field(min_length=2)]
 
 
 class DataSpec(Section):
-    """The data. Shared data is sharded among the members."""
+    """The data; see docs/reference/data.md."""
 
     source: Literal["kjv", "files", "datasets", "own"] = "kjv"
     """`kjv`: the King James Bible, which ships in a package; `files`: `paths`, and `datasets`:
@@ -72,8 +72,8 @@ class DataSpec(Section):
     """Files, folders or glob patterns, relative to this file. With source = "own" they are a sample
     that is checked and not sent."""
     eval_paths: tuple[str, ...] = ()
-    """Validation files for text or chats, named like `paths`. They are the held-out data, and all
-    other data is trained on. Their examples are sent to the members; the key is not signed."""
+    """Validation files for text or chats. Their examples are sent to the members, and all other
+    data is trained on. The key is not signed."""
     dataset: str | None = None
     """A name on the hub or a local directory, for source = "datasets"."""
     dataset_config: str | None = None
@@ -133,9 +133,8 @@ class DataSpec(Section):
     sequence_length: int = Field(default=128, ge=8, le=1 << 20)
     """Tokens per sequence of text; the maximum length of a conversation or an RL trajectory."""
     long_rows: Literal["truncate", "skip", "split"] = "truncate"
-    """The treatment of a conversation that is longer than sequence_length. `split` divides it at
-    its turns, so that each answer is learnt once. Preference pairs and chats with pictures cannot
-    be split, and are truncated instead."""
+    """What happens to a conversation that is longer than sequence_length. `split` divides it at its
+    turns, but truncates pairs and chats with pictures."""
     prefix_trees: bool = False
     """Where a conversation's answers need sequences of their own, store these as one example, so
     that a step computes their common start once."""
@@ -145,15 +144,14 @@ class DataSpec(Section):
     """For the task pictures: what the model is asked about each picture of a table that has no
     questions."""
     label_column: str | None = None
-    """The column that holds their classes, where it is not recognized."""
+    """The column that holds the images' classes, where it is not recognized."""
     classes: tuple[_ClassName, ...] = Field(default=(), max_length=CLASSES_MAX)
     """The classes, in the order of the model's outputs. Left out, they are those of the data. With
     source = "own", name them if the sample lacks some."""
     image_size: int | None = Field(default=None, ge=4, le=IMAGE_SIZE_MAX)
-    """For the task vision: the side of the square, in pixels, to which a new model's images are
-    scaled. Left out, it follows from the images and is at most 64. A checkpoint brings its own.
-    For the task pictures: the longest side to which pictures are scaled down. Left out, it is that
-    of the model's tile, or 768 for a model that takes any size."""
+    """In pixels. For vision: the side of the square to which a new model's images are scaled, by
+    default at most 64. For pictures: their longest side, by default that of the model's tile, or
+    768."""
     augment: Augmentation = "none"
     """`shift`: move each training image at random by up to an eighth of its side;
     `shift-and-flip`: also mirror half of them, which suits photos but not digits or letters."""

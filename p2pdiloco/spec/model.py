@@ -14,10 +14,8 @@ class ModelSpec(Section):
     """The model: set exactly one of these keys."""
 
     preset: Preset | None = None
-    """Llamas over 256 byte tokens. `tiny`: 128 wide, 5 layers, 4 heads, 1.02 M parameters; `small`:
-    384 wide, 6 layers, 6 heads, 10.7 M parameters. `tiny-moe` is a mixture of experts as wide as
-    `tiny` (docs/reference/models.md). `tiny-vit` and `tiny-resnet` classify images
-    (docs/how-to/vision.md)."""
+    """A new model. `tiny` (1.02 M parameters) and `small` (10.7 M) are Llamas over 256 byte tokens,
+    `tiny-moe` is a mixture of experts, and `tiny-vit` and `tiny-resnet` classify images."""
     config: ModelConfig | None = None
     """The content of a transformers config.json, with its `model_type`."""
     checkpoint: str | None = None

@@ -15,17 +15,16 @@ from p2pdiloco.spec.section import OptimizerName, Section, Share
 
 
 class InnerSpec(Section):
-    """The inner optimizer, as every learner runs it between merges."""
+    """The inner optimizer, which each learner runs between merges."""
 
     optimizer: OptimizerName = "adamw"
-    """`muon`: Muon for the hidden matrices and AdamW for the rest. It learns more per step, but its
-    step is slow for wide models with small batches."""
+    """`muon` is Muon for the hidden matrices, and AdamW for the rest."""
     muon_learning_rate: float = Field(default=0.01, gt=0, le=1)
-    """Muon's peak learning rate. It has the same warm-up and schedule as AdamW's."""
+    """Muon's peak learning rate."""
     muon_momentum: Share = 0.8
     """The decay of Muon's momentum."""
     learning_rate: float = Field(default=3e-3, gt=0, le=1)
-    """AdamW's peak learning rate, reached after the warm-up."""
+    """AdamW's peak learning rate."""
     betas: tuple[Share, Share] = (0.9, 0.95)
     """Decay of Adam's first and second moment."""
     dpo_beta: float = Field(default=0.1, gt=0, le=100)
@@ -33,9 +32,8 @@ class InnerSpec(Section):
     weight_decay: float = Field(default=0.1, ge=0, le=1)
     """Decoupled from the gradient; matrices only."""
     warmup_steps: int = Field(default=20, ge=0)
-    """The updates over which the learning rates rise linearly to their peaks. With sync.adaptive
-    the count follows the whole run's progress, so a late joiner does not warm up again. Otherwise
-    each node counts its own updates."""
+    """The updates over which the learning rates rise linearly. With sync.adaptive, a late joiner
+    does not warm up again."""
     schedule: Literal["constant", "cosine", "linear"] = "constant"
     """The schedule after the warm-up. `linear` falls to zero at the run's end, also an amended one,
     and is constant in a run without an end."""
@@ -45,19 +43,15 @@ class InnerSpec(Section):
     batch_size: int = Field(default=4, ge=1, le=1 << 16)
     """Sequences, conversations or images per update and node, in micro-batches as needed."""
     batch_divisor: Literal[1, 2, 4, 8, 16] = 1
-    """With autoscale: the largest factor by which a member may make its batch smaller than
-    batch_size, as far as the examples divide evenly. One inner step then stands for the smallest
-    such batch, and an update on a larger one counts as several steps."""
+    """With autoscale: the largest factor by which a member may divide batch_size. One inner step is
+    then the smallest such batch."""
     critical_batch_size: int = Field(default=0, ge=0, le=1 << 16)
-    """With batch_divisor: the critical batch size, in examples per update of all members together.
-    Beyond it, a larger batch saves few updates; at it, a run needs twice as many as with an
-    unlimited batch. From this and the time that its updates take, each member chooses the batch
-    with which it learns fastest, which may also be larger than batch_size. With 0, a member takes
-    the smallest batch that keeps its device busy."""
+    """With batch_divisor: the batch of all members together beyond which a larger one saves few
+    updates. Each member chooses its own batch from it. With 0, it takes the smallest that keeps its
+    device busy."""
     autoscale: bool = False
-    """Whether the run scales batch_size, the learning rates and the outer step to the number of
-    members and the time between merges. They are then given as for one machine alone. This needs
-    sync.adaptive. It has no effect on RL and scripts."""
+    """Whether the run scales batch_size, the learning rates and the outer step, which are then
+    given for one machine alone. It needs sync.adaptive, and has no effect on RL and scripts."""
     clip_norm: float = Field(default=1.0, gt=0)
     """Gradients are scaled down to this norm."""
 
@@ -96,16 +90,15 @@ class InnerSpec(Section):
 
 
 class OuterSpec(Section):
-    """The outer optimizer, SGD with Nesterov momentum, as every replica applies it to a merge."""
+    """The outer optimizer, which applies each merge."""
 
     learning_rate: float = Field(default=0.5, gt=0, le=10)
     """The factor on the merged outer gradient."""
     momentum: Share = 0.3
-    """0 merges by plain steps."""
+    """Nesterov's momentum."""
     trend_decay: Share = 0.0
-    """With inner.autoscale, in place of momentum: the decay of the outer EMA, the exponential
-    moving average of the merged outer gradients. Each outer step adds the EMA times a factor that
-    grows with the number of members. With 0 the run has no outer EMA."""
+    """With inner.autoscale, in place of momentum: the decay of the outer EMA, a moving average of
+    the merges. With 0 the run has none."""
 
     @model_validator(mode="after")
     def _one_momentum(self, info: ValidationInfo) -> Self:

@@ -23,19 +23,13 @@ def _known_environment(text: str) -> str:
 
 
 class RlSpec(Section):
-    """Reinforcement learning in place of text: the rollouts and the loss.
-
-    The swarm rolls out step s with version s of the model and divides the episodes into shares.
-    Each learner takes inner_steps steps on its share, and their merge is version s + 1.
-    """
+    """Reinforcement learning; see docs/reference/rl.md."""
 
     environment: Annotated[str, AfterValidator(_known_environment)] = "guess"
-    """`guess`: find a number below ten from hints; `sums`: add two numbers below a hundred;
-    `calculator`: add two below ten thousand with a tool; `sums:9`, `calculator:99`: the same with
-    that largest number; `reasoning-gym:NAME`: questions from that generator of the package, in
-    version 0.1.25. These test the machinery: a new model learns little of them. A trajectory that a
-    limit cuts off gets 0. `calculator` allows four calls such as `calc: 12+34`, for which
-    answer_tokens_max must be 16 with bytes."""
+    """A built-in task, for tests. `guess`: find a number below ten from hints; `sums` or `sums:N`:
+    add two numbers up to 99 or N; `calculator` or `calculator:N`: add two up to 9999 or N with a
+    tool, for which answer_tokens_max must be 16 with bytes; `reasoning-gym:NAME`: questions from
+    that generator of the package. A trajectory that a limit cuts off gets 0."""
     code: str | None = Field(default=None, min_length=1)
     """In place of an environment: a Python file with reward functions, tools or a class with reset
     and step, relative to this file (docs/how-to/rl.md). Each member must agree to run it."""
@@ -43,10 +37,10 @@ class RlSpec(Section):
     """The tasks for that code: a file of rows, each with a `prompt` or another question that SFT
     reads, and any other columns. It is sent to every member."""
     code_timeout_s: float = Field(default=10.0, ge=0.1, le=60)
-    """The time in which its tools or its environment must reply to one answer, or else the
-    trajectory is lost."""
+    """The time limit of a reply by its tools or its environment, after which the trajectory is
+    lost."""
     reward_timeout_s: float = Field(default=300.0, ge=0.1, le=3600)
-    """The time in which its reward functions must score one group, or else the group is lost."""
+    """The time limit for scoring one group, after which the group is lost."""
     code_memory_mb: int = Field(default=1024, ge=64, le=1 << 20)
     """The memory that its process may take."""
     format: Literal["line", "text", "chat"] | None = None
@@ -54,8 +48,7 @@ class RlSpec(Section):
     answer. `line`: running text in which a line break does too. Left out, the environments above
     use `line`, and others `chat` if the model has a template."""
     num_groups: int = Field(default=8, ge=0, le=HELD_MAX)
-    """Prompts per step. With 0, a step has a multiple of 12 that keeps the members' GPUs busy, and
-    its minibatches multiply with it."""
+    """Prompts per step. With 0, a step has a multiple of 12 that keeps the members' GPUs busy."""
     growth_max: int = Field(default=4, ge=1, le=HELD_MAX)
     """With num_groups = 0: the largest such multiple."""
     group_size: int = Field(default=16, ge=2, le=HELD_MAX)
@@ -63,24 +56,23 @@ class RlSpec(Section):
     turns_max: int = Field(default=4, ge=1, le=1024)
     """Answers that a trajectory may have."""
     answer_tokens_max: int = Field(default=1, ge=0, le=1 << 16)
-    """The most tokens of one answer. With 0, an answer may take all that the prompt and the earlier
-    turns leave of data.sequence_length. A digit is one byte token."""
+    """The most tokens of one answer. With 0, only data.sequence_length limits it."""
+    # Far below this minimum, the scaled logits overflow float32.
     temperature: float = Field(default=1.0, ge=0.001, le=2)
-    """The sampling temperature. Far below the minimum, the scaled logits overflow float32."""
+    """The sampling temperature."""
     variant: Literal["dapo", "grpo", "dr_grpo"] = "dapo"
     """The loss: how it is averaged, its upper clip (0.28 in dapo, else 0.2), and whether
     advantages are divided by their deviation (not in dr_grpo)."""
     kl_weight: float = Field(default=0.0, ge=0, le=10)
-    """The weight of the KL penalty against a reference policy: 0.04 in GRPO's paper, 0 in those of
-    dapo and dr_grpo. It costs a forward pass and a copy of the model."""
+    """The weight of the KL penalty against a reference policy. It costs a forward pass and a copy
+    of the model."""
     reference_steps: int = Field(default=16, ge=1)
     """Merges after which the current policy becomes the reference."""
     lag_max: int = Field(default=1, ge=0, le=64)
-    """Merges by which the model that learns may be ahead of the one that was rolled out. What is
-    older is dropped; the importance ratio corrects the rest."""
+    """The most merges by which a learner may be ahead of an episode. Older episodes are dropped."""
     load_in_4bit: bool = False
     """Whether every member holds the adapter's base in 4 bits (QLoRA), so that smaller GPUs can
-    join. All do the same, so that they generate with one policy."""
+    join."""
 
     @property
     def num_groups_min(self) -> int:

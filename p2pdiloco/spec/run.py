@@ -34,8 +34,8 @@ class LimitsSpec(Section):
     """Bounds that all nodes of a run must share."""
 
     max_contributors: int = Field(default=64, ge=1, le=64)
-    """Contributions that one merge admits; they are listed in its record, whose size is bounded.
-    With sync.adaptive, more members than this are merged in two stages."""
+    """The most contributions in one merge. With sync.adaptive, more members are merged in two
+    stages."""
     max_step_tokens: int | None = Field(default=None, ge=1, le=1 << 24)
     """The most tokens that count for one step of an attached script. This limits the weight that a
     member can claim. The default is inner.batch_size times data.sequence_length."""
@@ -45,9 +45,8 @@ class SecuritySpec(Section):
     """The run's defences; see docs/explanation/security.md."""
 
     robust: bool = True
-    """Contributions are bounded and screened, merges are witnessed and audited, and what one member
-    has merged alone is checked. A member is an invite, however many keys it has. All this needs a
-    synchronizer, so the default is false for the strategies `gossip` and `factored`."""
+    """Whether merges are bounded, witnessed and audited. The strategies `gossip` and `factored`
+    have no such defences."""
 
 
 class EndSpec(Section):

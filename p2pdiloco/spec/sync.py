@@ -23,26 +23,22 @@ class SyncSpec(Section):
     """The timing and method of merges (Decoupled DiLoCo; the symbols are the paper's)."""
 
     strategy: Literal["quorum", "gossip", "factored", "diloco"] = "quorum"
-    """`quorum`: a rotating synchronizer merges the contributions of a quorum of learners; `gossip`:
-    every node mixes its parameters with partners (`mix`) and takes its own outer step; `factored`:
-    gossip in which learners also wait for a quorum of outer gradients, plus the grace window;
-    `diloco`: the baseline, in which all learners block and merge at once."""
+    """`quorum`: the members take turns to merge; `gossip`: each averages with partners; `factored`:
+    gossip in which partners also wait for each other at times; `diloco`: the baseline, in which all
+    wait for every merge, and which needs num_fragments = 1."""
     adaptive: bool = False
-    """Except in diloco: H, tau, the grace window and the density follow the measured links and step
-    times. inner_steps and overlap_steps are then minimums. In RL it keeps H, and sends
-    all values if the links allow, and never fewer than `density`."""
+    """Whether H, tau, the grace window and the density follow the links and step times. inner_steps
+    and overlap_steps are then minimums. RL adapts only the density, and diloco nothing."""
     inner_steps: int = Field(default=12, ge=1, le=1_000_000)
     """H: inner steps of the median learner between two merges of the same fragment."""
     num_fragments: int = Field(default=6, ge=1, le=FRAGMENTS_MAX)
-    """P: fragments of the model, merged one after the other, one every H/P steps."""
+    """P: the number of fragments, which are merged in turn."""
     overlap_steps: int = Field(default=2, ge=1)
     """tau: inner steps behind which one merge may hide; also the most rounds in flight."""
     quorum: int = Field(default=1, ge=1)
-    """K: contributions needed to close a round. For factored: outer gradients, including the node's
-    own, after which a learner waits only for the grace window."""
+    """K: contributions needed to close a round, or for factored a Mix2."""
     wait_for: int = Field(default=0, ge=0, le=WAIT_FOR_MAX)
-    """The members' machines that must be ready before any of them takes its first step. `p2pdiloco
-    start` starts without the missing ones, and those who join later never wait."""
+    """The machines that must be ready before any takes its first step."""
     grace_factor: float = Field(default=0.8, gt=0, lt=1)
     """gamma: the part of the measured slack that a round may wait for more than the quorum."""
     merge: MergeRuleName = "rda"
@@ -50,54 +46,48 @@ class SyncSpec(Section):
     `normalized`: like `mean`, but a token counts the same on a slow machine;
     `senders`: average each coordinate over those who sent it, for the codec `sparse`."""
     wire: CodecName = "int8"
-    """The codec of outer gradients, applied before zstd."""
+    """The codec of outer gradients."""
     density: float = Field(default=1 / 32, ge=1 / 256, le=1 / 4)
     """For the codec `sparse`: the share of the values that a contribution carries. With adaptive,
-    each member raises or lowers it to suit its uplink."""
+    it follows the uplink, but in RL never falls below this."""
     error_decay: float = Field(default=0.95, ge=0, le=1)
     """For the codec `sparse`: the share of the unsent rest that enters the next contribution."""
     error_lookahead: float = Field(default=0.0, ge=0, le=1)
     """For quorum with the codec `sparse`: the share of that rest which stays in the learner's
-    weights, so that it is not learnt a second time. It is 0 in SparseLoCo."""
+    weights."""
     keep_in_flight: float = Field(default=0.0, ge=0, le=1)
-    """For quorum: the share that a learner keeps of what it learns while a merge is under way.
-    0 overwrites it, as in the paper."""
+    """For quorum: the share that a learner keeps of what it learns while a merge is under way."""
     term_merges: int = Field(default=4, ge=1, le=10_000)
     """Merges after which the synchronizers rotate."""
     mix: Literal["GlobalM1", "GlobalM1LocalM2", "pairwise", "hypercube", "exponential", "ring"] = (
         "hypercube"
     )
-    """For gossip and factored: the partners with which a node mixes parameters while it trains.
-    `GlobalM1`: all, in groups of up to 16; `GlobalM1LocalM2`: the same, and learners then wait for
-    a group's outer gradients; `pairwise`: one, at random in each round; `hypercube`: one, in
-    rotation; `exponential`: two, in rotation; `ring`: always the same two."""
+    """For gossip and factored: a node's partners in a round. `hypercube`: one, in rotation;
+    `exponential`: two, in rotation; `ring`: always the same two; `pairwise`: one, at random;
+    `GlobalM1`: all, in groups of up to 16; `GlobalM1LocalM2`: the same, plus a Mix2 within a
+    group."""
     gossip_below_quorum: bool = False
-    """For quorum: whether nodes that are fewer than the quorum mix their learners' values by gossip
-    until more are back. Nothing is merged meanwhile, and no token is lost."""
+    """For quorum: whether learners gossip while they are fewer than the quorum."""
     mix_group: int = Field(default=2, ge=2, le=64)
     """For GlobalM1LocalM2: members of a group, drawn anew in each round."""
     mix2_tensors: Literal["all", "ends"] = "all"
-    """For GlobalM1LocalM2 and factored: of which tensors the outer gradients are waited for.
-    `ends`: embedding, head and the two shallowest layers, which the paper found to suffice."""
+    """The tensors that a Mix2 covers. `ends` are the embedding, the head and the two shallowest
+    layers."""
     mix2_wait_share: float = Field(default=MIX2_WAIT_SHARE, ge=0, le=1)
-    """For GlobalM1LocalM2 and factored, with adaptive: the longest that a learner is planned to
-    wait for outer gradients (Mix2), as a share of the time that it trains. With a larger share more
-    rounds have a Mix2, which trades steps for agreement. With 0 no round has one."""
+    """With adaptive: the planned wait for Mix2, the blocking mix of factored and GlobalM1LocalM2,
+    as a share of the training time. With 0 no round has one."""
     mix_wire: CodecName = "int8"
     """For gossip and factored: the codec of parameters, or of their change since the last mix."""
     pacing: Literal[
         "fixed", "tokens", "load", "pressure-gate", "workload-aware", "calibrated", "random"
     ] = "fixed"
-    """The start of a merge within the slack: `fixed` at once; `calibrated` when it is measured to
-    disturb a machine's other work least; `tokens`, `load`, `pressure-gate` and `workload-aware` as
-    published; `random` as a baseline."""
+    """The policy that puts a merge off while a machine answers requests; see
+    docs/internals/pacing.md. `fixed` never does."""
     pacing_tokens: int = Field(default=1_000_000, ge=1)
     """For pacing `tokens`: tokens after which a learner stops asking to defer the merge."""
     slack_steps: int = Field(default=0, ge=0)
-    """Inner steps by which a merge may be put off where pacing is not fixed. A period then has
-    between inner_steps - slack_steps and inner_steps + slack_steps, and inner_steps on average.
-    In adaptive rounds it only lengthens a period, and grows with it.
-    A paced run that leaves it out gets inner_steps - 1."""
+    """The most inner steps by which pacing may put a merge off. It grows with an adaptive period. A
+    paced run that leaves it out gets inner_steps - 1."""
 
     @property
     def gossips(self) -> bool:

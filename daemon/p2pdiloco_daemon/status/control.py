@@ -40,7 +40,7 @@ class LimitTexts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Control:
-    """The pause and the limits in force. Requests that change them are answered with this too."""
+    """The pause and the limits in force."""
 
     pause: Pause | None = None
     limits: LimitTexts = field(default_factory=LimitTexts)

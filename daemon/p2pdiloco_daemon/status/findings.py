@@ -126,8 +126,7 @@ class Finding:
     tone: Tone
     headline: str
     detail: Annotated[str, Private()]
-    """It is untrusted text, because it may quote peers and child processes, which `headline` and
-    `advice` never do. Like `advice`, it may be empty."""
+    """It may quote peers and child processes, and so is untrusted text."""
     advice: str
 
     @classmethod

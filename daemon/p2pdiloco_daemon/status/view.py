@@ -77,17 +77,17 @@ class Run:
     """The id for which invites are made. All runs of these members share it."""
     task: str | None = None
     is_script: bool = False
-    """Whether the members train the model in scripts of their own."""
+    """Whether the members train in scripts of their own."""
     generates_text: bool = False
     unit: str = "token"
     """The unit of the fields and metrics that speak of tokens: "token" or "image"."""
     scored_on: str = "held-out"
-    """The data on which the model is evaluated. It is "training-set" if there is too little data to
-    hold any out. The keys of the status say "held_out" in either case."""
+    """"held-out", or "training-set" if there is too little data to hold any out. The keys say
+    "held_out" in either case."""
     loss_per: str = "token"
     """The loss is in nats per "token", "image" or "pair"."""
     accuracy_name: str = "accuracy"
-    """What the task calls the fields and metrics of accuracy, such as "exact match"."""
+    """What the task calls its accuracy, such as "exact match"."""
     accuracy_meaning: str = "examples that the model gets right"
 
 
@@ -112,12 +112,12 @@ class Progress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Files:
-    """Where the data and the base model come from. A field is None if the run has no such files."""
+    """Where the data and the base model come from."""
 
     base_source: Annotated[str | None, Figure("Base model", "text", "setup")] = None
     data_source: Annotated[str | None, Figure("Data", "text", "setup"), Private()] = None
     data_notes: Annotated[Sequence[str], Private()] = ()
-    """Notes on which parts of this member's own data were read, and which were skipped."""
+    """Says which parts of this member's own data were read or skipped."""
     shards_held: Annotated[
         int | None,
         Metric("shards_held", "Training shards on this node's disk."),
@@ -132,10 +132,9 @@ class Files:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenLedger:
-    """Accounts for every token that this node has processed.
+    """The ledger of this node's tokens, each of which counts once for each fragment.
 
-    One token trains all P fragments, and each fragment is merged separately, so the unit is one
-    token in one fragment. `processed = merged + pending + rejected + lost` holds exactly.
+    `processed = merged + pending + rejected + lost` holds exactly.
     """
 
     processed: Annotated[
@@ -194,12 +193,11 @@ class Traffic:
     upload_limit_bytes_per_s: Annotated[
         float | None, Metric("upload_limit_bytes_per_second", "Rate limit for payloads, if any.")
     ] = None
-    """It keeps messages from queueing behind payloads. It is None until the link has
-    been saturated once."""
+    """It is None until the link has been saturated once."""
     upload_capacity_bytes_per_s: float | None = None
     """The uplink's measured capacity, or its share of a relay's."""
     relay_limit: Annotated[str | None, Figure("Limited by a relay", "text", optional=True)] = None
-    """Says which relay limits this node to less than its uplink carries, or is None."""
+    """Says which relay limits this node, if any."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -262,8 +260,7 @@ class Checkpoint:
         Metric("disk_written_last_day_bytes", "Bytes written to storage in the last 24 hours."),
         Figure("Written in 24 h", "bytes", warn_above="budget_bytes_per_day", optional=True),
     ] = None
-    """This is the kernel's count for all of the node's processes. It covers less than 24 hours if
-    the node is younger than that, and exists only on Linux."""
+    """It covers all of the node's processes, and exists only on Linux."""
     budget_bytes_per_day: Annotated[
         int,
         Metric("disk_budget_bytes_per_day", "Bytes that steady writes may take in a day."),
@@ -329,16 +326,15 @@ class Status:
     run: Run
     state: NodeState
     sentence: str
-    """The node's activity and its reason, in words that a volunteer understands. Without the token,
-    it has only the headlines of `findings`."""
+    """The node's activity and its reason. Without the token, it has only the headlines of
+    `findings`."""
     findings: Sequence[Finding] = ()
-    """The parts of `sentence`, each with its cause and advice. The most important comes first."""
+    """The most important comes first."""
     remaining: Remaining | None = None
-    """What this peer still does after the training. Nothing is left to do once this is None and
-    `state` is "finished"."""
+    """What this peer still does after the training, or None if nothing."""
     control: Control | None = None
     own_control: Control | None = None
-    """On the owner's node, the same as `control`."""
+    """Only the owner's node has it, as a copy of `control`."""
     deadline: whole_run.Deadline | None = None
     directory: str | None = None
     page_url: str | None = None
@@ -350,10 +346,11 @@ class Status:
     """The owner's last orders, newest first; None while the node starts."""
     learning_rates: whole_run.LearningRates | None = None
     defences: whole_run.Defences | None = None
-    """None unless the run is robust."""
+    """The flagged members and the audits; None unless the run is robust."""
     overview: whole_run.Overview | None = None
     results: Sequence[ResultRow] = ()
-    """At the end of a run on own data: this member's result, or on the bootstrap peer all."""
+    """They are set at the end of a run on own data. A member has its own, and the bootstrap peer
+    all."""
     general: whole_run.GeneralResult | None = None
     """Every node has it at the end of a run."""
     result: whole_run.ResultSummary | None = None
@@ -373,12 +370,12 @@ class Status:
     held_out_accuracy_curve: Sequence[CurvePoint] = ()
     """(inner step, held-out accuracy, 0 to 1)."""
     experts: Experts | None = None
-    """None unless the learner trains a mixture of experts."""
+    """None for any other model."""
     reward_curve: Sequence[CurvePoint] = ()
     """(step of the swarm, mean reward of this node's share, or on the bootstrap peer of all)."""
     recent_episodes: Annotated[Sequence[Episode], Private()] = ()
-    """A sample of episodes, newest first. It comes from this node's share, or on the
-    bootstrap peer from a member's."""
+    """The list is a sample of this node's share, or on the bootstrap peer of a member's, newest
+    first."""
     tokens: TokenLedger = field(default_factory=TokenLedger)
     rollouts: Rollouts | None = None
     dispatching: Dispatching | None = None
@@ -395,7 +392,7 @@ class Status:
     attempt: int = 0
     synchronizer: Synchronizer | None = None
     disagreement: Disagreement | None = None
-    """None in a run with synchronizers, where all replicas are the same to the last bit."""
+    """None unless the run gossips."""
     running_s: Annotated[
         float | None,
         Metric("running_seconds", "Seconds that this peer has run, over all its starts."),
@@ -408,10 +405,10 @@ class Status:
     plan: Plan | None = None
     """None unless the run is adaptive and some learner has made a step."""
     pacing: Pacing | None = None
-    """None in a run whose merges come as soon as they are due."""
+    """None in any other run."""
     fragments: Sequence[Fragment] = ()
     members: Sequence[Member] = ()
-    """The nodes that have a learner, which may include this one."""
+    """Only those that have a learner are listed, which may include this one."""
     traffic: Traffic = field(default_factory=Traffic)
     loop_lag: LoopLag = field(default_factory=LoopLag)
     refusals: Annotated[

@@ -311,10 +311,10 @@ class Evaluation:
     accuracy_curve: Sequence[tuple[int, float]] = ()
     """(tokens merged, accuracy)."""
     num_examples: int | None = None
-    """The number of examples behind the losses and the accuracy, if the task counts them. They are
-    those of the curves, until the final result replaces them."""
+    """The examples behind the losses and the accuracy, if the task counts them. Until the final
+    result, they are those of the curves."""
     curve_num_examples: int | None = None
-    """The number of examples behind each point of the curves."""
+    """The examples behind each point of the curves."""
     curve_sample_share: float = 1.0
     """The share of the standard sample that the curves cover, which is below 1 in a short run."""
     schedule: str | None = None
@@ -324,11 +324,11 @@ class Evaluation:
     scorer: str | None = None
     """What the learner on this machine does for evaluation, if there is one."""
     precisions: Sequence[str] = ()
-    """The precisions in which the curve was evaluated. Points of different precisions are not
-    comparable. `loss`, `best_loss` and `base_loss` are in the last one."""
+    """The precisions of the curve's evaluations, which are not comparable. The losses are in the
+    last one."""
     jump: LossJump | None = None
     comparison: str | None = None
-    """The losses before and after training, in words. Like `samples`, it is set only at the end."""
+    """The losses before and after training, in words. It is set at the end."""
     earlier_model: str | None = None
     """Says which model is exported, if that is not the final one."""
     samples: Annotated[Sequence[Sample], Private()] = ()
