@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.finetuning.worth_runs import payload_scale
+from benchmarks.finetuning.mixed_bases_run import payload_scale
 from benchmarks.harness.convergence.whole_run import BOOTSTRAP_PEER
 from benchmarks.harness.shared_decoding import shared_decoding
 from benchmarks.harness.virtual_swarm import Member, VirtualSwarm

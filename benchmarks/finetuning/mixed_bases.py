@@ -2,8 +2,8 @@
 
     python -m benchmarks.finetuning.mixed_bases gsm8k-train.jsonl [ARM ...]
 
-Two members teach SmolLM2-135M-Instruct the workload of `benchmarks.finetuning.worth`, with the
-defaults, on the virtual clock. The final adapter is scored on the unquantized base, as an export
+Two members teach SmolLM2-135M-Instruct the shortest problems of GSM8K with the default adapter and
+rates, on the virtual clock. The final adapter is scored on the unquantized base, as an export
 has it. An arm says how many of the two hold the base in 4 bits. If both do, it is also scored on
 that base, as it would be in a run that fixed 4 bits for all.
 """
@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from benchmarks.finetuning.worth_runs import Job, Workload
+from benchmarks.finetuning.mixed_bases_run import Job, Workload
 from benchmarks.harness.reporting import RESULTS, read_json, table, write
 from p2pdiloco.models.memory.fit import Precision
 from p2pdiloco_daemon.system.libraries import quiet_libraries

@@ -9,7 +9,7 @@ have the base, and the bootstrap peer evaluates nothing. The bootstrap peer and 
 throughout. The other two leave or are killed at seeded times, and return.
 
 A step takes 20 s, as 20,000 tokens do at 1,000 tokens a second. `soak_report` has the criteria.
-DIR must be on a disk, and keeps the samples and the logs. It needs root on Linux.
+DIR must be on a disk, and keeps the samples, the logs and the result. It needs root on Linux.
 """
 
 import argparse
@@ -36,7 +36,7 @@ from benchmarks.harness.launchers import Executed
 from benchmarks.harness.network.lab import open_lab
 from benchmarks.harness.network.stand_in_relay import running_stand_in
 from benchmarks.harness.paced_learner import STEP_VARIABLE
-from benchmarks.harness.reporting import RESULTS, machine, write
+from benchmarks.harness.reporting import machine, write
 from benchmarks.harness.swarm import Swarm
 from benchmarks.network.tunnel_swarm import HOME_LINK
 from benchmarks.node.merges import DRAFT, write_inputs
@@ -212,7 +212,6 @@ def main() -> int:
     parser.add_argument("--step-s", type=float, default=20.0, help="the time of a learner's step")
     parser.add_argument("--absences", type=int, default=12, help="how often a member is away")
     parser.add_argument("--seed", type=int, default=0, help="decides who is away, and when")
-    parser.add_argument("--output", type=Path, default=RESULTS, metavar="DIR", help="for results")
     options = parser.parse_args()
     options.dir.mkdir(parents=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -224,7 +223,7 @@ def main() -> int:
             Soak(swarm).run(seconds, changes, options.dir / SAMPLES_FILE)
         result = machine() | summarize(read_samples(options.dir))
         settings = {"sync": swarm.first.spec.sync, "options": options}
-        write(options.output / "full_size_soak", result, report(result), settings)
+        write(options.dir / "result", result, report(result), settings)
     return 1 if result["failures"] else 0
 
 

@@ -1,4 +1,4 @@
-"""The workload of `benchmarks.finetuning.worth`, and its arms that run in one process."""
+"""One run of `benchmarks.finetuning.mixed_bases`, in which simulated members train a real model."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -21,7 +21,6 @@ from p2pdiloco.learn.inner_loop import InnerLoop
 from p2pdiloco.models.memory.fit import Fit, Precision
 from p2pdiloco.models.run_model import set_weights
 from p2pdiloco.optim.merge import Vector
-from p2pdiloco.protocol.learning.steering import decay_at
 from p2pdiloco.spec import AdapterSpec, DataSpec, RunSpec
 from p2pdiloco.spec.files import RunFiles
 from p2pdiloco.strategies.quorum import timing
@@ -61,18 +60,6 @@ class Job:
     scratch: Path
     precisions: Sequence[Precision] = (FIT.precision,) * len(MEMBERS)
     """Of each member's base."""
-
-    def alone(self, steps: int, settings: Mapping[str, Any]) -> tuple[RunSpec, dict[str, Any]]:
-        directory = self.scratch / "alone"
-        spec = _build(with_settings(self._tree, settings), directory).spec
-        task = _task(spec, directory)
-        set_weights(model := task.model(), spec, genesis_anchors(directory, spec))
-        trainer = task.trainer(model, MEMBERS[0], "cpu", FIT)
-        for step in range(steps):
-            trainer.steer(decay_at(step, steps), spec.inner.batch_steps)
-            trainer.step()
-        inner = {"rate": spec.inner.learning_rate, "beta1": spec.inner.betas[0]}
-        return spec, {"loss": _loss(task, model), "time_in_steps": steps, **inner}
 
     def virtual(self, draft: RunSpec) -> tuple[RunSpec, dict[str, Any]]:
         spec = _build(draft, directory := self.scratch / "first").spec
