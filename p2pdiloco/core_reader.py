@@ -199,7 +199,7 @@ class CoreReader:
     def rounds(self) -> views.RoundsView:
         state = self._state
         with state.restoring_caches():
-            pace_s = state.plan.pace_s if state.plan else state.swarm_step_s()
+            pace_s = state.pace_s()
         return views.RoundsView(
             recent=tuple(state.rounds),
             num_merges=state.merges,

@@ -8,6 +8,8 @@ from benchmarks.links.probe import Probe
 from benchmarks.links.recording import recording
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.protocol.membership import Heard
+from p2pdiloco.strategies.quorum import synchronizer
+from p2pdiloco.strategies.quorum.due import is_round_due
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
@@ -28,12 +30,11 @@ YIELDS_FILE = "yields"
 @contextmanager
 def switching() -> Iterator[None]:
     """Applies to the daemons of a forkserver that is started inside the block."""
-    is_due = QuorumState.is_due
     allow = YieldingThread.allow
     invite = Synchronizer.invite
 
-    def is_due_in_arm(self: QuorumState, register: QuorumRegister, ready: Heard) -> bool:
-        return _exists(MERGES_FILE) and is_due(self, register, ready)
+    def is_due_in_arm(node: QuorumState, register: QuorumRegister, others: Heard) -> bool:
+        return _exists(MERGES_FILE) and is_round_due(node, register, others)
 
     def allow_in_arm(self: YieldingThread, allowance: PauseAllowance | None, now: float) -> None:
         allow(self, allowance if _exists(YIELDS_FILE) else None, now)
@@ -45,7 +46,7 @@ def switching() -> Iterator[None]:
     with (
         recording(),
         patch.object(Learner, "module", LEARNER),
-        patch.object(QuorumState, "is_due", is_due_in_arm),
+        patch.object(synchronizer, "is_round_due", is_due_in_arm),
         patch.object(YieldingThread, "allow", allow_in_arm),
         patch.object(Synchronizer, "invite", logged_invite),
     ):

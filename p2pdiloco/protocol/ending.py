@@ -64,6 +64,8 @@ class Progress(Protocol):
     def is_behind(self) -> bool: ...
     @property
     def merges_when_resting(self) -> bool: ...
+    @property
+    def last_merge_s(self) -> float: ...
 
     def share_left(self, tokens: float) -> float: ...
 
@@ -260,7 +262,7 @@ class Ending:
         behind = [member for member, _ in compared if member.peer not in agreeing]
         if not node.end.sealed_by:
             behind += self._unheard()
-        if behind and waited_s < STRAGGLERS_S + node.last_merge_s:
+        if behind and waited_s < STRAGGLERS_S + self._progress.last_merge_s:
             self._agreed_at = None
             names = name_list([self._name_of(member) for member in behind])
             self.explanation = f"waiting for {names} to confirm this model"

@@ -56,12 +56,6 @@ RETRY_S = 0.5
 It doubles with each failure in a row, up to `RETRY_MAX_S`.
 """
 RETRY_MAX_S = 15.0
-IDLE_S = 60.0
-"""A synchronizer that has timed out is skipped for this long, doubled with each further timeout.
-
-Otherwise an unresponsive peer would cost a timeout in every term that it leads.
-"""
-IDLE_MAX_S = 3600.0
 UNBELIEVED_AFTER = 3
 """After this many consecutive failures, the heads that a peer announces are ignored."""
 REFUSALS_KEPT = 64
@@ -151,12 +145,8 @@ class CoreState:
     """Whether the node has left the run."""
     strikes: Backoff = field(default_factory=lambda: Backoff(STRIKE_S, STRIKE_MAX_S))
     """The peers that are banned for sending invalid data."""
-    idle: Backoff = field(default_factory=lambda: Backoff(IDLE_S, IDLE_MAX_S))
-    """The synchronizers that timed out although they were alive."""
     unhelpful: Backoff = field(default_factory=lambda: Backoff(RETRY_S, RETRY_MAX_S))
     """The donors that have failed to serve records or states."""
-    failed_spreaders: Backoff = field(default_factory=lambda: Backoff(RETRY_MAX_S, IDLE_MAX_S))
-    """The peers that were asked to pass on a merge, and did not."""
     out: list[Action] = field(default_factory=list)
     """The actions that `Node.handle` will return for the current event."""
     _whole: bool = False
@@ -526,6 +516,10 @@ class CoreState:
         """Returns the steps of this duration that fit into the whole run, by the newest plan."""
         return self.plan.run_s / max(step_s, STEP_MIN_S) if self.plan else 0.0
 
+    def pace_s(self) -> float:
+        """Returns the step time in which H and tau are counted."""
+        return self.plan.pace_s if self.plan else self.swarm_step_s()
+
     def swarm_step_s(self) -> float:
         """Returns the median step time of this learner and (a sample of) the other ready ones."""
         heard = self.with_capped_speeds(self.membership.ready(self.now))
@@ -534,7 +528,7 @@ class CoreState:
             steps.append(self.step_s)
         return statistics.median_low(steps) if steps else 0.0
 
-    # The next five methods are defaults, which a strategy's own state may override.
+    # The next four methods are defaults, which a strategy's own state may override.
 
     def restoring_caches(self) -> AbstractContextManager[None]:
         """Returns a context for readers, which forgets what is cached within it.
@@ -543,11 +537,6 @@ class CoreState:
         events could thus change what the core does next.
         """
         return nullcontext()
-
-    @property
-    def last_merge_s(self) -> float:
-        """The extra time that the uploads of the run's last merges may take."""
-        return 0.0
 
     def attempt(self, register: FragmentProgress) -> int:
         """Returns the attempt that heartbeats report, which is 0 without elections."""

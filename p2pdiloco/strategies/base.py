@@ -114,6 +114,11 @@ class Strategy(ABC):
         """At the end of the run: whether a member holds a model that is to replace ours."""
         return any(map(self.state.better_heads, self.state.registers))
 
+    @property
+    def last_merge_s(self) -> float:
+        """At the end of the run: the extra time that the uploads of the last merges may take."""
+        return 0.0
+
     def next_term(self, register: FragmentProgress) -> Term:
         """Returns who makes the fragment's next version. That is nobody, without elections."""
         return Term(None, 0, 0)

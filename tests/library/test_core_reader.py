@@ -61,9 +61,9 @@ def test_reading_leaves_no_term_or_speed_in_the_caches() -> None:
     script.beat(C, step_s=1.0)
     state = script.node.state
     assert isinstance(state, QuorumState)
-    state._speed_caps.measured.clear()
-    state._terms.clear()
+    state.speed_caps.measured.clear()
+    state.elections.terms.clear()
     read_all(script.node)
-    assert not state._terms and not state._speed_caps.measured
+    assert not state.elections.terms and not state.speed_caps.measured
     state.swarm_step_s()
-    assert state._speed_caps.measured, "the core's own question does fill the cache"
+    assert state.speed_caps.measured, "the core's own question does fill the cache"

@@ -52,7 +52,7 @@ from p2pdiloco.protocol.wire import (
     pack,
     unpack,
 )
-from p2pdiloco.strategies.quorum.state import AT_ONCE_MAX, NUM_DEPUTIES
+from p2pdiloco.strategies.quorum.election import AT_ONCE_MAX, NUM_DEPUTIES
 
 # -------------------------------------------------------------------- heartbeats
 
@@ -88,7 +88,7 @@ def test_heartbeats_keep_their_interval() -> None:
 def test_the_synchronizer_hears_at_once_that_a_round_is_due_here() -> None:
     script = training(B, C)
     register = script.node.state.registers[1]
-    while (synchronizer := script.node.state.next_term(register).synchronizer) == A:
+    while (synchronizer := script.node.state.elections.next_term(register).synchronizer) == A:
         register.fence = (0, register.fence[1] + 1)
     told = heartbeats(script, *[events.StepsDone(1, 100, 1.0)] * 12)
     assert synchronizer in [peer for peer, heartbeat in told if heartbeat.local_steps[1] == 12]
@@ -163,10 +163,10 @@ def test_of_a_large_swarm_some_report_to_a_synchronizer() -> None:
 def test_a_synchronizer_tells_its_deputies_of_itself() -> None:
     script = training(*crowd(40))
     register = script.node.state.registers[0]
-    while script.node.state.next_term(register).synchronizer != A:
-        _, term, attempt = script.node.state.next_term(register)
+    while script.node.state.elections.next_term(register).synchronizer != A:
+        _, term, attempt = script.node.state.elections.next_term(register)
         register.fence = (term, attempt + 1)
-    deputies = script.node.state.deputies(register)
+    deputies = script.node.state.elections.deputies(register)
     script.now = 2.0
     told = dict(heartbeats(script, events.Woke()))
     assert len(deputies) == NUM_DEPUTIES
@@ -194,11 +194,11 @@ def test_who_leaves_a_large_swarm_tells_some() -> None:
 
 def test_the_orders_of_a_large_swarm_are_renewed_with_the_heartbeats() -> None:
     script = training(*crowd(2 * AT_ONCE_MAX))
-    before = script.node.state.drawing(0, 0, 0).in_order()
+    before = script.node.state.elections.drawing(0, 0, 0).in_order()
     script.hear(D, make_heartbeat(1))
-    assert script.node.state.drawing(0, 0, 0).in_order() == before
+    assert script.node.state.elections.drawing(0, 0, 0).in_order() == before
     script.wait(6.0)
-    assert D in script.node.state.drawing(0, 0, 0).in_order()
+    assert D in script.node.state.elections.drawing(0, 0, 0).in_order()
 
 
 # -------------------------------------------------------------------- conditions
@@ -237,7 +237,10 @@ def test_leaving_tells_everybody() -> None:
 def test_leaving_gives_up_what_is_under_way() -> None:
     script = training(B)
     for register in script.node.state.registers:
-        register.fence = (0, 0 if script.node.state.next_term(register).synchronizer == A else 1)
+        register.fence = (
+            0,
+            0 if script.node.state.elections.next_term(register).synchronizer == A else 1,
+        )
     script.now = 1.0
     script.beat(B, local_steps=(12, 12))
     script.do(events.StepsDone(12, 1200, 1.0))

@@ -30,6 +30,9 @@ from p2pdiloco.strategies.gossip.pair_exchange import PairExchanges
 from p2pdiloco.strategies.gossip.rounds import LAST_ROUND_S, PATIENCE_S, has_valid_state
 from p2pdiloco.strategies.gossip.topology import Groups
 
+UPLOADS_AWAITED = 3
+"""The last mix times out after this many times the expected duration of its uploads."""
+
 
 @dataclass(slots=True)
 class _Swap:
@@ -63,6 +66,15 @@ class LastMix:
     @property
     def is_busy(self) -> bool:
         return bool(self.averaging) or any(swap.is_open for swap in self._swaps or ())
+
+    @property
+    def upload_s(self) -> float:
+        """The time that the slowest member is given to upload its model."""
+        node = self.node
+        if node.plan is None:
+            return 0.0
+        num_uploads = min(len(node.ready_peers), self._sizes.group_max)
+        return UPLOADS_AWAITED * num_uploads * node.plan.dense_s
 
     def begin(self) -> None:
         """Starts the last mix. The node takes no part if the final model is already settled, if its
@@ -180,7 +192,7 @@ class LastMix:
         links = swap.links
         period_s = node.plan.period_s if node.plan else 0.0
         all_have_begun_at = links.begun + LAST_ROUND_S + period_s
-        all_have_fetched_at = links.arrived + node.last_merge_s
+        all_have_fetched_at = links.arrived + self.upload_s
         is_late = node.now > max(all_have_begun_at, all_have_fetched_at) + PATIENCE_S
         for peer in links.waiting_for():
             if self._is_gone(peer):

@@ -31,8 +31,6 @@ UNSAVED = "in a round that was not on this node's disk when it ended"
 """The ledger's reason for tokens that a restart has lost."""
 NEWS_BEATS = 2
 """We hear of the tokens in a member's finished round within this many heartbeats."""
-UPLOADS_AWAITED = 3
-"""The last mix times out after this many times the expected duration of its uploads."""
 
 
 @dataclass
@@ -80,15 +78,6 @@ class GossipState(CoreState):
             pace_least_steps=self.pace_least_steps(heard),
             run_s=tokens / (num_members * statistics.median_low(speeds)) if speeds else 0.0,
         )
-
-    @property
-    def last_merge_s(self) -> float:
-        """The time that the slowest member is given to upload its model in the last mix."""
-        sizes = self._sizes
-        if self.plan is None or sizes is None:
-            return 0.0
-        num_uploads = min(len(self.ready_peers), sizes.group_max)
-        return UPLOADS_AWAITED * num_uploads * self.plan.dense_s
 
 
 class GossipStrategy(Strategy):
@@ -152,6 +141,10 @@ class GossipStrategy(Strategy):
     @property
     def is_behind(self) -> bool:
         return self.fetcher.adoption.better_model() is not None
+
+    @property
+    def last_merge_s(self) -> float:
+        return self.last_mix.upload_s if self.last_mix else 0.0
 
     def handle(self, event: events.Event) -> None:
         last = self.last_mix

@@ -7,9 +7,9 @@ roles that every node has:
 - `contributor.py` answers rounds with our learner's outer gradient.
 - `follower.py` fetches and applies the merges that others have made.
 
-`spreading.py` passes merges on, and `stragglers.py` decides how a slow learner takes part.
-`shares_due.py` says when the round of an RL step opens.
-`timing.py` has the waits of adaptive rounds, and those of the paper's fixed rounds.
+The roles share `state.py`. `due.py` says when a round opens, `timing.py` how long it waits, and
+`planner.py` how dense its payloads are. `spreading.py` passes merges on, `stragglers.py` decides
+how a slow learner takes part, and `last_merge.py` how the rounds end.
 
 The other modules are mostly defences. `trust.py` decides what is signed and bounded, `auditor.py`
 recomputes merges, `offers.py` decides which lineage to follow, and `model_check.py` checks

@@ -19,6 +19,7 @@ from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.round import Round, RoundStage
 from p2pdiloco.strategies.quorum.state import QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
+from p2pdiloco.strategies.quorum.timing import dense_gather_s, gather_timeout_s
 
 
 def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> None:
@@ -36,7 +37,7 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
         return
     opened = RoundOpened(round_id, message.parent, message.opening)
     reason = contributor.reason_not_to_join(node, register, sender, opened)
-    if running and running.upstream != sender and not node.is_turn_of(sender, round_id):
+    if running and running.upstream != sender and not node.elections.is_turn_of(sender, round_id):
         reason = reason or f"already running {running.id}"
     if reason or register.pursuit:
         contributor.decline(node, sender, round_id, reason or "fetching a newer version")
@@ -51,7 +52,9 @@ def group_opened(rounds: Synchronizer, sender: PeerId, message: GroupOpened) -> 
         quorum=1,
         opening=message.opening,
         opened=node.now,
-        gather_deadline=node.now + node.gather_s() + (node.dense_gather_s if is_dense else 0.0),
+        gather_deadline=node.now
+        + gather_timeout_s(node)
+        + (dense_gather_s(node) if is_dense else 0.0),
         upstream=sender,
         is_final=node.is_ending,
         is_dense=is_dense,

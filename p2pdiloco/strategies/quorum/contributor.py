@@ -25,8 +25,9 @@ from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.signed.orders import targets_of
 from p2pdiloco.protocol.trust import witnesses
 from p2pdiloco.protocol.wire import ContributionReady, RoundDeclined, RoundOpened
-from p2pdiloco.strategies.quorum import election
+from p2pdiloco.strategies.quorum import election, last_merge, planner
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.timing import gather_timeout_s
 
 NOT_IN_TIME = "ready, but not before the round closed"
 DISCOUNTED = "merged, but beyond the bounds on what counts"
@@ -74,7 +75,7 @@ def round_opened(
     offer.is_dense = message.is_dense
     offer.upstream = message.upstream
     register.offer = offer
-    offer.held_until = node.stragglers.hold_answer_until() if node.is_slow else None
+    offer.held_until = node.stragglers.hold_answer_until() if node.stragglers.is_slow else None
     prepare_if_possible(node, register)
     return None
 
@@ -100,7 +101,7 @@ def _time_invitation(node: QuorumState, register: QuorumRegister, message: Round
         node.launch_seen_at = node.now
         if node.config.rolls_out and register.installed == register.version:
             node.work_s = node.now - register.installed_at
-            node.replan()
+            planner.replan(node)
     invited_to = (message.round.version, message.opening)
     if register.invited_to != invited_to:
         register.invited_to = invited_to
@@ -151,7 +152,7 @@ def _may_lead(node: QuorumState, register: QuorumRegister, peer: PeerId) -> bool
     if not node.config.is_robust or not register.chain:
         return True
     invite = node.invite_of(peer)
-    elected = node.next_term(register).synchronizer
+    elected = node.elections.next_term(register).synchronizer
     if invite == node.invite_of(node.me) or not elected or invite == node.invite_of(elected):
         return True
     newest = register.chain.records[-max(TURNS_SEEN, 4 * node.config.term_merges) :]
@@ -177,19 +178,27 @@ def _reason_not_to_offer(
     leader = message.upstream if message.upstream and node.config.adaptive else sender
     if offer and offer.synchronizer != sender and _offer_stands(node, offer, leader, round_id):
         return f"already in {offer.round} of {short_id(offer.synchronizer)}"
-    if node.is_closed(register):
+    if last_merge.is_made(node, register):
         return "the fragment has had its last merge"
     if not node.learner_alive:
         return DeclineReason.NOT_RUNNING
-    if node.sits_out(round_id):
+    if _sits_out(node, round_id):
         return DeclineReason.SLOW_UPLINK
-    if node.standstill.is_stalled and not node.is_slow:  # A slow learner offers its last snapshot.
+    if (
+        node.standstill.is_stalled and not node.stragglers.is_slow
+    ):  # A slow learner offers its last snapshot.
         return "the learner stands still"
     is_too_late = node.is_ending and not node.step_s  # Its first step would be overwritten.
-    answers_now = node.is_slow and node.stragglers.hold_answer_until() is None
+    answers_now = node.stragglers.is_slow and node.stragglers.hold_answer_until() is None
     if (answers_now or is_too_late) and register.installed != register.version:
         return DeclineReason.NO_NEW_STEP
     return None
+
+
+def _sits_out(node: QuorumState, round_id: RoundId) -> bool:
+    """Returns whether our slow uplink makes us skip this round. The fragments take turns."""
+    stride = node.plan.stride if node.plan and not node.is_ending else 1
+    return (round_id.version + round_id.fragment) % stride != 0
 
 
 def _offer_stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: RoundId) -> bool:
@@ -199,7 +208,11 @@ def _offer_stands(node: QuorumState, offer: Offer, sender: PeerId, round_id: Rou
     peers may open while their views of the membership still differ.
     """
     due = offer.round.version == round_id.version and node.is_alive(offer.synchronizer)
-    return due and offer.synchronizer not in node.faulty and not node.is_turn_of(sender, round_id)
+    return (
+        due
+        and offer.synchronizer not in node.faulty
+        and not node.elections.is_turn_of(sender, round_id)
+    )
 
 
 def decline(
@@ -214,7 +227,7 @@ def decline(
     register = node.registers[round_id.fragment]
     witness = None
     lacks_step = reason is DeclineReason.NO_NEW_STEP
-    is_at_work = lacks_step and node.is_slow and not node.standstill.is_stalled
+    is_at_work = lacks_step and node.stragglers.is_slow and not node.standstill.is_stalled
     is_at_work |= reason is DeclineReason.SLOW_UPLINK
     if node.config.rolls_out and node.config.adaptive and node.local_steps(register):
         # Steps without any tokens mean that our share of the rollouts was empty.
@@ -240,24 +253,50 @@ def prepare_if_possible(node: QuorumState, register: QuorumRegister) -> None:
         return
     resume_for_last_step(node)
     has_stopped = node.is_ending or node.learner.is_resting
-    if has_stopped and not (register.steps or node.lacks_last_step(register)):
+    if has_stopped and not (register.steps or _lacks_last_step(node, register)):
         failed(node, events.ContributionFailed(offer.round, DeclineReason.NO_NEW_STEP))
         return
     offer.preparing = True
     # We grant a request for a dense contribution only if the run is ending here too.
-    is_dense = offer.is_dense and node.ends_dense(register)
-    density = node.density(register.index, is_dense=is_dense)
+    is_dense = offer.is_dense and last_merge.is_dense(node, register)
+    density = planner.density(node, register.index, is_dense=is_dense)
     # A slow learner in the middle of an update offers its last snapshot.
-    at_once = node.is_slow and node.stragglers.is_in_update
+    at_once = node.stragglers.is_slow and node.stragglers.is_in_update
     node.do(PrepareContribution(offer.round, node.config.blocks, at_once, density))
 
 
 def resume_for_last_step(node: QuorumState) -> None:
     """At the end of the run, lets the learner continue for as long as a fragment lacks a step."""
-    is_wanted = node.is_ending and any(map(node.lacks_last_step, node.registers))
+    is_wanted = node.is_ending and any(_lacks_last_step(node, r) for r in node.registers)
     if node.is_ending and is_wanted != node.takes_last_step:
         node.do(PauseLearner(not is_wanted))
     node.takes_last_step = is_wanted
+
+
+def _lacks_last_step(node: QuorumState, register: QuorumRegister) -> bool:
+    """Returns whether the learner must take one more step to be in the fragment's last merge.
+
+    A contribution needs at least one step. The last merge needs our contribution if it is
+    dense, to collect our unsent work, or if it would otherwise be unwitnessed.
+    """
+    is_idle = register.installed == register.version > 0 and not register.steps
+    is_needed = is_idle and (
+        last_merge.is_dense(node, register) or _would_end_unwitnessed(node, register)
+    )
+    return is_needed and not last_merge.is_made(node, register)
+
+
+def _would_end_unwitnessed(node: QuorumState, register: QuorumRegister) -> bool:
+    """Returns whether the last round has one member's steps, which all would have to check."""
+    if not (node.is_ending and node.end_tokens and node.config.is_robust and register.offer):
+        return False
+    if not 0 < node.step_s < gather_timeout_s(node) / 4 or len(node.training_invites()) < 2:
+        return False  # The round would wait for our step in vain.
+    p = register.index
+    version = register.version
+    here = ((invite, h) for invite, h in node.merge_partners() if h.heads[p].version == version)
+    stepped = {invite for invite, heartbeat in here if heartbeat.local_steps[p]}
+    return len(stepped) <= 1 and node.invite_of(node.me) not in stepped
 
 
 def prepared(node: QuorumState, event: events.ContributionPrepared) -> ContributionReady | None:
@@ -326,7 +365,7 @@ def installed(node: QuorumState, event: events.FragmentInstalled) -> None:
 def version_reached(node: QuorumState, register: QuorumRegister) -> None:
     """Books the new head in the ledger, and frees a contribution that is now obsolete."""
     if register.invited_to[0] == register.version > 0:
-        node.add_sync_time(node.now - register.invited_at)
+        planner.add_sync_time(node, node.now - register.invited_at)
     if register.chain and register.chain.head:
         _revise(node, register, register.chain.head)
     if register.offer and register.offer.round.version <= register.version:

@@ -12,6 +12,8 @@ which fencing and the choice of lineage make harmless.
 The hash is the logarithmic method of Schindelhauer and Schomaker (2005). A member's weight is its
 uplink rounded to a power of two, so that noise in the measurement does not change the winner. A
 robust run first draws an invite, and then one of its keys.
+
+`Drawing` is one such election, and `Elections` holds those that a node needs at present.
 """
 
 import hashlib
@@ -20,12 +22,37 @@ import random
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from itertools import zip_longest
+from itertools import product, zip_longest
 from typing import NamedTuple
 
+from p2pdiloco.protocol.backoff import Backoff
 from p2pdiloco.protocol.ids import PeerId, RoundId
 from p2pdiloco.protocol.membership import weight
+from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import GROUP_MAX
+from p2pdiloco.protocol.state import CoreState, Term
+
+AT_ONCE_MAX = 250
+"""Up to this many members, a membership change affects the election at once."""
+DRAWINGS_KEPT = 4
+"""The number of elections cached per fragment, enough for an attempt and its deputies."""
+DEAD_ENDS_MAX = 8
+"""After this many attempts with ineligible winners, the last attempt's best eligible peer leads.
+
+Otherwise a swarm that has lost most of its members would elect mostly dead ones.
+"""
+NUM_DEPUTIES = 2
+"""The number of candidates next in line that get the synchronizer's heartbeats directly.
+
+In a large swarm, sightings would arrive late, and a deputy would take over from a synchronizer that
+is still alive.
+"""
+TIMED_OUT_S = 60.0
+"""A synchronizer that has timed out is skipped for this long, doubled with each further timeout.
+
+Otherwise an unresponsive peer would cost a timeout in every term that it leads.
+"""
+TIMED_OUT_MAX_S = 3600.0
 
 SHARE_MEMBERS = 8
 """There is one more concurrent synchronizer per this many members, to spread the uplink load."""
@@ -159,6 +186,151 @@ class InviteDrawing(Drawing):
         if invite not in self._among_keys:
             self._among_keys[invite] = Drawing(self._run_id, self._turn, self._seats.keys[invite])
         return self._among_keys[invite]
+
+
+class _CachedTerm(NamedTuple):
+    """A fragment's next term, with the `version` and `fence` of the fragment when it was found."""
+
+    version: int
+    fence: tuple[int, int]
+    term: Term
+
+
+class Elections:
+    """Says who is elected to make each fragment's next version, according to this node's view.
+
+    The answer is needed after most events, so it is cached at two levels:
+
+    - A *drawing* depends only on the candidates, and `update_candidates` keeps it current.
+    - A *term* also depends on the fragment's progress and on who is eligible. `next_term` checks
+      both before it uses a cached one. It cannot see that the candidates have changed, or that a
+      skipped peer is eligible again, so `update_candidates` and `reconsider_skipped` drop terms.
+    """
+
+    def __init__(self, node: CoreState) -> None:
+        self._node = node
+        self.timed_out = Backoff(TIMED_OUT_S, TIMED_OUT_MAX_S)
+        """The members that timed out as synchronizer although they were alive."""
+        self.terms: dict[int, _CachedTerm] = {}
+        """The cached terms, by fragment."""
+        self._drawings: dict[Turn, Drawing] = {}
+        self._candidates: dict[PeerId, float] = {}
+        """The uplink in MB/s of each peer that could synchronize."""
+        self._seats = Seats()
+        """The candidates grouped by invite, in a robust run."""
+        self._updated_for: tuple[int, float | None] | None = None
+        """The membership's revision and our own weight when the candidates were last updated."""
+
+    def next_term(self, register: FragmentProgress) -> Term:
+        """Returns the term of the fragment's next version."""
+        cached = self.terms.get(register.index)
+        if cached and cached.version == register.version and cached.fence == register.fence:
+            leader = cached.term.synchronizer
+            if leader and self.is_eligible(leader):
+                return cached.term
+        term = self._find_term(register)
+        self.terms[register.index] = _CachedTerm(register.version, register.fence, term)
+        return term
+
+    def deputies(self, register: FragmentProgress) -> list[PeerId]:
+        """Returns the peers that take over if the synchronizer fails."""
+        _, term, attempt = self.next_term(register)
+        attempts = range(attempt + 1, attempt + 1 + NUM_DEPUTIES)
+        return [*filter(None, (self.drawing(register.index, term, k).first for k in attempts))]
+
+    def is_turn_of(self, peer: PeerId, round_id: RoundId) -> bool:
+        """Returns whether `peer` wins the round's attempt, whether or not it is eligible."""
+        return peer == self.drawing(round_id.fragment, round_id.term, round_id.attempt).first
+
+    def is_eligible(self, peer: PeerId) -> bool:
+        """Returns whether the peer may synchronize: it is alive, not banned and not timed out."""
+        node = self._node
+        if peer == node.me:
+            return peer not in node.faulty
+        is_awake = node.is_alive(peer) and self.timed_out.over(node.member_of(peer), node.now)
+        return is_awake and node.cooled_down(peer)
+
+    def drawing(self, fragment: int, term: int, attempt: int) -> Drawing:
+        """Returns the election for this attempt."""
+        config = self._node.config
+        # An adaptive run has an election for each fragment. Otherwise several fragments share one.
+        slot = fragment if config.adaptive else slot_of(fragment, len(self._candidates))
+        turn = Turn(term, attempt, slot)
+        if turn not in self._drawings:
+            self._drawings[turn] = (
+                InviteDrawing(config.run_id, turn, self._seats)
+                if config.is_robust
+                else Drawing(config.run_id, turn, self._candidates)
+            )
+            if len(self._drawings) > DRAWINGS_KEPT * config.num_fragments:
+                del self._drawings[next(iter(self._drawings))]
+        return self._drawings[turn]
+
+    def update_candidates(self, beats: bool) -> bool:
+        """Applies changes of the membership to the elections, and returns whether there were any.
+
+        This runs before and after each event, so that all roles see the same elections in between.
+        A large swarm changes constantly, so there it acts only once per heartbeat, when `beats`.
+        """
+        node = self._node
+        membership = node.membership
+        if len(membership.members) > AT_ONCE_MAX and not beats:
+            return False
+        inputs = (membership.revision, weight(node.uplink_mb_s) if node.ready else None)
+        if inputs == self._updated_for:
+            return False
+        self._updated_for = inputs
+        terms = {self._next_term_number(r) for r in node.registers}
+        self._drawings = {turn: d for turn, d in self._drawings.items() if turn.term in terms}
+        changed = [*membership.changed, node.me]
+        for peer in changed:
+            self._update_candidate(peer)
+        if node.config.is_robust:
+            changed = self._seats.update(self._candidates, node.invite_of)
+        for drawing, peer in product(self._drawings.values(), changed):
+            drawing.changed(peer)
+        membership.changed.clear()
+        self.terms.clear()
+        return True
+
+    def reconsider_skipped(self) -> None:
+        """Drops the cached terms that skipped a peer, which may be eligible again."""
+        for register in self._node.registers:
+            cached = self.terms.get(register.index)
+            if cached and cached.term.attempt > register.attempt_in(cached.term.number):
+                del self.terms[register.index]
+
+    def _update_candidate(self, peer: PeerId) -> None:
+        """Adds, updates or removes one candidate.
+
+        In a robust run, a key that we know only from sightings has no credential, and so is no
+        candidate.
+        """
+        node = self._node
+        mine = node.uplink_mb_s if node.ready else None
+        uplink_mb_s = mine if peer == node.me else node.membership.candidate(peer)
+        self._candidates.pop(peer, None)
+        if uplink_mb_s is not None and (node.credential_of(peer) or not node.config.is_robust):
+            self._candidates[peer] = uplink_mb_s
+
+    def _next_term_number(self, register: FragmentProgress) -> int:
+        return term_of(register.version + 1, self._node.config.term_merges)
+
+    def _find_term(self, register: FragmentProgress) -> Term:
+        """Returns the term at its first attempt, from the highest seen on, that can be led."""
+        p = register.index
+        term = self._next_term_number(register)
+        seen = register.attempt_in(term)
+        if not self._candidates:
+            return Term(None, term, seen)
+        last = seen + DEAD_ENDS_MAX - 1
+        for attempt in range(seen, last + 1):
+            first = self.drawing(p, term, attempt).first
+            if first and self.is_eligible(first):
+                return Term(first, term, attempt)
+        order = self.drawing(p, term, last).in_order()
+        # If nobody is eligible, the term stays with the winner of the last attempt.
+        return Term(next(filter(self.is_eligible, order), order[0]), term, last)
 
 
 @lru_cache(maxsize=SCORES_KEPT)

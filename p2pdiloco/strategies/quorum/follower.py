@@ -182,7 +182,7 @@ class Follower(StateFetcher):
         if register.news_of != version:
             register.news_of = version
             register.news_at = node.now
-        is_its_maker = sender == node.next_term(register).synchronizer
+        is_its_maker = sender == node.elections.next_term(register).synchronizer
         sync_s = node.plan.sync_s if node.plan else 0.0
         maker_s = NEWS_S + sync_s if sync_s else MAKER_NEWS_S
         return node.now < register.news_at + (maker_s if is_its_maker else NEWS_S)
@@ -245,7 +245,7 @@ class Follower(StateFetcher):
         if refusal.work:
             self.check.announce_refusal(refusal.work)
         if refusal.work and refusal.skips_maker:
-            leader, term, attempt = node.next_term(register)
+            leader, term, attempt = node.elections.next_term(register)
             if leader and node.invite_of(leader) == refusal.work.invite:
                 register.fence = max(register.fence, (term, attempt + 1))
         if refusal.usable and register.gains_from(refusal.usable[-1].weight):
@@ -392,7 +392,7 @@ class Follower(StateFetcher):
             node.merges += 1
             contributor.version_reached(node, register)
             remember(node, event.record, None)
-            node.idle.forgive(node.member_of(event.record.synchronizer))
+            node.elections.timed_out.forgive(node.member_of(event.record.synchronizer))
             if pursuit.is_news:
                 self.synchronizer.announcer.announce(event.record, pursuit.source)
             if pursuit.catch_up.snapshot is None and pursuit.target - event.version < AUDITED_LAG:

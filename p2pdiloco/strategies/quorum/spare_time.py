@@ -10,7 +10,7 @@ from math import inf
 from p2pdiloco.pacing.pauses import PauseAllowance
 from p2pdiloco.planning.adaptive import RoundPlan
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
-from p2pdiloco.strategies.quorum.timing import timing_of
+from p2pdiloco.strategies.quorum.timing import gather_timeout_s, timing_of
 
 PERIOD_SHARE = 0.9
 """Pauses may stretch a merge to this share of the period, so that it ends before the next round.
@@ -54,7 +54,7 @@ def _is_urgent(node: QuorumState, register: QuorumRegister) -> bool:
     if register.pursuit and not register.pursuit.is_news:
         return True
     # A slow learner misses rounds anyway.
-    return not (head.tokens_of(node.me) or node.is_slow)
+    return not (head.tokens_of(node.me) or node.stragglers.is_slow)
 
 
 def _deadlines(node: QuorumState, register: QuorumRegister, plan: RoundPlan) -> Iterator[float]:
@@ -70,5 +70,5 @@ def _deadlines(node: QuorumState, register: QuorumRegister, plan: RoundPlan) -> 
     elif register.offer and not register.offer.report:
         # Unless the quorum needs us, the grace window may have begun as the round opened.
         is_needed = node.count_members(node.ready_peers) < node.times.quorum
-        wait_s = node.gather_s() if is_needed else plan.grace_s
+        wait_s = gather_timeout_s(node) if is_needed else plan.grace_s
         yield register.invited_at + wait_s - node.membership.lag_s

@@ -21,8 +21,8 @@ from p2pdiloco.planning.broadcast import HOP_S, TREE_NODES_MAX, fastest_tree
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.membership import Member
 from p2pdiloco.protocol.signed.lineage import Record
-from p2pdiloco.protocol.state import CoreState
 from p2pdiloco.protocol.wire import Committed, Descendant, Heartbeat
+from p2pdiloco.strategies.quorum.state import QuorumState
 
 SPREAD_S = 3.0
 """A spreader gets this long to pass a merge on, plus the time of three uploads of the merge.
@@ -68,7 +68,7 @@ class Announcer:
     synchronizer has planned, while they arrive.
     """
 
-    def __init__(self, node: CoreState):
+    def __init__(self, node: QuorumState):
         self.node = node
         self._handovers: dict[int, _Handover] = {}
         self._routed: dict[int, Committed] = {}
@@ -163,7 +163,7 @@ class Announcer:
             self._waiting[record.fragment] = message
 
 
-def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
+def spreader_for(node: QuorumState, uplink: float) -> PeerId | None:
     """Returns the spreader for a synchronizer with `uplink` bytes per second, if there is one.
 
     The synchronizer then uploads each merge only once. The spreader may be this node.
@@ -194,17 +194,17 @@ def spreader_for(node: CoreState, uplink: float) -> PeerId | None:
     return spreader
 
 
-def uses_trees(node: CoreState) -> bool:
+def uses_trees(node: QuorumState) -> bool:
     """Returns whether the swarm is small enough to stream its merges down a tree."""
     return len(node.membership.alive(node.now)) <= TREE_NODES_MAX
 
 
-def has_failed_lately(node: CoreState, peer: PeerId) -> bool:
+def has_failed_lately(node: QuorumState, peer: PeerId) -> bool:
     """Returns whether the peer, or another key of its invite, has failed to pass a merge on."""
     return not node.failed_spreaders.over(node.member_of(peer), node.now)
 
 
-def serving_uplink(node: CoreState, member: Member) -> float:
+def serving_uplink(node: QuorumState, member: Member) -> float:
     """Returns the bytes per second with which a member can pass merges on; 0 if it should not."""
     heartbeat = member.heartbeat
     if heartbeat is None or heartbeat.is_checking or not node.may_ask(member.peer):
@@ -216,14 +216,14 @@ def serving_uplink(node: CoreState, member: Member) -> float:
     return 1e6 * member.uplink_mb_s or UPLINK_ASSUMED
 
 
-def _plan_spreading(node: CoreState, spreader: PeerId) -> list[Descendant]:
+def _plan_spreading(node: QuorumState, spreader: PeerId) -> list[Descendant]:
     """Returns the tree in which the spreader serves a merge of ours to all other nodes."""
     others = sorted(m.peer for m in node.membership.alive(node.now) if m.peer != spreader)
     children = {node.me: [spreader], spreader: others}
     return list(_descendants_of(node.me, children))
 
 
-def _plan_descendants(node: CoreState, record: Record, num_bytes: float) -> list[Descendant]:
+def _plan_descendants(node: QuorumState, record: Record, num_bytes: float) -> list[Descendant]:
     """Returns the tree for a merge that this node has made, in depth-first order."""
     members = node.membership.alive(node.now)
     own_uplink = max(UPLINK_MIN, node.uplink_of(node.me) or UPLINK_ASSUMED)
@@ -245,7 +245,7 @@ def _plan_descendants(node: CoreState, record: Record, num_bytes: float) -> list
     return list(_descendants_of(node.me, children))
 
 
-def _tell_children(node: CoreState, record: Record, descendants: Sequence[Descendant]) -> None:
+def _tell_children(node: QuorumState, record: Record, descendants: Sequence[Descendant]) -> None:
     """Announces the merge to our children, and adopts the children of any that we cannot reach."""
     told = {node.me}
     place = 0

@@ -1,14 +1,16 @@
 """Decides how stragglers take part in rounds that do not wait for them.
 
-No round is lengthened for a straggler. A slow learner (`QuorumState.is_slow`) offers its last
+No round is lengthened for a straggler. A slow learner (`is_slow`) offers its last
 snapshot instead. Any learner keeps a share of the steps that it took while a merge was in flight.
 Fixed rounds have no plan, and so count no learner as slow.
 """
 
 from p2pdiloco.planning import scaling
+from p2pdiloco.protocol.learning.learner import STILL_MIN_S, STILL_STEPS
 from p2pdiloco.protocol.register import FragmentProgress
 from p2pdiloco.protocol.signed.lineage import Record
 from p2pdiloco.protocol.state import CoreState
+from p2pdiloco.strategies.quorum import last_merge
 
 SLOW_PERIODS_KEPT = 4
 """Where rounds fill the links, a slow learner keeps up to this many times H steps.
@@ -24,6 +26,24 @@ class StragglerPolicy:
 
     def __init__(self, node: CoreState) -> None:
         self.node = node
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether rounds take this learner's last snapshot instead of waiting for its next.
+
+        While the run trains, that is so if the learner's updates are much slower than the pace, if
+        it has stalled, or if it is an attached script whose training loop has ended.
+        """
+        node = self.node
+        if node.plan is None or node.config.rolls_out:
+            return False
+        is_outpaced = node.least_steps * node.step_s > node.plan.slow_step_s
+        if node.is_ending:  # A step at a rate near zero is not worth the wait.
+            has_decayed = last_merge.have_rates_decayed(node) and not last_merge.extra_time_s(node)
+            return is_outpaced and has_decayed
+        idle_s = node.now - node.learner.stepped_at
+        is_stalled = idle_s > max(STILL_MIN_S, STILL_STEPS * node.update_s)
+        return is_stalled or bool(node.learner.at_loop_end) or is_outpaced
 
     @property
     def is_in_update(self) -> bool:
@@ -52,7 +72,7 @@ class StragglerPolicy:
         updates keep ending during one fragment's round, it would never be in those merges.
         """
         node = self.node
-        if node.config.mixes_below_quorum:
+        if node.config.mixes_below_quorum or not self.is_slow:
             return False
         if not node.plan or node.is_ending or node.learner.is_resting:
             return False
@@ -66,7 +86,7 @@ class StragglerPolicy:
         next_round_at = node.now + node.plan.period_s - node.plan.sync_s
         return has_missed and node.learner.stepped_at + node.update_s > next_round_at
 
-    def share_to_keep(self, register: FragmentProgress, head: Record, is_slow: bool) -> float:
+    def share_to_keep(self, register: FragmentProgress, head: Record) -> float:
         """Returns the share of its work in flight that the learner keeps when it gets `head`.
 
         Learners mostly learn the same things, so work counts less with each merge that it misses,
@@ -99,13 +119,13 @@ class UnweightedPolicy(StragglerPolicy):
     def should_skip_install(self, register: FragmentProgress) -> bool:
         return False
 
-    def share_to_keep(self, register: FragmentProgress, head: Record, is_slow: bool) -> float:
+    def share_to_keep(self, register: FragmentProgress, head: Record) -> float:
         """Lets a slow learner keep its few steps whole.
 
         Any other learner drops a period that has missed its round, unless the batch is divided.
         """
         are_few = self._has_few_steps(register)
-        if is_slow and are_few:
+        if self.is_slow and are_few:
             return 1.0
         was_offered = register.offered_for == head.version
         is_kept = was_offered or (are_few and self.node.config.divides_batch)

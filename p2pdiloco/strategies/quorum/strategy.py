@@ -32,9 +32,18 @@ from p2pdiloco.protocol.wire import (
     RoundOpened,
 )
 from p2pdiloco.strategies.base import Strategy
-from p2pdiloco.strategies.quorum import aggregator, contributor, spare_time, token_limits
+from p2pdiloco.strategies.quorum import (
+    aggregator,
+    contributor,
+    last_merge,
+    planner,
+    spare_time,
+    token_limits,
+)
+from p2pdiloco.strategies.quorum.due import has_last_work
+from p2pdiloco.strategies.quorum.election import NUM_DEPUTIES
 from p2pdiloco.strategies.quorum.follower import Follower
-from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES, QuorumRegister, QuorumState
+from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 from p2pdiloco.strategies.quorum.synchronizer import Synchronizer
 
 _FREQUENT_EVENTS = (
@@ -83,16 +92,20 @@ class QuorumStrategy(Strategy):
     @property
     def is_drained(self) -> bool:
         state = self.state
-        ready = state.membership.ready(state.now)
+        others = state.membership.ready(state.now)
         # Once the bootstrap peer has sealed the final model, no further work is merged.
         if state.end.sealed_by:
             return not self.fetcher.check.is_busy
         if self.fetcher.auditor.is_busy or self.fetcher.check.is_busy:
             return False
         return not any(
-            (r.round and not r.round.upstream) or state.has_last_work(r, ready)
+            (r.round and not r.round.upstream) or has_last_work(state, r, others)
             for r in state.registers
         )
+
+    @property
+    def last_merge_s(self) -> float:
+        return last_merge.extra_time_s(self.state)
 
     def share_left(self, tokens: float) -> float:
         return token_limits.share_left(self.state, tokens)
@@ -128,15 +141,15 @@ class QuorumStrategy(Strategy):
 
     def before_event(self) -> None:
         self._beats = self.heartbeats.is_due
-        self._renewed = self.state.renew(self._beats)
+        self._renewed = self.state.elections.update_candidates(self._beats)
         self.synchronizer.notice_sleep()
 
     def after_event(self, event: events.Event) -> None:
         self.fetcher.owner_rollback.follow()
         self.fetcher.changes.poll()
-        renewed = self.state.renew(self._beats) or self._renewed
+        renewed = self.state.elections.update_candidates(self._beats) or self._renewed
         if self.heartbeats.is_due:
-            self.state.review_terms()
+            self.state.elections.reconsider_skipped()
         if renewed or self._beats or not _keeps_terms(event):
             self.synchronizer.update_owned()
 
@@ -144,7 +157,7 @@ class QuorumStrategy(Strategy):
         if beats:
             self._beat()
         elif self.state.config.fills_links and not self.state.plan:
-            self.state.replan()
+            planner.replan(self.state)
         self._answer_early_invitations()
         contributor.release_held_offers(self.state)
         contributor.resume_for_last_step(self.state)
@@ -153,7 +166,7 @@ class QuorumStrategy(Strategy):
         self.synchronizer.poll()
 
     def _beat(self) -> None:
-        self.state.replan()
+        planner.replan(self.state)
         token_limits.review_deferrals(self.state)
         self.synchronizer.check_timeout()
 
@@ -243,7 +256,7 @@ class QuorumStrategy(Strategy):
                 raise PeerError("it gossips, this run has synchronizers")
 
     def next_term(self, register: QuorumRegister) -> Term:
-        return self.state.next_term(register)
+        return self.state.elections.next_term(register)
 
     def may_synchronize(self, peer: PeerId, register: QuorumRegister) -> bool:
         """Returns whether the peer is elected in our current attempt, or in a nearby one.
@@ -254,7 +267,7 @@ class QuorumStrategy(Strategy):
             return False
         elected, term, attempt = self.next_term(register)
         near = range(max(0, attempt - NUM_DEPUTIES), attempt + NUM_DEPUTIES + 1)
-        drawn = (self.state.drawing(register.index, term, each).first for each in near)
+        drawn = (self.state.elections.drawing(register.index, term, each).first for each in near)
         return peer == elected or peer in drawn
 
     def announce_due(self, register: QuorumRegister) -> None:
@@ -408,7 +421,9 @@ class QuorumStrategy(Strategy):
 
     def _deputies(self) -> list[PeerId]:
         state = self.state
-        return [p for r in self.synchronizer.owned for p in state.deputies(r) if p != state.me]
+        return [
+            p for r in self.synchronizer.owned for p in state.elections.deputies(r) if p != state.me
+        ]
 
 
 def _keeps_terms(event: events.Event) -> bool:

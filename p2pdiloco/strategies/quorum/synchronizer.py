@@ -33,13 +33,20 @@ from p2pdiloco.protocol.signed.orders import amendment_of
 from p2pdiloco.protocol.state import RoundOutcome
 from p2pdiloco.protocol.trust.witnesses import bystander
 from p2pdiloco.protocol.wire import ContributionReady, Heartbeat, RoundDeclined, RoundOpened
-from p2pdiloco.strategies.quorum import contributor, election, token_limits
+from p2pdiloco.strategies.quorum import contributor, election, last_merge, planner, token_limits
+from p2pdiloco.strategies.quorum.due import is_round_due, learners_progress
 from p2pdiloco.strategies.quorum.election import Groups, draw_groups
 from p2pdiloco.strategies.quorum.records import line_of, next_amendment, record_of, remember
 from p2pdiloco.strategies.quorum.round import Pulled, Round, RoundStage
 from p2pdiloco.strategies.quorum.spreading import Announcer
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
-from p2pdiloco.strategies.quorum.timing import GROUP_PATIENCE, needs_witness, timing_of
+from p2pdiloco.strategies.quorum.timing import (
+    GROUP_PATIENCE,
+    dense_gather_s,
+    gather_timeout_s,
+    needs_witness,
+    timing_of,
+)
 
 TIMEOUT_SAMPLE_MAX = 16
 """The number of members whose steps start the timeout. A rough median will do, as that is long."""
@@ -77,8 +84,9 @@ class Synchronizer:
 
     def update_owned(self) -> None:
         """Updates `owned`. Call it whenever a term may have changed."""
+        node = self.node
         self.owned = [
-            r for r in self.node.registers if self.node.next_term(r).synchronizer == self.node.me
+            r for r in node.registers if node.elections.next_term(r).synchronizer == node.me
         ]
 
     def poll(self) -> None:
@@ -101,11 +109,11 @@ class Synchronizer:
         """
         node = self.node
         timeout_s = self.timing.stall_timeout_s()
-        ready = node.membership.ready(node.now, TIMEOUT_SAMPLE_MAX)
+        others = node.membership.ready(node.now, TIMEOUT_SAMPLE_MAX)
         may_merge = node.ready and (node.is_ending or not node.lacks_quorum)
         if node.ready:
             for register in node.registers:
-                is_due = may_merge and node.is_due(register, ready)
+                is_due = may_merge and is_round_due(node, register, others)
                 self._check_timeout(register, is_due, timeout_s)
         self.update_owned()
 
@@ -126,10 +134,10 @@ class Synchronizer:
     def skip_synchronizer(self, register: QuorumRegister, why: str) -> None:
         """Moves on to the next attempt, and makes the synchronizer ineligible for a while."""
         node = self.node
-        silent, term, attempt = node.next_term(register)
+        silent, term, attempt = node.elections.next_term(register)
         register.fence = max(register.fence, (term, attempt + 1))
         if silent and silent != node.me:
-            node.idle.begin(node.member_of(silent), node.now)
+            node.elections.timed_out.begin(node.member_of(silent), node.now)
         if silent:
             node.note(f"{why}; {short_id(silent)} is passed over in term {term}")
 
@@ -183,19 +191,19 @@ class Synchronizer:
             if not (r.round or r.pursuit or r.distrusted or r.index in node.trial.fragments)
             and node.now >= r.reopen_at
         ]
-        ready = node.membership.ready(node.now) if free else []
-        due = [r for r in free if node.is_due(r, ready)]
+        others = node.membership.ready(node.now) if free else []
+        due = [r for r in free if is_round_due(node, r, others)]
         if not due:
-            self.explanation = self._why_none_is_due(free, ready)
+            self.explanation = self._why_none_is_due(free, others)
             return
         # The fragment opened longest ago goes first, so that a failing one starves no other.
         register = min(due, key=lambda r: (r.opened_at, r.version, r.index))
-        if self._gives_way(register, ready):
+        if self._gives_way(register, others):
             self.explanation = "another fragment's round goes first"
             return
         self._open(register)
 
-    def _gives_way(self, register: QuorumRegister, ready: Heard) -> bool:
+    def _gives_way(self, register: QuorumRegister, others: Heard) -> bool:
         """Returns whether to let an older fragment of another synchronizer go first.
 
         We wait for at most one interval between launches. Rounds that open together would share the
@@ -215,17 +223,17 @@ class Synchronizer:
             and other.index not in ours
             # No round for its next version has invited us yet.
             and other.invited_to[0] <= other.version
-            and node.is_due(other, ready)
+            and is_round_due(node, other, others)
             for other in node.registers
         )
 
-    def _why_none_is_due(self, free: Sequence[QuorumRegister], ready: Heard) -> str:
+    def _why_none_is_due(self, free: Sequence[QuorumRegister], others: Heard) -> str:
         node = self.node
         asking = 0
         for register in free:
-            learners = node.learners(register, ready)
-            if any(steps >= node.window(register).opens for steps, _ in learners):
-                asking += sum(asks for _, asks in learners)
+            learners = learners_progress(node, register, others)
+            if any(each.steps >= node.window(register).opens for each in learners):
+                asking += sum(each.asks_for_time for each in learners)
         if asking:
             return f"busy machines put rounds off (requests: {asking})"
         return "no fragment is due yet"
@@ -235,7 +243,7 @@ class Synchronizer:
         node = self.node
         chain = register.chain
         assert chain
-        _, term, attempt = node.next_term(register)
+        _, term, attempt = node.elections.next_term(register)
         round_id = RoundId(register.index, chain.version + 1, term, attempt)
         groups = self._groups(round_id)
         invited = list(groups) or self._invited(register)
@@ -253,10 +261,10 @@ class Synchronizer:
             self.explanation = "waiting for a second member"
             return
         self.timing.launched_at = register.opened_at = node.now
-        gather_s = node.gather_s() * (GROUP_PATIENCE if groups else 1)
-        is_dense = node.ends_dense(register)
+        gather_s = gather_timeout_s(node) * (GROUP_PATIENCE if groups else 1)
+        is_dense = last_merge.is_dense(node, register)
         if is_dense:
-            gather_s += node.dense_gather_s * (2 if groups else 1)
+            gather_s += dense_gather_s(node) * (2 if groups else 1)
         round_ = Round(
             id=round_id,
             parent=chain.digest,
@@ -303,7 +311,7 @@ class Synchronizer:
             m.peer: m.uplink_mb_s
             for m, h in node.with_capped_speeds(node.membership.ready(node.now))
             if h.heads[round_id.fragment].version == round_id.version - 1
-            and node.is_eligible(m.peer)
+            and node.elections.is_eligible(m.peer)
         }
         return draw_groups(round_id, [node.me, *members], reliable, most)
 
@@ -397,7 +405,7 @@ class Synchronizer:
 
     def _is_orphaned(self, register: QuorumRegister, group: Round) -> bool:
         """Returns whether the group's synchronizer was replaced, perhaps by this node."""
-        leader, term, attempt = self.node.next_term(register)
+        leader, term, attempt = self.node.elections.next_term(register)
         newest = (term, attempt) if leader == self.node.me else register.fence
         return newest > group.id.fence
 
@@ -447,14 +455,16 @@ class Synchronizer:
         if num < max(1, quorum):
             # The plan must learn how slow the downloads were, although no merge results.
             if open_pulls:
-                self.node.add_sync_time(self.node.now - round_.opened)
+                planner.add_sync_time(self.node, self.node.now - round_.opened)
             self._fail_round(register, round_, f"{num} of {quorum} needed were pulled")
             return
         if token_limits.defers_merge(self.node, register, round_):
             self._fail_round(register, round_, token_limits.DEFERRAL_EXPLANATION)
             return
         round_.stage = RoundStage.MERGING
-        round_.density = self.node.density(register.index, round_.num_members, round_.is_dense)
+        round_.density = planner.density(
+            self.node, register.index, round_.num_members, round_.is_dense
+        )
         self.node.do(self._merge_action(register, round_))
 
     def _merge_action(self, register: QuorumRegister, round_: Round) -> MergeGroup | MergeRound:

@@ -9,7 +9,8 @@ from statistics import median_low
 from p2pdiloco.pacing import schedule
 from p2pdiloco.protocol.ids import PeerId
 from p2pdiloco.protocol.wire import Heartbeat
-from p2pdiloco.strategies.quorum.round import PULL_MIN_S, Round
+from p2pdiloco.strategies.quorum import last_merge
+from p2pdiloco.strategies.quorum.round import GATHER_MIN_S, PULL_MIN_S, Round
 from p2pdiloco.strategies.quorum.state import QuorumRegister, QuorumState
 
 IMPATIENT_MIN_S = 20.0
@@ -99,11 +100,11 @@ class AdaptiveTiming(FixedTiming):
         node = self.node
         timeout_s = max(super().stall_timeout_s(), IMPATIENT_MIN_S * node.membership.slowness)
         timeout_s += WAIT_PATIENCE * node.plan.wait_s if node.plan else 0.0
-        return timeout_s + (0.0 if node.syncs_s else FIRST_SYNC_S) + node.last_merge_s
+        return timeout_s + (0.0 if node.syncs_s else FIRST_SYNC_S) + last_merge.extra_time_s(node)
 
     def is_in_round(self, register: QuorumRegister) -> bool:
         """Ignores an old offer, which would keep the next synchronizer from its turn."""
-        is_recent = self.node.now <= register.invited_at + self.node.gather_s()
+        is_recent = self.node.now <= register.invited_at + gather_timeout_s(self.node)
         return is_recent and super().is_in_round(register)
 
     def launch_spacing(self, num_owned: int) -> tuple[float, float]:
@@ -152,11 +153,28 @@ class AdaptiveTiming(FixedTiming):
         usual_bytes = median_low(report.num_bytes for report in round_.reports.values())
         most_s = node.plan.period_s if node.syncs_s else FIRST_SYNC_S
         pull_s = usual_bytes / PULL_BYTES_PER_S_MIN * _patience(round_)
-        return max(PULL_MIN_S, min(pull_s, most_s), node.last_merge_s / 2) + node.membership.lag_s
+        return (
+            max(PULL_MIN_S, min(pull_s, most_s), last_merge.extra_time_s(node) / 2)
+            + node.membership.lag_s
+        )
 
 
 def timing_of(node: QuorumState) -> FixedTiming:
     return AdaptiveTiming(node) if node.config.adaptive else FixedTiming(node)
+
+
+def gather_timeout_s(node: QuorumState) -> float:
+    """Returns how long a round waits for its quorum."""
+    overlap_s = node.times.overlap_steps * node.pace_s()
+    return max(GATHER_MIN_S, 4 * overlap_s) + node.membership.lag_s
+
+
+def dense_gather_s(node: QuorumState) -> float:
+    """Returns the extra time for which each stage of a dense round waits for its members.
+
+    The previous merge may be queued behind the dense uploads of other fragments.
+    """
+    return last_merge.extra_time_s(node) / 3
 
 
 def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
@@ -175,7 +193,7 @@ def needs_witness(node: QuorumState, register: QuorumRegister) -> bool:
         return False
     if register.first_try[0] != register.version:
         register.first_try = register.version, node.now
-    patience_s = node.gather_s() + 2 * min(heartbeat.step_s for heartbeat in others)
+    patience_s = gather_timeout_s(node) + 2 * min(heartbeat.step_s for heartbeat in others)
     if register.version and all(h.ready and not h.step_s for h in others):
         patience_s /= 2  # Their learners may hang, and they would otherwise skip us first.
     if any(heartbeat.is_checking or heartbeat.is_scoring for heartbeat in others):

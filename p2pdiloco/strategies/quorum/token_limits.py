@@ -14,6 +14,7 @@ import math
 
 from p2pdiloco.protocol.signed.lineage import Contributor, Record
 from p2pdiloco.protocol.trust.merge_limits import member_steps_limit, steps_limit
+from p2pdiloco.strategies.quorum import last_merge
 from p2pdiloco.strategies.quorum.contributor import DISCOUNTED
 from p2pdiloco.strategies.quorum.round import Round
 from p2pdiloco.strategies.quorum.state import Deferral, QuorumRegister, QuorumState
@@ -97,7 +98,7 @@ def _fair_share(node: QuorumState, tokens: float) -> float:
     shares = (
         fraction * min(most, left) - _unmerged(node, register)
         for register, left in lacking
-        if left > 0 and not node.has_reached_end(register)
+        if left > 0 and not last_merge.has_reached_end(node, register)
     )
     return min(shares, default=0.0)
 
@@ -129,7 +130,7 @@ def _countable_tokens(node: QuorumState) -> float:
         return 0.0
     if not node.config.is_robust:
         return math.inf
-    unfinished = (r for r in node.registers if not node.has_reached_end(r))
+    unfinished = (r for r in node.registers if not last_merge.has_reached_end(node, r))
     return min((_room(node, register) for register in unfinished), default=math.inf)
 
 

@@ -26,6 +26,7 @@ from p2pdiloco.simulation.machine import Machine
 from p2pdiloco.simulation.runtime import GENESIS_DONOR, Swarm
 from p2pdiloco.simulation.world import World
 from p2pdiloco.spec.files import RunFiles
+from p2pdiloco.strategies.quorum import planner
 
 TOKENS = 20_000
 EPOCHS = 3
@@ -238,7 +239,7 @@ def test_the_run_rests_while_a_synchronizer_is_away_even_without_the_owner(seed:
     friends = Friends(seed)
     assert friends.observer.node.attendance.have_all_merged_since(())
     state = friends.members[0].node.state
-    leader = friends.world.machines[state.next_term(state.registers[0]).synchronizer]
+    leader = friends.world.machines[state.elections.next_term(state.registers[0]).synchronizer]
     friends.world.crash(friends.observer)
     friends.world.crash(leader)
     assert friends.rests()
@@ -362,7 +363,7 @@ def test_nobody_waits_for_a_member_whose_uplink_is_too_slow(
 ) -> None:
     friends = Friends()
     carl = friends.members[2]
-    monkeypatch.setattr(type(carl.node.state), "_review_help", lambda *_: None)
+    monkeypatch.setattr(planner, "_review_uplink", lambda *_: None)
     carl.node.state.cannot_help = True
     assert not friends.rests()
     assert [each.invite for each in friends.observer.node.attendance.left_behind] == [carl.invite]
@@ -373,7 +374,7 @@ def test_a_slow_uplink_does_not_end_the_wait_that_all_keys_share(
 ) -> None:
     friends = Friends(is_robust=False)
     _, bert, carl = friends.members
-    monkeypatch.setattr(type(carl.node.state), "_review_help", lambda *_: None)
+    monkeypatch.setattr(planner, "_review_uplink", lambda *_: None)
     carl.node.state.cannot_help = True
     friends.world.leave(bert)
     assert friends.rests()

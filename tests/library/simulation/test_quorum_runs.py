@@ -579,7 +579,9 @@ def test_forged_records_are_followed_only_if_they_are_consistent() -> None:
 def test_a_replica_that_rots_is_healed_from_others() -> None:
     world = world_of(4, num_fragments=1, term_merges=100)
     world.run(until=20.0)
-    leader = world.node(name(0)).state.next_term(world.node(name(0)).state.registers[0])[0]
+    leader = world.node(name(0)).state.elections.next_term(world.node(name(0)).state.registers[0])[
+        0
+    ]
     victim = next(m for m in world.up if m.name != leader)
     held = victim.replica[0]
     assert held

@@ -15,7 +15,7 @@ from p2pdiloco.simulation.order_runs import has_ended
 from p2pdiloco.simulation.recovery import run_until
 from p2pdiloco.simulation.runtime import Swarm
 from p2pdiloco.simulation.world import World
-from p2pdiloco.strategies.quorum import contributor, election, state
+from p2pdiloco.strategies.quorum import contributor, election, last_merge
 
 
 def started(millions: int, mbit: list[float], **keys: int) -> World:
@@ -31,7 +31,7 @@ def started(millions: int, mbit: list[float], **keys: int) -> World:
 def test_at_the_end_a_member_sends_what_the_round_asks_for(
     monkeypatch: pytest.MonkeyPatch, is_dense: bool, turnovers: int
 ) -> None:
-    monkeypatch.setattr(state, "TURNOVERS_MIN", turnovers)
+    monkeypatch.setattr(last_merge, "TURNOVERS_MIN", turnovers)
     world = started(1, [5, 5])
     world.run(15)
     node, other = world.up[0].node.state, world.up[1].name
@@ -43,13 +43,15 @@ def test_at_the_end_a_member_sends_what_the_round_asks_for(
     opened = RoundOpened(round_id, register.chain.digest, is_dense=is_dense)
     contributor.round_opened(node, other, opened)
     (prepare,) = (each for each in node.out if isinstance(each, actions.PrepareContribution))
-    assert (prepare.density == DENSE) == is_dense == bool(is_dense and node.last_merge_s)
+    assert (
+        (prepare.density == DENSE) == is_dense == bool(is_dense and last_merge.extra_time_s(node))
+    )
 
 
 def test_a_member_that_returns_to_a_finished_run_adds_no_dense_merge(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(state, "TURNOVERS_MIN_DECAYED", 0)
+    monkeypatch.setattr(last_merge, "TURNOVERS_MIN_DECAYED", 0)
     world = started(1, [5], has_observer=True, end_tokens=20_000)
     member, _ = world.machines.values()
     run_until(world, 600, partial(has_ended, world))
@@ -57,7 +59,7 @@ def test_a_member_that_returns_to_a_finished_run_adds_no_dense_merge(
     for machine in world.up:
         world.leave(machine)
     # A new process has yet to measure its link, and so estimates the density anew.
-    monkeypatch.setattr(state, "TURNOVERS_MIN_DECAYED", 10**6)
+    monkeypatch.setattr(last_merge, "TURNOVERS_MIN_DECAYED", 10**6)
     world.start(member)
     world.run(world.now + 60)
     assert list(member.replica) == final

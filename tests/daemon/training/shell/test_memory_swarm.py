@@ -212,7 +212,7 @@ def test_a_node_whose_memory_went_wrong_is_healed_before_anybody_builds_on_it(
         await swarm.train(MINUTE)
         for p in range(3):
             state = swarm.nodes[A].node.state
-            synchronizer = state.next_term(state.registers[p]).synchronizer
+            synchronizer = state.elections.next_term(state.registers[p]).synchronizer
             victim = next(name for name in swarm.nodes if swarm.peer(name) == synchronizer)
             register = swarm.nodes[victim].node.state.registers[p]
             rot(swarm.nodes[victim].storage.replica.state(p))

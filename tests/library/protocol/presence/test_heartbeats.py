@@ -53,7 +53,9 @@ def test_the_synchronizer_of_a_due_fragment_gets_every_heartbeat() -> None:
     script = swarm(SLOW)
     beats(script, 3, FAST)
     state = script.node.state
-    leaders = {state.next_term(register).synchronizer for register in state.registers} - {state.me}
+    leaders = {state.elections.next_term(register).synchronizer for register in state.registers} - {
+        state.me
+    }
     for register in state.registers:
         register.steps = 2 * TIMES.inner_steps
     assert leaders and {p for p, n in beats(script, 6, FAST).items() if n == 6} == leaders

@@ -37,7 +37,7 @@ def test_a_key_without_a_credential_is_neither_heard_nor_elected() -> None:
     script.do(events.MessageArrived(C, make_heartbeat()))
     speak(script, credential(B, X), sightings=(Sighting(C, 1, 9, True, 16.0),))
 
-    assert script.node.state.drawing(0, 0, 0).in_order() == [B]
+    assert script.node.state.elections.drawing(0, 0, 0).in_order() == [B]
 
 
 def test_hearsay_cannot_take_a_member_out_of_the_election() -> None:

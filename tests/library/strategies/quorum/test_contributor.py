@@ -31,6 +31,7 @@ from p2pdiloco.protocol.signed.lineage import Record, Refused
 from p2pdiloco.protocol.wire import RoundDeclined, RoundOpened
 from p2pdiloco.strategies.quorum import contributor
 from p2pdiloco.strategies.quorum.contributor import ATTEMPT_LEAP_MAX, NOT_IN_TIME
+from p2pdiloco.strategies.quorum.due import learners_progress
 from p2pdiloco.strategies.quorum.follower import NEWS_S
 from p2pdiloco.strategies.quorum.timing import IMPATIENT_MIN_S
 
@@ -68,7 +69,7 @@ def turns(script: Script, attempt: int) -> PeerId:
     """Whose turn it is in this attempt at version 1 of fragment 0."""
     state = script.node.state
     for peer in (A, B, C):
-        if state.is_turn_of(peer, RoundId(0, 1, 0, attempt)):
+        if state.elections.is_turn_of(peer, RoundId(0, 1, 0, attempt)):
             return peer
     raise AssertionError
 
@@ -273,8 +274,8 @@ def test_a_learner_that_starts_receives_every_fragment() -> None:
 
 def steps_seen(script: Script) -> list[int]:
     state = script.node.state
-    learners = state.learners(state.registers[0], state.membership.ready(state.now))
-    return [steps for steps, _ in learners]
+    learners = learners_progress(state, state.registers[0], state.membership.ready(state.now))
+    return [each.steps for each in learners]
 
 
 def test_a_dead_learner_does_not_set_the_pace() -> None:

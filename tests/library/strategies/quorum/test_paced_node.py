@@ -24,7 +24,7 @@ def paced(*peers: PeerId, leads: bool = True, **changes: Any) -> Script:
     script = training(*peers, **(usual | changes))
     register, wanted = script.node.state.registers[0], A if leads else B
     attempt = 0
-    while not script.node.state.is_turn_of(wanted, RoundId(0, 1, 0, attempt)):
+    while not script.node.state.elections.is_turn_of(wanted, RoundId(0, 1, 0, attempt)):
         attempt += 1
     register.fence = (0, attempt)
     step(script)

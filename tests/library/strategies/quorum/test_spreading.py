@@ -52,7 +52,7 @@ def reached(script: Script) -> list[Action]:
 
 def maker_and_another(script: Script) -> tuple[PeerId, PeerId]:
     """The synchronizer of the next merge, as everybody knows, and somebody else."""
-    maker = script.node.state.next_term(script.node.state.registers[0]).synchronizer
+    maker = script.node.state.elections.next_term(script.node.state.registers[0]).synchronizer
     assert maker
     return maker, next(peer for peer in CROWD if peer != maker)
 

@@ -52,7 +52,7 @@ def mine(*peers: PeerId, **times: object) -> Script:
     script = training(*peers, **times)  # type: ignore[arg-type]
     for register in script.node.state.registers:
         attempt = 0
-        while not script.node.state.is_turn_of(A, RoundId(register.index, 1, 0, attempt)):
+        while not script.node.state.elections.is_turn_of(A, RoundId(register.index, 1, 0, attempt)):
             attempt += 1
         register.fence = (0, attempt)
     return script
@@ -568,7 +568,7 @@ def test_impatience_moves_the_attempt() -> None:
 def test_a_synchronizer_that_never_closes_its_rounds_is_passed_over() -> None:
     script = training(B, C)
     register = script.node.state.registers[1]
-    while (silent := script.node.state.next_term(register).synchronizer) == A:
+    while (silent := script.node.state.elections.next_term(register).synchronizer) == A:
         register.fence = (0, register.fence[1] + 1)
     for _ in range(30):
         script.now += 1.0
@@ -616,7 +616,7 @@ def late(*peers: PeerId, since_s: float) -> Script:
     script = training(*peers)
     register = script.node.state.registers[1]
     attempt = 0
-    while script.node.state.is_turn_of(A, RoundId(1, 1, 0, attempt)):
+    while script.node.state.elections.is_turn_of(A, RoundId(1, 1, 0, attempt)):
         attempt += 1
     register.fence = (0, attempt)
     script.now = 1.0
@@ -668,28 +668,28 @@ def test_a_heartbeat_says_the_highest_attempt_seen() -> None:
 
 def test_a_synchronizer_that_was_passed_over_is_not_waited_for_in_its_next_terms() -> None:
     script = late(B, since_s=0.0)
-    assert script.node.state.next_term(script.node.state.registers[1]).synchronizer == B
+    assert script.node.state.elections.next_term(script.node.state.registers[1]).synchronizer == B
     for _ in range(26):
         script.now += 1.0
         script.beat(B, local_steps=(0, H))
         step(script)
-    assert not script.node.state.is_eligible(B)
+    assert not script.node.state.elections.is_eligible(B)
     script.now += 61.0
     script.beat(B)
-    assert script.node.state.is_eligible(B)
+    assert script.node.state.elections.is_eligible(B)
 
 
 def test_a_peer_that_is_left_alone_is_not_waited_for_as_a_synchronizer() -> None:
     script = late(B, since_s=0.0)
     script.do(events.WrongBytes(B, "bytes of another digest"))
-    assert script.node.state.next_term(script.node.state.registers[1]).synchronizer == A
+    assert script.node.state.elections.next_term(script.node.state.registers[1]).synchronizer == A
 
 
 def test_a_merge_ends_the_doubt_about_a_synchronizer() -> None:
     script = training(B)
     (record,) = make_records(1, synchronizer=B)
-    script.node.state.idle.begin(script.node.state.member_of(B), script.now)
-    assert not script.node.state.is_eligible(B)
+    script.node.state.elections.timed_out.begin(script.node.state.member_of(B), script.now)
+    assert not script.node.state.elections.is_eligible(B)
     script.hear(B, Committed(record))
     script.do(events.StateReached(0, 1, record.state_digest, record))
-    assert script.node.state.is_eligible(B)
+    assert script.node.state.elections.is_eligible(B)

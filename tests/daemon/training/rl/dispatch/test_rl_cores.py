@@ -37,7 +37,7 @@ from p2pdiloco.optim.fragment_state import genesis
 from p2pdiloco.optim.fragments import plan_fragments
 from p2pdiloco.pacing.schedule import SyncTimes
 from p2pdiloco.protocol.ids import PeerId
-from p2pdiloco.strategies.quorum.state import NUM_DEPUTIES
+from p2pdiloco.strategies.quorum.election import NUM_DEPUTIES
 from p2pdiloco.tasks.rl.dispatch.placement import Rules
 from p2pdiloco.tasks.rl.dispatch.timeout import PATIENCE_S
 from p2pdiloco.tasks.rl.episodes import unpack
@@ -369,7 +369,7 @@ def sees_another_dispatch(node: RlNode, dispatcher: PeerId) -> bool:
     is none near."""
     register = node.living.node.state.registers[0]
     before = register.fence
-    _, term, attempt = node.living.node.state.next_term(register)
+    _, term, attempt = node.living.node.state.elections.next_term(register)
     for further in range(1, NUM_DEPUTIES + 1):
         register.fence = (term, attempt + further)
         if node.view.dispatcher not in (dispatcher, node.me):
