@@ -1,11 +1,13 @@
-"""Exponential backoff for each peer."""
+"""Exponential backoff, for each peer and for a process that is restarted."""
 
-from p2pdiloco.protocol.ids import PeerId
+lazy from p2pdiloco.protocol.ids import PeerId  # A service's supervisor does without pydantic.
 
 PAUSES_MAX = 1024
 """The most peers tracked. Beyond that, the peer whose pause ends first is forgotten."""
 FORGIVEN_AFTER_S = 3600.0
 """A peer's failure count is reset this long after its backoff has ended."""
+HEALTHY_S = 60.0
+"""A process that has run for this long did not crash at its start."""
 
 
 class Backoff:
@@ -44,6 +46,21 @@ class Backoff:
     def forgive(self, peer: PeerId) -> None:
         """Ends the peer's pause, and resets its count of failures."""
         self._pauses.pop(peer, None)
+
+
+class Restarts:
+    """Counts a process's deaths in a row, and doubles the pause before each further restart."""
+
+    def __init__(self, first_s: float, longest_s: float, healthy_s: float = HEALTHY_S) -> None:
+        self.num_deaths = 0
+        self._first_s = first_s
+        self._longest_s = longest_s
+        self._healthy_s = healthy_s
+
+    def pause_after(self, lived_s: float) -> float:
+        """Notes a death, and returns the pause. A life of `healthy_s` starts the count again."""
+        self.num_deaths = 1 if lived_s >= self._healthy_s else self.num_deaths + 1
+        return backoff_s(self._first_s, self.num_deaths, self._longest_s)
 
 
 def backoff_s(first_s: float, failures: int, longest_s: float) -> float:

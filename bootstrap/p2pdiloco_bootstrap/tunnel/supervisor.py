@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 
 from yarl import URL
 
-from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco.protocol.backoff import Restarts
 from p2pdiloco_bootstrap.children import Silence, stop_process
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, public_key_of
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
@@ -47,9 +47,6 @@ waits for a core count less.
 
 RESTART_S = (0.5, 30.0)
 """The first and the longest pause before a restart. The pause doubles after each early exit."""
-
-HEALTHY_S = 60.0
-"""If a child has run for this long, the pause before a restart is reset."""
 
 RELAY_PATIENCE_S = 25.0
 """The relays' silence becomes a problem after this long, or once all are set aside.
@@ -242,7 +239,7 @@ class Tunnel:
         self._tell_of_problem()
         if not self.is_installed:
             await asyncio.Event().wait()  # The host takes a return for a failure, so wait for ever.
-        num_early_exits = 0
+        restarts = Restarts(*RESTART_S)
         while True:
             started = _now()
             self._online_at = math.inf  # The relays are not blamed for a child's slow start.
@@ -253,8 +250,7 @@ class Tunnel:
             self._forget_child()
             self._fail_dials()
             self._tell_of_problem()
-            num_early_exits = 1 if _now() > started + HEALTHY_S else num_early_exits + 1
-            await asyncio.sleep(backoff_s(RESTART_S[0], num_early_exits, RESTART_S[1]))
+            await asyncio.sleep(restarts.pause_after(_now() - started))
 
     async def _run_until_failure(self) -> str:
         """Runs a child and its renewals, and returns why the last one has failed."""

@@ -22,7 +22,7 @@ from typing import Any
 from p2pdiloco.bandwidth.upload_cap import UPLOAD_CAP_MIN, body_rate
 from p2pdiloco.errors import NetworkError, UserError
 from p2pdiloco.installation import advice_to_update
-from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco.protocol.backoff import HEALTHY_S, Restarts
 from p2pdiloco.protocol.wire import PROTOCOL_VERSION
 from p2pdiloco_bootstrap.libp2p.host import Host, open_host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
@@ -36,14 +36,11 @@ from p2pdiloco_bootstrap.membership.key_use import KeyUse, advice_on_twin
 from p2pdiloco_daemon.network.audience import newcomers_audience
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, REPORTED_CAUSE
 
-HEALTHY_S = 60.0
-"""A p2pd that ran for this long resets the restart backoff."""
-
 DEATHS_MAX = 8
 """The node gives up after this many consecutive early exits, which take at least half a minute."""
 
-RESTART_DELAY_MAX_S = 8.0
-"""Restarts wait 0, 1, 2, 4, ... seconds, at most this."""
+RESTART_S = (0.5, 8.0)
+"""The first restart of p2pd is immediate, and further ones wait 1, 2, 4 and then 8 seconds."""
 
 OFFLINE = "this peer is offline to keep its traffic limit"
 
@@ -62,29 +59,6 @@ _MEMBER_IS_NEWER = "a member has a newer version of p2pdiloco, and cannot train 
 
 
 logger = logging.getLogger(__name__)
-
-
-class Deaths:
-    """Counts the consecutive early exits of p2pd, and decides when to start it again."""
-
-    def __init__(self) -> None:
-        self._in_a_row = 0
-
-    def one_more(self, reason: str, lived_s: float) -> float:
-        """Notes an exit, and returns the seconds to wait.
-
-        Raises NetworkError after too many exits.
-        """
-        self._in_a_row = 1 if lived_s >= HEALTHY_S else self._in_a_row + 1
-        if self._in_a_row >= DEATHS_MAX:
-            raise NetworkError(
-                f"{reason}; that was {self._in_a_row} times in a row, each within "
-                f"{HEALTHY_S:.0f} s of its start, so this node has saved and left; "
-                "find out what stops p2pd on this machine, then start the node again"
-            )
-        if self._in_a_row == 1:
-            return 0.0
-        return backoff_s(1.0, self._in_a_row - 1, RESTART_DELAY_MAX_S)
 
 
 def reason_of(error: UserError | OSError) -> str:
@@ -298,7 +272,7 @@ class Network:
         Raises NetworkError if p2pd does not start or keeps exiting, and UserError for a problem
         that the user must fix first.
         """
-        deaths = Deaths()
+        restarts = Restarts(*RESTART_S)
         loop = asyncio.get_running_loop()
         while not self._is_closing:
             await self._online.wait()
@@ -311,7 +285,14 @@ class Network:
                 )
             if reason is None or self._is_closing:  # The node has ended the host on purpose.
                 continue
-            delay_s = deaths.one_more(reason, loop.time() - started)
+            pause_s = restarts.pause_after(loop.time() - started)
+            if restarts.num_deaths >= DEATHS_MAX:
+                raise NetworkError(
+                    f"{reason}; that was {DEATHS_MAX} times in a row, each within "
+                    f"{HEALTHY_S:.0f} s of its start, so this node has saved and left; "
+                    "find out what stops p2pd on this machine, then start the node again"
+                )
+            delay_s = pause_s if restarts.num_deaths > 1 else 0.0
             self.restarts += 1
             self.last_error = reason
             self._outage = f"{reason}; it is started again"

@@ -17,6 +17,7 @@ from functools import partial
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 
+from p2pdiloco.protocol.backoff import Restarts
 from p2pdiloco_daemon.service.job import NODE, Job
 from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.followed_runs import FOLLOW_FLAG, newest_node
@@ -61,7 +62,7 @@ def supervise(
     Returns 0 once the peer has ended normally, and USAGE_ERROR if it refuses to run.
     """
     note = partial(leave_note, log_folder)
-    wait_s = 0.0
+    restarts = Restarts(waits.first_s, waits.longest_s, waits.healthy_s)
 
     def runs_elsewhere() -> bool:
         return is_in_use(newest_node(directory) if FOLLOW_FLAG in command else directory)
@@ -80,8 +81,7 @@ def supervise(
         if code == USAGE_ERROR and not runs_elsewhere():
             note(f"the {noun} cannot run, and is not tried again before the next login: {reason}")
             return USAGE_ERROR
-        is_first = not wait_s or time.monotonic() - started > waits.healthy_s
-        wait_s = waits.first_s if is_first else min(2 * wait_s, waits.longest_s)
+        wait_s = restarts.pause_after(time.monotonic() - started)
         cause = f"was killed by signal {-code}" if code < 0 else f"failed ({reason})"
         note(f"the {noun} {cause}; next try in {wait_s:g} s")
         time.sleep(wait_s)

@@ -11,6 +11,7 @@ from admission_builders import Owner
 
 from benchmarks.harness.virtual_clock import run_virtual
 from p2pdiloco.errors import NetworkError, UserError
+from p2pdiloco.protocol.backoff import HEALTHY_S
 from p2pdiloco_bootstrap.libp2p.host import Host
 from p2pdiloco_bootstrap.libp2p.host_options import HostOptions
 from p2pdiloco_bootstrap.libp2p.p2pd.p2pd import DaemonEnded
@@ -18,7 +19,7 @@ from p2pdiloco_bootstrap.libp2p.transport.serving import Traffic
 from p2pdiloco_bootstrap.membership.identity import Identity
 from p2pdiloco_bootstrap.membership.key_use import Session
 from p2pdiloco_daemon.network import network as networks
-from p2pdiloco_daemon.network.network import DEATHS_MAX, HEALTHY_S, Network, running_network
+from p2pdiloco_daemon.network.network import DEATHS_MAX, Network, running_network
 
 OPTIONS = HostOptions(identity_path=Path("identity.key"), gate=Owner().gate(Identity.generate()))
 
@@ -61,7 +62,7 @@ class FakeHosts:
         """And gives another one the time to come up."""
         await asyncio.sleep(lived_s)
         self.opened[-1].dead.set()
-        await asyncio.sleep(networks.RESTART_DELAY_MAX_S + 1)
+        await asyncio.sleep(networks.RESTART_S[1] + 1)
 
 
 @pytest.fixture
@@ -146,7 +147,7 @@ def test_while_there_is_no_host_a_request_fails_like_one_to_a_dead_peer(hosts: F
             with pytest.raises(ConnectionError, match="started again"):
                 await network._open_stream("peer")
             hosts.refusal = None
-            await asyncio.sleep(networks.RESTART_DELAY_MAX_S)
+            await asyncio.sleep(networks.RESTART_S[1])
             assert network.host is not None and network.problem is None
 
     run_virtual(main())

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from p2pdiloco.protocol.backoff import backoff_s
+from p2pdiloco.protocol.backoff import Restarts
 from p2pdiloco_daemon.system.processes.channel import READ_BYTES, ChannelError, MessageReader
 from p2pdiloco_daemon.system.processes.child import EXIT_S, REAP_S, Child, start_child
 from p2pdiloco_daemon.system.processes.diagnostics import Death
@@ -29,10 +29,6 @@ if TYPE_CHECKING:
 RESTART_DELAY_MAX_S = 60.0
 """The longest delay of a restart. Delays double from 1 s, because each start keeps a core busy with
 imports for 4 s."""
-
-HEALTHY_S = 60.0
-"""A process that has run for this long did not crash at its start, so the next delay is 1 s
-again."""
 
 UNKILLABLE = "but it does not exit: if it is stuck in a driver, restart this machine"
 
@@ -76,7 +72,7 @@ class Supervisor[C: DataclassInstance, M: DataclassInstance](ABC):
 
     async def keep_alive(self) -> None:
         """Runs and restarts the process until `stop`."""
-        deaths = 0
+        restarts = Restarts(1.0, RESTART_DELAY_MAX_S)
         loop = asyncio.get_running_loop()
         try:
             while not self._stopping.is_set():
@@ -84,9 +80,8 @@ class Supervisor[C: DataclassInstance, M: DataclassInstance](ABC):
                 death = await self._live()
                 if self._stopping.is_set():
                     break
-                deaths = 1 if loop.time() - started >= HEALTHY_S else deaths + 1
-                delay_s = backoff_s(1.0, deaths, RESTART_DELAY_MAX_S)
-                self._report_crash(replace(death, num_in_a_row=deaths), delay_s)
+                delay_s = restarts.pause_after(loop.time() - started)
+                self._report_crash(replace(death, num_in_a_row=restarts.num_deaths), delay_s)
                 await is_set_within(self._stopping, delay_s)
         finally:
             self._ended.set()

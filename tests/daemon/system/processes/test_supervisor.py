@@ -3,9 +3,10 @@
 import asyncio
 
 from benchmarks.harness.virtual_clock import run_virtual
+from p2pdiloco.protocol.backoff import HEALTHY_S
 from p2pdiloco_daemon.system.processes.child import Child
 from p2pdiloco_daemon.system.processes.diagnostics import Death
-from p2pdiloco_daemon.system.processes.supervisor import HEALTHY_S, RESTART_DELAY_MAX_S, Supervisor
+from p2pdiloco_daemon.system.processes.supervisor import RESTART_DELAY_MAX_S, Supervisor
 from p2pdiloco_daemon.training.learner.messages import Ready, Stop
 
 NO_MEMORY_FD = -1
