@@ -1,13 +1,15 @@
 """Watches and ends the child processes of an event loop, in this package and in the daemon.
 
+`OutputTail` keeps the last words of a child. `usage_of` tells whether one is working, from which
 `Silence` distinguishes a child that hangs from one that is starved by an overloaded machine.
 `stop_process` asks a child to exit, and kills it if it does not.
 """
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import psutil
 
@@ -17,9 +19,13 @@ BUSY_CORES = 0.02
 STARVED_SHARE = 0.1
 """While a process waits for a core or a disk, at least this share of its silence counts."""
 
-
 WORKING = (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
 """The states of a process that has a core, or waits for a core or a disk."""
+
+TAIL_BYTES = 1 << 15
+"""How much of a child's output is kept. That is enough for tracebacks of 150 frames."""
+
+logger = logging.getLogger(__name__)
 
 
 class Process(Protocol):
@@ -30,6 +36,46 @@ class Process(Protocol):
     async def wait(self) -> int: ...
     def terminate(self) -> None: ...
     def kill(self) -> None: ...
+
+
+class Usage(NamedTuple):
+    """A process's state, and its totals with those of its descendants."""
+
+    status: str = psutil.STATUS_SLEEPING
+    cpu_s: float = 0.0
+    disk_bytes: int = 0
+
+
+class OutputTail:
+    """Logs what the child of this name writes, and keeps the end of it to explain its exit."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._data = b""
+
+    @property
+    def text(self) -> str:
+        return self._data.decode(errors="replace").strip()
+
+    @property
+    def lines(self) -> list[str]:
+        return [line.strip() for line in self.text.splitlines()]
+
+    def add(self, data: bytes) -> None:
+        if data:
+            logger.debug("%s: %s", self._name, data.decode(errors="replace").rstrip())
+            self._data = (self._data + data)[-TAIL_BYTES:]
+
+    async def read_some(self, output: asyncio.StreamReader) -> bytes:
+        """Adds and returns the next bytes of the output, or none at its end."""
+        data = await output.read(TAIL_BYTES)
+        self.add(data)
+        return data
+
+    async def read_all(self, output: asyncio.StreamReader) -> None:
+        """Reads the output to its end, since a child blocks on a full pipe."""
+        while await self.read_some(output):
+            pass
 
 
 class Silence:
@@ -57,7 +103,7 @@ class Silence:
 
         A busy process is charged only for the share of a core that it actually got.
         """
-        status, cpu_s = await asyncio.to_thread(usage_of, self._pid)
+        status, cpu_s, _ = await asyncio.to_thread(usage_of, self._pid)
         cores = 0.0 if self._cpu_s is None else (cpu_s - self._cpu_s) / seconds
         self._cpu_s = cpu_s
         is_busy = cores >= BUSY_CORES or status in WORKING
@@ -94,7 +140,33 @@ async def exits_within(process: Process, timeout_s: float) -> bool:
     return True
 
 
-def status_of(process: psutil.Process) -> str:
+def process_tree(pid: int | None = None) -> list[psutil.Process]:
+    """Returns a process, by default this one, and its descendants. It is empty after its end."""
+    with suppress(psutil.Error):
+        leader = psutil.Process(pid)
+        return [leader, *leader.children(recursive=True)]
+    return []
+
+
+def usage_of(pid: int) -> Usage:
+    """Returns the state of a process, and the CPU time and disk traffic of its tree.
+
+    This blocks.
+    """
+    status, cpu_s, disk_bytes = Usage()
+    with suppress(OSError):  # No file can be opened.
+        for process in process_tree(pid):
+            with suppress(psutil.Error):  # The process has just ended.
+                status = _status_of(process) if process.pid == pid else status
+                # This includes the time of ended children, such as compilers.
+                cpu_s += sum(process.cpu_times()[:4])
+                if hasattr(process, "io_counters"):  # macOS has none
+                    counters = process.io_counters()
+                    disk_bytes += counters.read_bytes + counters.write_bytes
+    return Usage(status, cpu_s, disk_bytes)
+
+
+def _status_of(process: psutil.Process) -> str:
     """Returns a process's status, in which "running" means that it has a core or waits for one.
 
     Only Linux tells that. On macOS, psutil also reports a sleeping process as running.
@@ -103,13 +175,3 @@ def status_of(process: psutil.Process) -> str:
     if status == psutil.STATUS_RUNNING and not psutil.LINUX:
         return psutil.STATUS_SLEEPING
     return status
-
-
-def usage_of(pid: int) -> tuple[str, float]:
-    """Returns the status of a process and the processor time that it has used. This blocks."""
-    try:
-        process = psutil.Process(pid)
-        times = process.cpu_times()
-        return status_of(process), times.user + times.system
-    except psutil.Error, OSError:  # It has just ended, or no file can be opened.
-        return psutil.STATUS_SLEEPING, 0.0

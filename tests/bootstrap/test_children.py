@@ -1,4 +1,4 @@
-"""How a child process is ended."""
+"""How a child process is heard and ended."""
 
 import asyncio
 import signal
@@ -6,7 +6,7 @@ from asyncio.subprocess import PIPE, Process
 
 import pytest
 
-from p2pdiloco_bootstrap.children import stop_process
+from p2pdiloco_bootstrap.children import TAIL_BYTES, OutputTail, stop_process
 
 OBEDIENT = "echo ready; read _; exit 3"
 DEAF = f"trap '' TERM; {OBEDIENT}"
@@ -39,6 +39,14 @@ def test_a_child_is_asked_and_then_killed(
         await stop_process(child, grace_s)  # A child that has ended is left alone.
 
     asyncio.run(main())
+
+
+def test_the_end_of_the_output_is_kept_however_it_arrives() -> None:
+    tail = OutputTail("the child")
+    for data in (b"x" * 3 * TAIL_BYTES, b"\n  caf\xc3", b"\xa9 is ", b"closed\n\n"):
+        tail.add(data)
+    assert len(tail.text) <= TAIL_BYTES
+    assert tail.lines[-1] == "café is closed"
 
 
 def test_a_cancelled_stop_kills_the_child() -> None:

@@ -26,7 +26,7 @@ from urllib.parse import urlsplit
 from yarl import URL
 
 from p2pdiloco.protocol.backoff import Restarts
-from p2pdiloco_bootstrap.children import Silence, stop_process
+from p2pdiloco_bootstrap.children import OutputTail, Silence, stop_process
 from p2pdiloco_bootstrap.membership.identity import Identity, peer_id_of, public_key_of
 from p2pdiloco_bootstrap.membership.relay_urls import server_of
 from p2pdiloco_bootstrap.tunnel import messages
@@ -141,7 +141,6 @@ class Tunnel:
         self._has_child = asyncio.Event()
         self._has_answered = False
         self._has_hung = False
-        self._last_words = ""
         self._online_at = _now()
         self._failure = None if self.is_installed else NOT_INSTALLED
         self._told_problem: str | None = None
@@ -268,7 +267,7 @@ class Tunnel:
         self.pid = child.pid
         self._input = child.stdin
         self._has_hung = False
-        self._last_words = ""
+        stderr = OutputTail("tunnel")
         self._send(replace(self._start, relay_faults=self.report.relay_faults))
         self._configure()
         for key in self._dials:  # A renewal has interrupted these.
@@ -276,7 +275,7 @@ class Tunnel:
         self._has_child.set()
         try:
             async with asyncio.TaskGroup() as tasks:
-                errors = tasks.create_task(self._read_errors(child.stderr), name="tunnel errors")
+                errors = tasks.create_task(stderr.read_all(child.stderr), name="tunnel errors")
                 polling = tasks.create_task(self._poll(child), name="tunnel polls")
                 while (line := await child.stdout.readline()).endswith(b"\n"):
                     self._take(line)
@@ -290,8 +289,7 @@ class Tunnel:
         how = f"ended with code {child.returncode}"
         if self._has_hung:
             how = "hung"
-        last_words = f" ({self._last_words})" if self._last_words else ""
-        return f"the tunnel's process {how}{last_words}, and is started again"
+        return f"the tunnel's process {how}{_last_words(stderr)}, and is started again"
 
     async def _poll(self, child: asyncio.subprocess.Process) -> None:
         """Polls the child for reports, and kills it if it stays silent for too long."""
@@ -307,14 +305,6 @@ class Tunnel:
         self._has_hung = True
         with suppress(ProcessLookupError):
             child.kill()
-
-    async def _read_errors(self, errors: asyncio.StreamReader) -> None:
-        """Logs the child's stderr, and keeps the last line to explain its exit."""
-        while text := (await errors.read(1 << 16)).decode(errors="replace"):
-            logger.debug("tunnel: %s", text)
-            # Python frames the traceback of an exception group with these characters.
-            lines = [line.strip(" |+-") for line in text.splitlines()]
-            self._last_words = next(filter(None, reversed(lines)), self._last_words)[:200]
 
     def _take(self, line: bytes) -> None:
         """Handles one line of the child's output."""
@@ -472,6 +462,13 @@ async def _spawn(prefix: Sequence[str] = ()) -> asyncio.subprocess.Process:
         env=environment,
         process_group=0,  # A Ctrl-C in the terminal is for the host, which says goodbye first.
     )
+
+
+def _last_words(stderr: OutputTail) -> str:
+    """Returns the child's last line in parentheses, to append to a message, or an empty string."""
+    # Python frames the traceback of an exception group with these characters.
+    lines = list(filter(None, (line.strip(" |+-") for line in stderr.lines)))
+    return f" ({lines[-1][:200]})" if lines else ""
 
 
 def _mirror_named_by(url: str) -> Mirror | None:

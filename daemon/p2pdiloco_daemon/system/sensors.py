@@ -17,6 +17,7 @@ import psutil
 
 from p2pdiloco.limits.settings import Machine
 from p2pdiloco.models.hardware.devices import best_traits
+from p2pdiloco_bootstrap.children import process_tree
 from p2pdiloco_daemon.system import wsl
 
 MAC_FREE_SHARE = 2 / 3
@@ -168,14 +169,6 @@ def card_makers(root: Path = _ROOT) -> list[Maker]:
         names = wsl.ask("powershell.exe", "-NoProfile", "-Command", query)
         makers |= {maker for maker, name in _CARD_NAMES.items() if re.search(name, names, re.I)}
     return [each for each in _MAKERS.values() if each in makers]
-
-
-def process_tree(pid: int | None = None) -> list[psutil.Process]:
-    """Returns a process, by default this one, and its descendants. It is empty after its end."""
-    with suppress(psutil.Error):
-        leader = psutil.Process(pid)
-        return [leader, *leader.children(recursive=True)]
-    return []
 
 
 def _free_on_mac(root: Path) -> int:

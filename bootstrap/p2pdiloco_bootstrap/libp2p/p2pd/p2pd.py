@@ -10,18 +10,14 @@ We start it ourselves, because `hivemind.P2P.create` cannot do three things that
 import asyncio
 import errno
 import importlib.resources
-import logging
 import os
 import re
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from p2pdiloco.errors import UserError
-from p2pdiloco_bootstrap.children import Silence, stop_process
-
-logger = logging.getLogger(__name__)
+from p2pdiloco_bootstrap.children import OutputTail, Silence, stop_process
 
 START_TIMEOUT_S = 20.0
 """The time limit of a start, which is fifty times the usual 0.4 s, for a busy or cold machine."""
@@ -41,9 +37,6 @@ HUNG_S = 60.0
 STOPPED_S = 18.0
 """A p2pd that a signal has stopped is killed sooner, since no slow machine explains that."""
 
-_LINES_KEPT = 20
-"""The number of last output lines that are kept, to explain why p2pd has ended."""
-
 
 class DaemonEnded(ConnectionError):
     """p2pd has exited unexpectedly, or was killed because it hung."""
@@ -54,7 +47,7 @@ class NetworkDaemon:
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
-        self._lines: deque[str] = deque(maxlen=_LINES_KEPT)
+        self._output = OutputTail("p2pd")
         self._silence = Silence(process.pid)
         self._has_hung = False
 
@@ -99,38 +92,25 @@ class NetworkDaemon:
         if self._has_hung:
             silent_s = self._silence.total_s
             return DaemonEnded(f"the network process p2pd hung for {silent_s:.0f} s and was killed")
-        last = f"; its last words: {self._lines[-1]}" if self._lines else ""
+        lines = self._output.lines
+        last = f"; its last words: {lines[-1]}" if lines else ""
         return DaemonEnded(
             f"the network process p2pd (pid {self.pid}) ended with code {code}{last}"
         )
 
     async def _read_until_ready(self) -> None:
         """Reads the output until p2pd prints its peer id, and raises if it ends before that."""
-        while (line := await self._read_line()) is not None:
-            if line.startswith("Peer ID:"):
+        assert self._process.stdout
+        while await self._output.read_some(self._process.stdout):
+            if any(line.startswith("Peer ID:") for line in self._output.lines):
                 return
         if await self._process.wait() < 0:  # A signal killed it, so its output explains nothing.
             raise await self.wait_ended()
-        raise _start_failed("\n".join(self._lines))
+        raise _start_failed(self._output.text)
 
     async def _drain(self) -> None:
-        """Reads the output to its end, since a child blocks on a full pipe."""
-        while await self._read_line() is not None:
-            pass
-
-    async def _read_line(self) -> str | None:
-        """Reads and logs one line of output. Returns None at its end."""
-        assert self._process.stdout is not None
-        try:
-            line = await self._process.stdout.readline()
-        except ValueError:  # longer than the reader's limit of 64 KiB
-            return "(a line too long to keep)"
-        if not line:
-            return None
-        text = line.decode(errors="replace").rstrip("\n")
-        self._lines.append(text)
-        logger.debug("p2pd: %s", text)
-        return text
+        assert self._process.stdout
+        await self._output.read_all(self._process.stdout)
 
 
 @asynccontextmanager

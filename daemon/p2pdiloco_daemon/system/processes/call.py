@@ -26,7 +26,7 @@ from p2pdiloco_daemon.system.processes.channel import READ_BYTES, MessageReader,
 from p2pdiloco_daemon.system.processes.child import EXIT_S, Child, start_child
 from p2pdiloco_daemon.system.processes.diagnostics import enable_stack_dumps
 from p2pdiloco_daemon.system.processes.forkserver import FORK_S, Forkserver
-from p2pdiloco_daemon.system.processes.watchdog import Watchdog
+from p2pdiloco_daemon.system.processes.watchdog import Hung, Watchdog
 
 TEXT_CHARACTERS_MAX = 4000
 """The length to which `displayable` cuts a message."""
@@ -119,23 +119,26 @@ async def call_in_child[Request, Update, Reply](
         with suppress(_NoReply):
             async with deadline:
                 coming = _receive_reply(function, child, timeouts, on_progress)
-                reply = await (_unless_hung(coming, child, watchdog) if watchdog else coming)
+                if watchdog:
+                    coming = watchdog.unless_hung(coming, child.process.pid)
+                reply = await coming
                 is_kept = keep is not None and keep(child, reply)
                 return reply
         # The child has left without a reply. It gets time to exit, so that its status is its own.
         await child.ends_within(EXIT_S)
+    except Hung as hang:
+        await child.log_stacks(f"the process of {child.name} hangs, and is killed: {hang}")
+        raise ChildHung(f"its process hung: {hang}") from None
     except TimeoutError:
         if not deadline.expired():
             raise
         raise ChildFailed(f"no answer within {timeouts.total_s:.0f} s") from None
     finally:
         if not is_kept:
-            child.kill()
-            child.writer.close()
-            await child.ends_within(EXIT_S)
+            await child.close()
         await asyncio.wait((reading,), timeout=EXIT_S)
     code = child.process.returncode
-    stderr = child.stderr_tail.decode(errors="replace").strip()
+    stderr = child.stderr_tail.text
     if code == IMPORT_FAILED_CODE and stderr:
         sentence = stderr.splitlines()[-1]
         raise ChildFailed(sentence, code, stderr) from LibraryError(sentence)
@@ -183,21 +186,6 @@ async def _start(
             return await start_child(module, module, 1, file.fileno(), forkserver, shares_stderr)
     except OSError as error:
         raise ChildFailed(f"no process can be started ({error.strerror})") from error
-
-
-async def _unless_hung[T](reply: Awaitable[T], child: Child[_Message], watchdog: Watchdog) -> T:
-    """Returns the reply. If the watchdog fires first, it logs the stacks and raises ChildHung."""
-    receiving = asyncio.ensure_future(reply)
-    hang = asyncio.create_task(watchdog.until_hung(child.process.pid), name="watchdog")
-    try:
-        await asyncio.wait((receiving, hang), return_when=asyncio.FIRST_COMPLETED)
-        if receiving.done():
-            return receiving.result()
-    finally:
-        receiving.cancel()
-        hang.cancel()
-    await child.log_stacks(f"the process of {child.name} hangs, and is killed: {hang.result()}")
-    raise ChildHung(f"its process hung: {hang.result()}")
 
 
 async def _receive_reply[Request, Update, Reply](

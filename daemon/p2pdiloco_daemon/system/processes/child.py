@@ -10,14 +10,14 @@ import os
 import re
 import signal
 import socket
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import psutil
 
-from p2pdiloco_bootstrap.children import exits_within
+from p2pdiloco_bootstrap.children import OutputTail, exits_within, process_tree
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
@@ -29,9 +29,8 @@ from p2pdiloco_daemon.system.processes.diagnostics import (
     innermost_frames,
     tracebacks_in,
 )
-from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver, reading
+from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
 from p2pdiloco_daemon.system.processes.parent_death import bound_command
-from p2pdiloco_daemon.system.sensors import process_tree
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -45,9 +44,6 @@ EXIT_S = 10.0
 REAP_PERIOD_S = 0.05
 REAP_S = 3.0
 """The time that the killed processes of a child's group have to give back their memory."""
-
-STDERR_TAIL_BYTES = 1 << 15
-"""How much of the end of stderr is kept. That is enough for tracebacks of 150 frames."""
 
 DUMP_S = 0.5
 """The time that a hung process has to write its stacks."""
@@ -90,22 +86,21 @@ class Child[C: DataclassInstance](Connection[C]):
     name: str
     """The subject of log messages, such as "the learner process"."""
     process: asyncio.subprocess.Process | ForkedProcess
+    stderr: asyncio.StreamReader | None = None
+    """None if the process writes to our own stderr."""
     was_killed_here: bool = False
-    stderr_tail: bytes = b""
+    stderr_tail: OutputTail = field(init=False)
     _dump: bytes | None = None
     """What the process has written to stderr since it was asked for its stacks."""
 
+    def __post_init__(self) -> None:
+        self.stderr_tail = OutputTail(self.name)
+
     async def read_stderr(self) -> None:
         """Logs the process's stderr until it closes, and keeps its end."""
-        stderr = self.process.stderr
-        while stderr and (data := await stderr.read(STDERR_TAIL_BYTES)):
-            self._note_stderr(data)
-
-    def _note_stderr(self, data: bytes) -> None:
-        logger.debug("%s: %s", self.name, data.decode(errors="replace").rstrip())
-        self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
-        if self._dump is not None:
-            self._dump = (self._dump + data)[:DUMP_BYTES_MAX]
+        while self.stderr and (data := await self.stderr_tail.read_some(self.stderr)):
+            if self._dump is not None:
+                self._dump = (self._dump + data)[:DUMP_BYTES_MAX]
 
     async def log_stacks(self, headline: str) -> None:
         """Logs the stacks of the process and its descendants.
@@ -123,7 +118,7 @@ class Child[C: DataclassInstance](Connection[C]):
 
     def log_tracebacks(self) -> None:
         """Writes the tracebacks of an ended process to the log file, but not to the terminal."""
-        tracebacks = tracebacks_in(self.stderr_tail.decode(errors="replace"))
+        tracebacks = tracebacks_in(self.stderr_tail.text)
         if tracebacks:
             write_to_log_file(f"{self.name} wrote before it ended:\n{tracebacks}")
 
@@ -140,9 +135,9 @@ class Child[C: DataclassInstance](Connection[C]):
                 how += " (out of memory?)"
         else:
             how = f"exit code {code}"
-        lines = self.stderr_tail.decode(errors="replace").strip().splitlines()[-5:]
+        lines = self.stderr_tail.lines[-5:]
         may_lack_memory = self._may_lack_memory(code, lines)
-        return Death(how, self.name, tuple(map(str.strip, lines)), may_lack_memory)
+        return Death(how, self.name, tuple(lines), may_lack_memory)
 
     def _may_lack_memory(self, code: int | None, last_lines: Sequence[str]) -> bool:
         """Returns whether the process may have ended for lack of memory.
@@ -170,12 +165,21 @@ class Child[C: DataclassInstance](Connection[C]):
             if not await self.ends_within(STOP_TERMINATED_S):
                 self.kill()
 
+    async def close(self) -> bool:
+        """Kills the group, and waits until its memory is free. Returns False if it stays."""
+        self.kill()
+        self.writer.close()
+        has_ended = await self.ends_within(EXIT_S)
+        if has_ended:
+            await self._reap()
+        return has_ended
+
     def kill(self) -> None:
         """Kills the whole process group."""
         with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie
             os.killpg(self.process.pid, signal.SIGKILL)
 
-    async def reap(self) -> None:
+    async def _reap(self) -> None:
         """Reaps a dead child's children, such as a learner's ranks, which we have adopted."""
         # No process is left, or one is stuck in a driver.
         with suppress(ChildProcessError, TimeoutError):
@@ -203,52 +207,58 @@ async def start_child[C: DataclassInstance](
     shares_stderr: bool = False,
     more_fds: Sequence[int] = (),
 ) -> Child[C]:
-    """Starts `python -m MODULE CONTROL_FD DATA_FD MORE_FDS` as a child that dies with this process.
-
-    The child is forked from the forkserver if possible, and otherwise executed. Raises OSError.
-    """
+    """Starts `python -m MODULE CONTROL_FD DATA_FD MORE_FDS` as `start_module` does."""
     ours, theirs = socket.socketpair()
     reader, writer = await asyncio.open_unix_connection(sock=ours)
     try:
-        with theirs:
+        with theirs, ExitStack() as stack:
+            stderr = None
+            stderr_fd = 2
+            if not shares_stderr:
+                stderr, stderr_end = await output_channel()
+                stderr_fd = stack.enter_context(stderr_end).fileno()
             fds = (theirs.fileno(), data_fd, *more_fds)
-            forked = forkserver and await _forked(name, module, fds, forkserver, shares_stderr)
-            process = forked or await _executed(module, threads, fds, shares_stderr)
-            return Child(name, process, reader=reader, writer=writer)
+            variables = {"OMP_NUM_THREADS": str(threads), "GOMP_SPINCOUNT": "0"}
+            process = await start_module(name, module, fds, stderr_fd, forkserver, variables)
+            return Child(name, process, stderr, reader=reader, writer=writer)
     except BaseException:
         writer.close()
         raise
 
 
-async def _forked(
-    name: str, module: str, fds: Sequence[int], forkserver: Forkserver, shares_stderr: bool
-) -> ForkedProcess | None:
-    """Forks the child, or returns None if the forkserver is retired or fails."""
-    if forkserver.is_retired:
-        return None
-    try:
-        if shares_stderr:
-            return await forkserver.fork(module, 2, fds)
-        read_end, stderr_end = socket.socketpair()
-        with stderr_end:
-            stderr = await reading(read_end)
-            process = await forkserver.fork(module, stderr_end.fileno(), fds)
-        process.stderr = stderr
-        return process
-    except OSError as error:
-        logger.warning("%s is executed, since it cannot be forked: %s", name, error)
-        return None
+async def start_module(
+    name: str,
+    module: str,
+    fds: Sequence[int],
+    stderr_fd: int,
+    forkserver: Forkserver | None,
+    variables: Mapping[str, str],
+) -> asyncio.subprocess.Process | ForkedProcess:
+    """Starts `python -m MODULE FDS...` in its own session, as a child that dies with this process.
 
-
-async def _executed(
-    module: str, threads: int, fds: Sequence[int], shares_stderr: bool
-) -> asyncio.subprocess.Process:
+    The child is forked from the forkserver if possible. Otherwise it is executed, and imports its
+    libraries under the further environment `variables`. Raises OSError.
+    """
+    if forkserver and not forkserver.is_retired:
+        try:
+            return await forkserver.fork(module, stderr_fd, fds)
+        except OSError as error:
+            logger.warning("%s is executed, since it cannot be forked: %s", name, error)
     return await asyncio.create_subprocess_exec(
         *bound_command(module, *map(str, fds)),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.DEVNULL,
-        stderr=None if shares_stderr else asyncio.subprocess.PIPE,
+        stderr=stderr_fd,
         pass_fds=fds,
         start_new_session=True,
-        env={**os.environ, "OMP_NUM_THREADS": str(threads), "GOMP_SPINCOUNT": "0"},
+        env={**os.environ, **variables},
     )
+
+
+async def output_channel() -> tuple[asyncio.StreamReader, socket.socket]:
+    """Returns a reader that closes at EOF, and the end to which a child writes."""
+    ours, theirs = socket.socketpair()
+    reader = asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, ours)
+    return reader, theirs

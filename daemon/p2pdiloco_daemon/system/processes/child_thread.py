@@ -53,7 +53,7 @@ class ChildThread[C: DataclassInstance](Child[C]):
             writer.close()
         if words:
             self._exit_code = words[0]
-            self._note_stderr(words[1:])
+            self.stderr_tail.add(words[1:])
         else:
             await self.process.wait()
         self._ended.set()
@@ -77,7 +77,7 @@ class ChildThread[C: DataclassInstance](Child[C]):
         """Closes the control socket, which ends the thread once it reads or sends again."""
         self.writer.transport.abort()
 
-    async def reap(self) -> None:
+    async def _reap(self) -> None:
         """Does nothing, since the process goes on."""
 
 

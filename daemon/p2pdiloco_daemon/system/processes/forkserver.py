@@ -93,7 +93,6 @@ class ForkedProcess:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self.stderr: asyncio.StreamReader | None = None
         self.returncode: int | None = None
         self._pidfd = pidfd_open(pid)
         self._ended = asyncio.Event()
@@ -165,14 +164,6 @@ GetForkserver = Callable[[], Forkserver | None]
 
 def no_forkserver() -> None:
     """The `GetForkserver` of a command whose children are executed."""
-
-
-async def reading(source: socket.socket) -> asyncio.StreamReader:
-    """Returns a reader of the socket, which is closed at EOF."""
-    reader = asyncio.StreamReader()
-    protocol = asyncio.StreamReaderProtocol(reader)
-    await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, source)
-    return reader
 
 
 @contextmanager

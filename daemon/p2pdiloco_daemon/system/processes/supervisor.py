@@ -20,7 +20,7 @@ from p2pdiloco_daemon.system.processes.child import EXIT_S, REAP_S, Child, start
 from p2pdiloco_daemon.system.processes.diagnostics import Death
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.processes.shared_memory import memory_bytes, open_memory_file
-from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
+from p2pdiloco_daemon.system.processes.watchdog import Activity, Hung, Watchdog
 from p2pdiloco_daemon.system.waiting import is_set_within
 
 if TYPE_CHECKING:
@@ -161,12 +161,10 @@ class Supervisor[C: DataclassInstance, M: DataclassInstance](ABC):
                 beside.cancel()
                 if problem is None:  # The child has closed its socket, and may exit by itself.
                     child.was_killed_here = not await child.ends_within(EXIT_S)
-                child.kill()
-                if not await child.ends_within(EXIT_S):
+                if not await child.close():
                     problem = f"{problem or self.name + ' has left'}, {UNKILLABLE}"
                 await asyncio.wait((stderr,), timeout=REAP_S)
                 stderr.cancel()
-            await child.reap()
             child.log_tracebacks()
             reason = self._kill_reason or problem
             death = Death(reason) if reason else await self._cause_of_death(child)
@@ -203,22 +201,18 @@ class Supervisor[C: DataclassInstance, M: DataclassInstance](ABC):
         def is_awaited() -> bool:
             return self._has_work() and not self._is_delivering
 
-        async with asyncio.TaskGroup() as tasks:
-            receiving = tasks.create_task(self._receive(child), name=f"{self.name}: messages")
-            hang = tasks.create_task(self._watchdog.until_hung(child.process.pid, is_awaited))
-            await asyncio.wait((receiving, hang), return_when=asyncio.FIRST_COMPLETED)
-            hang.cancel()
-            # `cancel` returns False if the task has already ended, in which case nothing hangs.
-            if not receiving.cancel():
-                return receiving.result()
-        self._hung_in = self._watchdog.activity
-        if self._forkserver:
-            # The hang may come from a lock that every fork inherits.
-            self._forkserver.retire()
-        await child.log_stacks(f"{self.name} hangs, and is restarted: {hang.result()}")
-        reason = f"{self.name} hung: {hang.result()}, so its node killed it"
-        self._on_hang(reason)
-        return reason
+        try:
+            receiving = self._receive(child)
+            return await self._watchdog.unless_hung(receiving, child.process.pid, is_awaited)
+        except Hung as hang:
+            self._hung_in = self._watchdog.activity
+            if self._forkserver:
+                # The hang may come from a lock that every fork inherits.
+                self._forkserver.retire()
+            await child.log_stacks(f"{self.name} hangs, and is restarted: {hang}")
+            reason = f"{self.name} hung: {hang}, so its node killed it"
+            self._on_hang(reason)
+            return reason
 
     async def _receive(self, child: Child[C]) -> str | None:
         """Delivers messages until the socket closes. Returns the error if one is invalid."""

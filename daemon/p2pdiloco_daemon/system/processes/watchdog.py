@@ -7,15 +7,12 @@ not trigger this.
 """
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Coroutine
 from enum import Enum
-from typing import NamedTuple
 
 import psutil
 
-from p2pdiloco_bootstrap.children import BUSY_CORES, WORKING, status_of
-from p2pdiloco_daemon.system.sensors import process_tree
+from p2pdiloco_bootstrap.children import BUSY_CORES, WORKING, Usage, usage_of
 
 POLL_S = 2.0
 HEARTBEAT_S = 5.0
@@ -65,12 +62,8 @@ _WITHOUT_HEARTBEATS = (
 """The activities with long parts that send no heartbeats, such as imports and compilations."""
 
 
-class Usage(NamedTuple):
-    """A process's state, and its totals with those of its descendants."""
-
-    status: str = psutil.STATUS_SLEEPING
-    cpu_s: float = 0.0
-    disk_bytes: int = 0
+class Hung(Exception):
+    """The child hangs. The message describes how."""
 
 
 class Watchdog:
@@ -92,6 +85,22 @@ class Watchdog:
         """Notes that the child has made progress, and what it does next."""
         self.activity = activity or self.activity
         self._silent_s = self._stalled_s = self._stopped_s = 0.0
+
+    async def unless_hung[T](
+        self, work: Coroutine[None, None, T], pid: int, has_work: Callable[[], bool] = lambda: True
+    ) -> T:
+        """Returns the result of `work`, or cancels it and raises Hung if the process hangs."""
+        working = asyncio.create_task(work, name=f"work with process {pid}")
+        hang = asyncio.create_task(self.until_hung(pid, has_work), name="watchdog")
+        try:
+            await asyncio.wait((working, hang), return_when=asyncio.FIRST_COMPLETED)
+            if working.done():
+                return working.result()
+            raise Hung(hang.result())
+        finally:
+            working.cancel()
+            hang.cancel()
+            await asyncio.wait((working, hang))
 
     async def until_hung(self, pid: int, has_work: Callable[[], bool] = lambda: True) -> str:
         """Waits until the process hangs, and returns a description of the hang.
@@ -123,20 +132,3 @@ class Watchdog:
         self._silent_s += POLL_S
         self._stalled_s = 0.0 if has_progressed else self._stalled_s + POLL_S
         self._stopped_s = self._stopped_s + POLL_S if is_stopped else 0.0
-
-
-def usage_of(pid: int) -> Usage:
-    """Returns the state of a process, and the CPU time and disk traffic of its tree.
-
-    This blocks.
-    """
-    status, cpu_s, disk_bytes = Usage()
-    for process in process_tree(pid):
-        with suppress(psutil.Error):  # The process has just ended.
-            status = status_of(process) if process.pid == pid else status
-            # This includes the time of ended children, such as compilers.
-            cpu_s += sum(process.cpu_times()[:4])
-            if hasattr(process, "io_counters"):  # macOS has none
-                counters = process.io_counters()
-                disk_bytes += counters.read_bytes + counters.write_bytes
-    return Usage(status, cpu_s, disk_bytes)

@@ -23,8 +23,8 @@ import psutil
 from setproctitle import setproctitle
 
 from p2pdiloco.errors import NotFiniteError, P2PDilocoError, one_line
+from p2pdiloco_bootstrap.children import TAIL_BYTES, OutputTail
 from p2pdiloco_daemon.system.imports import import_failure
-from p2pdiloco_daemon.system.processes.child import STDERR_TAIL_BYTES
 from p2pdiloco_daemon.system.processes.diagnostics import OUT_OF_MEMORY_CODE, enable_stack_dumps
 from p2pdiloco_daemon.system.processes.forkserver import run_and_exit
 from p2pdiloco_daemon.system.processes.parent_death import bind_to
@@ -50,18 +50,18 @@ class _Rank:
     name: str
     pid: int
     stderr_fd: int
-    stderr_tail: bytes = b""
+    stderr_tail: OutputTail
     num_stopped_polls: int = 0
 
     def read(self) -> str:
         """Returns what the rank has written to stderr since the last call, or "" if it ended."""
-        data = os.read(self.stderr_fd, STDERR_TAIL_BYTES)
-        self.stderr_tail = (self.stderr_tail + data)[-STDERR_TAIL_BYTES:]
+        data = os.read(self.stderr_fd, TAIL_BYTES)
+        self.stderr_tail.add(data)
         return data.decode(errors="replace")
 
     def last_stderr_line(self) -> str:
-        lines = self.stderr_tail.decode(errors="replace").strip().splitlines()
-        return lines[-1].strip() if lines else "it said nothing"
+        lines = self.stderr_tail.lines
+        return lines[-1] if lines else "it said nothing"
 
     def position(self) -> str:
         """Returns the Python line that the rank is executing, from `faulthandler`."""
@@ -182,7 +182,7 @@ def _fork(name: str, run: Callable[[], None]) -> _Rank:
         os.dup2(write_end, 2)
         run_and_exit(partial(_run_rank, name, parent, run))
     os.close(write_end)
-    return _Rank(name, pid, read_end)
+    return _Rank(name, pid, read_end, OutputTail(name))
 
 
 def _run_rank(name: str, parent: int, run: Callable[[], None]) -> None:

@@ -75,7 +75,7 @@ def test_only_a_silence_that_the_machine_does_not_explain_counts(
         assert watching.cancel()
 
     process = Mock()
-    monkeypatch.setattr(children, "usage_of", lambda _: (status, 0.0))
+    monkeypatch.setattr(children, "usage_of", lambda _: children.Usage(status))
     monkeypatch.setattr(asyncio, "to_thread", inline)
     run_virtual(main())
     assert process.kill.called is is_killed

@@ -4,6 +4,7 @@ import asyncio
 import math
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -44,6 +45,8 @@ def act(path: Path, report_progress: Callable[[int], None]) -> Echo:
             raise ValueError("a bug\nand a hint")
         case "die":
             os.kill(os.getpid(), signal.SIGKILL)
+        case "fork" if os.fork() == 0:
+            signal.pause()
         case "hang":
             signal.pause()
     return Echo(path, math.inf, sys.stdin.read())
@@ -62,6 +65,22 @@ def test_a_hung_call_fails_and_logs_its_stack(caplog: pytest.LogCaptureFixture) 
     with pytest.raises(ChildHung):
         asyncio.run(call_in_child(ACT, Path("hang"), on_progress=lose_patience, watchdog=watchdog))
     assert " in act\n" in caplog.text
+
+
+ADOPTING_CALLER = """
+import asyncio, pathlib, psutil
+from p2pdiloco_daemon.system.kernel import adopt_orphans
+from test_call import ACT, call_in_child
+
+adopt_orphans()
+asyncio.run(call_in_child(ACT, pathlib.Path("fork")))
+print(psutil.Process().children())
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only there does a daemon adopt orphans")
+def test_what_the_child_has_started_leaves_no_zombie() -> None:
+    assert subprocess.check_output([sys.executable, "-c", ADOPTING_CALLER], text=True) == "[]\n"
 
 
 def test_request_and_reply_arrive_unchanged(tmp_path: Path) -> None:

@@ -34,9 +34,9 @@ def test_a_death_is_told_with_its_last_words(code: int, was_killed_here: bool, w
         cast(asyncio.subprocess.Process, SimpleNamespace(returncode=code)),
         reader=cast(asyncio.StreamReader, None),
         writer=cast(asyncio.StreamWriter, None),
-        stderr_tail=b"no such text\n",
         was_killed_here=was_killed_here,
     )
+    child.stderr_tail.add(b"no such text\n")
     assert child.death().reason.startswith(f"the learner process ended: {words}")
 
 
@@ -60,8 +60,8 @@ def test_a_lack_of_memory_is_read_from_text_only_if_native_code_has_ended_the_ch
         cast(asyncio.subprocess.Process, SimpleNamespace(returncode=code)),
         reader=cast(asyncio.StreamReader, None),
         writer=cast(asyncio.StreamWriter, None),
-        stderr_tail=stderr,
     )
+    child.stderr_tail.add(stderr)
     assert child.death().may_lack_memory is may_lack_memory
 
 
@@ -103,8 +103,8 @@ def test_the_log_file_gets_whole_tracebacks_without_what_may_quote_the_data(
         cast(asyncio.subprocess.Process, died),
         reader=cast(asyncio.StreamReader, None),
         writer=cast(asyncio.StreamWriter, None),
-        stderr_tail=died.stderr,
     )
+    child.stderr_tail.add(died.stderr)
     open_log_file(tmp_path)
     child.log_tracebacks()
     close_log_file()

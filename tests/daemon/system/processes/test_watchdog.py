@@ -1,16 +1,18 @@
 """When a silent child counts as hung, with the shipped deadlines on the virtual clock."""
 
 import asyncio
+import errno
 import os
 from collections.abc import Iterable
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
 from benchmarks.harness.virtual_clock import run_virtual
-from p2pdiloco_bootstrap import children
+from p2pdiloco_bootstrap.children import Usage
 from p2pdiloco_daemon.system.processes import watchdog
-from p2pdiloco_daemon.system.processes.watchdog import Activity, Usage, Watchdog
+from p2pdiloco_daemon.system.processes.watchdog import Activity, Watchdog
 
 FOREVER = 1e6
 STOPPED, ASLEEP, SPINNING = Usage("stopped"), Usage(), Usage("running", 1.0)
@@ -98,4 +100,10 @@ def test_only_linux_is_believed_that_a_process_waits_for_a_core(
     monkeypatch.setattr(psutil, "LINUX", is_linux)
     monkeypatch.setattr(psutil.Process, "status", lambda _: reported)
     assert watchdog.usage_of(os.getpid()).status == believed
-    assert children.usage_of(os.getpid())[0] == believed
+
+
+def test_a_daemon_without_free_descriptors_sees_an_idle_child(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(psutil, "Process", Mock(side_effect=OSError(errno.EMFILE, "too many")))
+    assert watchdog.usage_of(os.getpid()) == ASLEEP

@@ -9,8 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pdiloco.models.memory.capacity import FreeMemory
-from p2pdiloco_daemon.system.processes.child import EXIT_S, Child
-from p2pdiloco_daemon.system.processes.forkserver import reading
+from p2pdiloco_daemon.system.processes.child import Child, output_channel
 from p2pdiloco_daemon.training.learner.messages import Command
 
 
@@ -37,17 +36,15 @@ class Preloader:
         child = self._child
         if child is None:
             return None
-        read_end, stderr_end = socket.socketpair()
+        stderr, stderr_end = await output_channel()
         try:
-            with stderr_end:
-                child.process.stderr = await reading(read_end)
-                with child.writer.get_extra_info("socket").dup() as control:
-                    socket.send_fds(control, [b"\0"], [stderr_end.fileno(), *fds])
+            with stderr_end, child.writer.get_extra_info("socket").dup() as control:
+                socket.send_fds(control, [b"\0"], [stderr_end.fileno(), *fds])
         except OSError:
             await self.end()
             return None
         self._forget()
-        return Child(name, child.process, reader=child.reader, writer=child.writer)
+        return Child(name, child.process, stderr, reader=child.reader, writer=child.writer)
 
     async def end(self) -> None:
         """Kills the process if it still waits, and returns once its memory is free."""
@@ -55,9 +52,7 @@ class Preloader:
         if child is None:
             return
         self._forget()
-        child.kill()
-        child.writer.close()
-        await child.ends_within(EXIT_S)
+        await child.close()
 
     def _forget(self) -> None:
         self._child = None

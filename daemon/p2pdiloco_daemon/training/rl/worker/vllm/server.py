@@ -33,8 +33,8 @@ from p2pdiloco.display import printable
 from p2pdiloco.errors import UserError, one_line
 from p2pdiloco.rollout import sampling
 from p2pdiloco.rollout.request import Running
+from p2pdiloco_bootstrap.children import process_tree
 from p2pdiloco_daemon.system.kernel import memfd_create
-from p2pdiloco_daemon.system.sensors import process_tree
 
 START_S = 1200.0
 """A first start compiles the model, which takes minutes."""
