@@ -133,7 +133,7 @@ class Forked:
     ) -> ForkedDaemon:
         with invocation_file(arguments, machine.network, env) as invocation:
             fds = [log_fd, invocation.fileno(), log_fd, supervisor_pipe()]
-            return self.fork("p2pdiloco_daemon.cli.forked", fds)
+            return self.fork("p2pdiloco_daemon.cli.child", fds)
 
     def fork(self, module: str, fds: Sequence[int]) -> ForkedDaemon:
         """Runs the module. The first of `fds` is its stderr, and the others are its arguments."""

@@ -13,7 +13,6 @@ from pathlib import Path
 
 from p2pdiloco.export.gguf_types import why_no_gguf
 from p2pdiloco.spec.signed import SignedSpec
-from p2pdiloco_bootstrap.children import stop_process
 from p2pdiloco_daemon.member.following.node_chain import write_followed
 from p2pdiloco_daemon.member.options import JoinOptions
 from p2pdiloco_daemon.member.saved_progress import node_progress
@@ -23,7 +22,7 @@ from p2pdiloco_daemon.storage.files import logging_store_errors
 from p2pdiloco_daemon.storage.followed_runs import FollowedRuns
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import LocalPeer
-from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.processes.child_command import run_command
 from p2pdiloco_daemon.system.signals import stop_signals
 from p2pdiloco_daemon.system.terminal import ESSENTIAL, print_event
 from p2pdiloco_daemon.system.waiting import first_of
@@ -60,17 +59,9 @@ async def put_into_ollama(options: JoinOptions) -> int:
         return 0
     run = await asyncio.to_thread(LocalPeer.read, directory)
     name = options.name_in_ollama(run.name, run.run_id)
-    command = cli_command("export", f"--from={directory}", f"--ollama={name}")
-    child = await asyncio.create_subprocess_exec(
-        *command,
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=2 if options.json else None,
-        start_new_session=True,  # Only we signal it, since a second signal cuts its cleanup.
-    )
-    try:
-        code = await child.wait()
-    finally:
-        await stop_process(child, STOP_S)
+    export = ["export", f"--from={directory}", f"--ollama={name}"]
+    stdout_fd = 2 if options.json else 1
+    code = await run_command(export, None, stdout_fd=stdout_fd, stderr_fd=2, grace_s=STOP_S)
     if code == 0:
         print_event("ollama", name=name)
         await asyncio.to_thread(_note_delivery, options)

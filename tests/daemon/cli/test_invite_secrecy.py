@@ -1,6 +1,7 @@
 """Every user of a machine can read a command line, so no process keeps an invite there."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
@@ -8,6 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import psutil
@@ -27,32 +29,45 @@ from p2pdiloco_daemon.workflows.attach.link import NodeLink
 INVITE = "p2pdiloco:secret"
 
 
-def by_the_demo(directory: Path) -> None:
-    asyncio.run(ChildCommand.start(["join", "--dir", str(directory)], None, invite=INVITE))
+Invocation = tuple[list[str], dict[str, str]]
+"""The arguments and the environment with which a command runs."""
 
 
-def by_a_script(directory: Path) -> None:
-    with ExitStack() as stack:
+def by_the_demo(directory: Path, popen: Mock) -> Invocation:
+    def read_invocation(*_: object, pass_fds: list[int], **__: object) -> None:
+        invocation.update(json.loads(os.pread(pass_fds[0], 1 << 20, 0)))
+        raise OSError("not started")
+
+    invocation: dict[str, Any] = {}
+    popen.side_effect = read_invocation
+    with suppress(OSError):
+        asyncio.run(ChildCommand.start(["join", "--dir", str(directory)], None, invite=INVITE))
+    return [*invocation["arguments"], "--supervisor-fd=0"], invocation["environment"]
+
+
+def by_a_script(directory: Path, popen: Mock) -> Invocation:
+    with suppress(UserError), ExitStack() as stack:
         link = NodeLink(INVITE, directory, ())
         stack.callback(link.release)
         link.poll()
+    [command] = popen.call_args.args
+    return command[command.index("join") :], popen.call_args.kwargs["env"]
 
 
 @pytest.mark.parametrize("start", [by_the_demo, by_a_script])
 def test_a_supervised_node_gets_its_invite_unseen_and_does_not_pass_it_on(
-    start: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    start: Callable[[Path, Mock], Invocation], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     popen = Mock(side_effect=OSError("not started"))
     monkeypatch.setattr(subprocess, "Popen", popen)
-    with suppress(OSError, UserError):
-        start(tmp_path / "node")
+    arguments, environment = start(tmp_path / "node", popen)
     [command] = popen.call_args.args
-    assert INVITE not in " ".join(command)
+    assert INVITE not in " ".join([*command, *arguments])
 
     run_join = Mock()
     monkeypatch.setattr(process, "run_join", run_join)
-    monkeypatch.setattr(os, "environ", popen.call_args.kwargs["env"])
-    run_command(command[command.index("join") :])
+    monkeypatch.setattr(os, "environ", environment)
+    run_command(arguments)
     assert run_join.call_args.args[0].invite == INVITE
     assert INVITE not in os.environ.values()
     monkeypatch.undo()

@@ -1,16 +1,17 @@
 """Starts a `p2pdiloco` command from an event loop, and supervises it, as the demo does.
 
-If possible the command is forked from the forkserver, which saves it all of its imports. It then
-runs `cli.forked`, and reads its arguments, environment and network namespace from a file.
+The command is a child like any other, so it is forked from the forkserver if possible, and Ctrl-C
+does not reach it. It runs `cli.child`, and reads its arguments, environment and network namespace
+from a file.
 
-The command runs in its own session, so that Ctrl-C reaches only the supervisor. A socket connects
-the two. It closes however the supervisor ends, and that tells the command to leave. A supervisor
+`run_command` runs a command that ends by itself, and is killed if this process dies. A
+`ChildCommand` is a peer, which must leave in good order instead. A socket connects it to its
+supervisor. That closes however the supervisor ends, and so tells the peer to leave. A supervisor
 without an event loop uses `command.SupervisedCommand`.
 """
 
 import asyncio
 import json
-import logging
 import os
 import socket
 import sys
@@ -20,11 +21,11 @@ from pathlib import Path
 from typing import IO, Self
 
 from p2pdiloco_bootstrap.children import stop_process
+from p2pdiloco_daemon.system.processes.child import start_module
 from p2pdiloco_daemon.system.processes.command import (
     EVENTS_FLAG,
     LINE_BYTES_MAX,
     CommandOutput,
-    cli_command,
     environment_with,
 )
 from p2pdiloco_daemon.system.processes.forkserver import ForkedProcess, Forkserver
@@ -36,10 +37,7 @@ LEAVE_S = 10.0
 DRAIN_S = 0.1
 """The longest wait for the end of the output, which the command's children may hold open."""
 
-_FORKED_MODULE = "p2pdiloco_daemon.cli.forked"
-
-
-logger = logging.getLogger(__name__)
+_MODULE = "p2pdiloco_daemon.cli.child"
 
 
 class ChildCommand:
@@ -62,7 +60,9 @@ class ChildCommand:
         output: CommandOutput | None = None,
         log_fd: int | None = None,
     ) -> Self:
-        """Starts `p2pdiloco ARGUMENTS` as `start_command` does. Raises OSError.
+        """Starts `p2pdiloco ARGUMENTS` as a supervised command. Raises OSError.
+
+        `invite` is for a `join`, and stays off its command line.
 
         `output` gets the command's stdout and its events, and `log_fd` its stderr. If only one of
         them is given, it gets both streams.
@@ -71,7 +71,7 @@ class ChildCommand:
         with theirs:
             stderr_fd = theirs.fileno() if log_fd is None else log_fd
             try:
-                process = await start_command(
+                process = await _start_command(
                     [*arguments, EVENTS_FLAG] if output else arguments,
                     forkserver,
                     stdout_fd=theirs.fileno() if output else stderr_fd,
@@ -118,42 +118,42 @@ class ChildCommand:
         output.feed_eof()
 
 
-async def start_command(
+async def run_command(
     arguments: Sequence[str],
     forkserver: Forkserver | None,
     *,
-    stdout_fd: int = 1,
-    stderr_fd: int = 2,
+    stdout_fd: int,
+    stderr_fd: int,
+    grace_s: float = 0.0,
+) -> int:
+    """Runs `p2pdiloco ARGUMENTS` to its end, and returns its exit code. Raises OSError.
+
+    If this is cancelled, the command has `grace_s` to clean up before it is killed.
+    """
+    process = await _start_command(arguments, forkserver, stdout_fd=stdout_fd, stderr_fd=stderr_fd)
+    try:
+        return await process.wait()
+    finally:
+        await stop_process(process, grace_s)
+
+
+async def _start_command(
+    arguments: Sequence[str],
+    forkserver: Forkserver | None,
+    *,
+    stdout_fd: int,
+    stderr_fd: int,
     supervisor_fd: int | None = None,
     invite: str | None = None,
-    network: Path | None = None,
-    prefix: Sequence[str] = (),
 ) -> Process | ForkedProcess:
-    """Runs `p2pdiloco ARGUMENTS` in its own session, which Ctrl-C does not reach. Raises OSError.
-
-    With `supervisor_fd`, the command shuts down cleanly when the other end of that pipe closes. A
-    forked command enters the namespace `network`. An executed one is instead wrapped in `prefix`,
-    such as `nsenter`. `invite` is for a supervised `join`, and stays off its command line.
-    """
     supervisor_fds = () if supervisor_fd is None else (supervisor_fd,)
-    environment = environment_with(invite)
-    if forkserver:
-        try:
-            with invocation_file(arguments, network, environment) as invocation:
-                fds = (invocation.fileno(), stdout_fd, *supervisor_fds)
-                return await forkserver.fork(_FORKED_MODULE, stderr_fd, fds)
-        except OSError as error:
-            logger.warning("%s is executed, since it cannot be forked: %s", arguments[0], error)
-    return await asyncio.create_subprocess_exec(
-        *prefix,
-        *cli_command(*_supervised(arguments, supervisor_fd)),
-        pass_fds=supervisor_fds,
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=stdout_fd,
-        stderr=stderr_fd,
-        start_new_session=True,
-        env={**environment, "PYTHONUNBUFFERED": "1"},
-    )
+    with (
+        invocation_file(arguments, None, environment_with(invite)) as invocation,
+        # The child closes this descriptor, which must therefore be none of its others.
+        os.fdopen(os.dup(stdout_fd), "wb") as stdout,
+    ):
+        fds = (invocation.fileno(), stdout.fileno(), *supervisor_fds)
+        return await start_module(arguments[0], _MODULE, fds, stderr_fd, forkserver, {})
 
 
 def invocation_file(
@@ -194,10 +194,5 @@ def receive_invocation(
     os.environ.update(invocation["environment"])
     if invocation["network"]:
         enter_network(Path(invocation["network"]))
-    return _supervised(invocation["arguments"], supervisor_fd)
-
-
-def _supervised(arguments: Sequence[str], supervisor_fd: int | None) -> list[str]:
-    if supervisor_fd is None:
-        return list(arguments)
-    return [*arguments, "--supervisor-fd", str(supervisor_fd)]
+    supervisor_flags = [] if supervisor_fd is None else ["--supervisor-fd", str(supervisor_fd)]
+    return [*invocation["arguments"], *supervisor_flags]

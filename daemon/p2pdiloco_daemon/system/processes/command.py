@@ -20,6 +20,7 @@ from typing import Literal, NamedTuple
 
 from p2pdiloco_daemon.system.output import write_output
 
+CLI_MODULE = "p2pdiloco_daemon.cli.main"
 EVENTS_FLAG = "--events"
 _INVITE_VARIABLE = "P2PDILOCO_SUPERVISOR_INVITE"
 """Carries the invite to a supervised `join`. Any user of the machine can read a process's command
@@ -55,7 +56,7 @@ class Event(NamedTuple):
 def cli_command(*arguments: str) -> list[str]:
     """Returns the command line of `p2pdiloco ARGUMENTS` in this installation."""
     # With -P, a json.py in the working directory cannot shadow the standard library's.
-    return [sys.executable, "-P", "-m", "p2pdiloco_daemon.cli.main", *arguments]
+    return [sys.executable, "-P", "-m", CLI_MODULE, *arguments]
 
 
 def environment_with(invite: str | None) -> dict[str, str]:

@@ -49,7 +49,7 @@ COMMANDS = (
     "peft",
     "p2pdiloco_daemon.member.app",
     "p2pdiloco_daemon.training.rl.worker.assembly",
-    "p2pdiloco_daemon.cli.forked",
+    "p2pdiloco_daemon.cli.child",
     "p2pdiloco_daemon.owner.bootstrap_peer.app",
 )
 """The modules to preload for forking whole nodes and bootstrap peers."""

@@ -34,14 +34,18 @@ def bound_command(module: str, *arguments: str) -> list[str]:
 
 def bind_to(parent: int) -> bool:
     """Makes this process die with its parent. Returns False if the parent is already gone."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    _set_death_signal(signal.SIGKILL)
     return os.getppid() == parent
 
 
 def unbind() -> None:
     """Undoes `bind_to`, for a process that detects its parent's exit and then cleans up."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, 0, 0, 0, 0)
+    _set_death_signal(0)
+
+
+def _set_death_signal(number: int) -> None:
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
 
 
 def main() -> None:

@@ -31,7 +31,7 @@ from p2pdiloco_daemon.storage.layout import is_in_use
 from p2pdiloco_daemon.storage.node_directory import IDENTITY_FILE
 from p2pdiloco_daemon.storage.ownership import claim_directory, is_ours, require_absent
 from p2pdiloco_daemon.storage.page_file import note_page, running_page
-from p2pdiloco_daemon.system.processes.child_command import ChildCommand, start_command
+from p2pdiloco_daemon.system.processes.child_command import ChildCommand, run_command
 from p2pdiloco_daemon.system.processes.command import CommandOutput, Event
 from p2pdiloco_daemon.system.processes.forkserver import Forkserver
 from p2pdiloco_daemon.system.signals import calling_on_signals
@@ -227,18 +227,11 @@ class _Demo:
         """Runs a command to its end, and returns its output. Raises UserError if it fails."""
         log_path = self._log(OWNER)
         with TemporaryFile("w+") as output, await asyncio.to_thread(log_path.open, "ab") as log:
-            command = await start_command(
-                arguments,
-                self._forkserver,
-                stdout_fd=output.fileno(),
-                stderr_fd=log.fileno(),
+            code = await run_command(
+                arguments, self._forkserver, stdout_fd=output.fileno(), stderr_fd=log.fileno()
             )
-            try:
-                if await command.wait():
-                    raise UserError(f"`{arguments[0]}` has failed; see {log_path}")
-            finally:
-                with suppress(ProcessLookupError):
-                    command.kill()
+            if code:
+                raise UserError(f"`{arguments[0]}` has failed; see {log_path}")
             output.seek(0)
             return await asyncio.to_thread(output.read)
 

@@ -38,7 +38,8 @@ from p2pdiloco_daemon.owner.run_file import given_keys
 from p2pdiloco_daemon.storage.exports import exports_of, known_exports
 from p2pdiloco_daemon.storage.local_runs import LocalPeer, LocalRun, Need, NoRunError, named_run
 from p2pdiloco_daemon.system.private_text import private
-from p2pdiloco_daemon.system.processes.command import cli_command
+from p2pdiloco_daemon.system.processes.command import CLI_MODULE
+from p2pdiloco_daemon.system.processes.parent_death import bound_command
 from p2pdiloco_daemon.system.terminal import say
 from p2pdiloco_daemon.workflows.export.freshness import (
     newest_peer,
@@ -249,7 +250,7 @@ def _exported(source: LocalPeer, run: LocalRun, is_adapter: bool, file: Path | N
             break
     say(f"writing the result of {run.label} to {folder} ...", file=sys.stderr)
     flags = [f"--from={source.directory}", *(["--adapter"] if is_adapter else [])]
-    command = cli_command("export", str(folder.absolute()), *flags)
+    command = bound_command(CLI_MODULE, "export", str(folder.absolute()), *flags)
     child = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     said = child.stderr.decode(errors="replace").strip()
     if child.returncode:

@@ -1,5 +1,6 @@
 """`train --from RUN` takes that run's result, and its data, settings and people unless given."""
 
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -8,7 +9,7 @@ import pytest
 from command_lines import train_options
 from saved_runs import SavedRun, export_to
 
-from p2pdiloco.errors import UserError
+from p2pdiloco.errors import P2PDilocoError, UserError
 from p2pdiloco.protocol.signed.orders import Revocation
 from p2pdiloco.recipes import with_defaults
 from p2pdiloco.spec import RunSpec
@@ -17,6 +18,7 @@ from p2pdiloco_daemon.cli.main import main
 from p2pdiloco_daemon.owner.bootstrap_peer.files.owner_files import OwnerFiles
 from p2pdiloco_daemon.owner.drafting.options import DraftOptions
 from p2pdiloco_daemon.storage.directories import people_directory
+from p2pdiloco_daemon.workflows.train import continuation
 from p2pdiloco_daemon.workflows.train.continuation import (
     EarlierSettings,
     continued,
@@ -179,4 +181,25 @@ def test_a_run_without_a_result_is_refused_with_the_way_on() -> None:
         from_chats()
     assert main(["remove", "chats"]) == 0
     with pytest.raises(UserError, match=r"was removed; --model .* chats-model"):
+        from_chats()
+
+
+TELLS_ITS_DEATH_SIGNAL = """
+import ctypes, signal, sys
+PR_GET_PDEATHSIG, number = 2, ctypes.c_int()
+ctypes.CDLL(None).prctl(PR_GET_PDEATHSIG, ctypes.byref(number))
+sys.exit(signal.Signals(number.value).name)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a child of this")
+def test_the_export_of_the_earlier_result_dies_with_train(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "as_export.py").write_text(TELLS_ITS_DEATH_SIGNAL)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    monkeypatch.setattr(continuation, "CLI_MODULE", "as_export")
+    monkeypatch.setattr(continuation, "known_exports", lambda _: [])
+    finished()
+    with pytest.raises(P2PDilocoError, match=r"cannot be written: SIGKILL$"):
         from_chats()

@@ -1,4 +1,4 @@
-"""The entry point of a command that the forkserver starts, such as a `join` of `demo`.
+"""The entry point of a command that another command starts, such as a `join` of `demo`.
 
 Its arguments are the file descriptors INVOCATION_FD OUTPUT_FD [SUPERVISOR_FD]. It reads the actual
 command line from INVOCATION_FD, and writes its output to OUTPUT_FD.
