@@ -7,6 +7,8 @@
 
 import asyncio
 import logging
+import os
+import signal
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, Protocol
@@ -130,6 +132,12 @@ async def stop_process(
             with suppress(ProcessLookupError):
                 process.kill()
             await process.wait()
+
+
+def kill_group(leader: int) -> None:
+    """Kills the process group that a child leads, unless it has ended."""
+    with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie
+        os.killpg(leader, signal.SIGKILL)
 
 
 async def exits_within(process: Process, timeout_s: float) -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from p2pdiloco_bootstrap.children import OutputTail, exits_within, process_tree
+from p2pdiloco_bootstrap.children import OutputTail, exits_within, kill_group, process_tree
 from p2pdiloco_daemon.system.log_file import write_to_log_file
 from p2pdiloco_daemon.system.processes.channel import pack
 from p2pdiloco_daemon.system.processes.command import WHOLE_WARNING
@@ -176,8 +176,7 @@ class Child[C: DataclassInstance](Connection[C]):
 
     def kill(self) -> None:
         """Kills the whole process group."""
-        with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie
-            os.killpg(self.process.pid, signal.SIGKILL)
+        kill_group(self.process.pid)
 
     async def _reap(self) -> None:
         """Reaps a dead child's children, such as a learner's ranks, which we have adopted."""

@@ -30,7 +30,8 @@ from pydantic import BaseModel, JsonValue, ValidationError
 from p2pdiloco.data.paths import shown
 from p2pdiloco.data.records import Message
 from p2pdiloco.tasks.rl.environments import EnvironmentFailed
-from p2pdiloco_daemon.system.processes.parent_death import bound_command
+from p2pdiloco_bootstrap.children import kill_group
+from p2pdiloco_daemon.system.processes.parent_death import GroupGuard, bound_command
 
 LOAD_S = 90.0
 """The timeout for loading the file. On a busy machine, importing TRL takes most of this time."""
@@ -170,6 +171,8 @@ class _Child:
             self._channel = stack.enter_context(ours)
             with theirs:
                 self._process = _spawn(code, home, theirs.fileno(), self._trace.fileno())
+            stack.callback(self._kill)
+            stack.callback(GroupGuard(self._process.pid).close)
             self._resources = stack.pop_all()
 
     def is_idle(self) -> bool:
@@ -227,11 +230,12 @@ class _Child:
         return None, None
 
     def close(self) -> None:
-        with suppress(ProcessLookupError, PermissionError):  # macOS refuses for a zombie
-            os.killpg(self._process.pid, signal.SIGKILL)
+        self._resources.close()
+
+    def _kill(self) -> None:
+        kill_group(self._process.pid)
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(GRACE_S)
-        self._resources.close()
 
 
 def _spawn(code: Code, home: str, channel_fd: int, trace_fd: int) -> subprocess.Popen[bytes]:

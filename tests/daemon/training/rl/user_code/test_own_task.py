@@ -246,8 +246,8 @@ def test_the_process_has_no_secrets_no_torch_and_a_folder_of_its_own(
     assert list((tmp_path / "node/task-scratch").iterdir()) == []
 
 
-def test_the_process_ends_with_its_parent(tmp_path: Path) -> None:
-    _, code = pack_task(tmp_path, FAULTY)
+def test_the_process_and_what_it_has_started_end_with_its_parent(tmp_path: Path) -> None:
+    _, code = pack_task(tmp_path, FAULTY + "import subprocess; subprocess.Popen(['sleep', '600'])")
     script = f"""
 from pathlib import PosixPath
 from p2pdiloco_daemon.training.rl.user_code.code_process import Code, CodeProcess
@@ -260,9 +260,10 @@ process.ask({{"do": "score", "numbers": [0], "completion_ids": [[]]}})
 """
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as parent:
         parent.stdout.readline()
-        (child,) = psutil.Process(parent.pid).children()
+        family = psutil.Process(parent.pid).children(recursive=True)
+        assert "sleep" in [process.name() for process in family]
         parent.kill()
-    wait_until("its end", lambda: not is_running(child), 60)
+    wait_until("their end", lambda: not any(map(is_running, family)), 60)
 
 
 def test_replaying_histories_calls_the_code_once_for_each_turn(opened: Opener) -> None:

@@ -35,6 +35,7 @@ from p2pdiloco.rollout import sampling
 from p2pdiloco.rollout.request import Running
 from p2pdiloco_bootstrap.children import process_tree
 from p2pdiloco_daemon.system.kernel import memfd_create
+from p2pdiloco_daemon.system.processes.parent_death import GroupGuard
 
 START_S = 1200.0
 """A first start compiles the model, which takes minutes."""
@@ -83,12 +84,7 @@ class Server:
                 stdout=log,
                 stderr=log,
             )
-        # Nothing is written to this pipe. The guard's `read` returns when the worker dies and its
-        # end closes, and the guard then kills the whole process group.
-        watched, self._lifeline = os.pipe()
-        guard = f"read _; kill -9 -{os.getpid()}"  # the worker's process leads its group
-        self._guard = subprocess.Popen(["/bin/sh", "-c", guard], stdin=watched)
-        os.close(watched)
+        self._guard = GroupGuard(os.getpid())  # The worker's process leads its group.
         self._family = set(process_tree(self._process.pid))
         """The server's processes. They are recorded early, since they cannot be found once it has
         died."""
@@ -184,11 +180,10 @@ class Server:
         for process in self._family:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
-        self._guard.kill()
-        for child in (self._process, self._guard):
-            child.wait()
+        self._guard.close()
+        self._process.wait()
         psutil.wait_procs(self._family, _EXIT_S)  # until their VRAM is free
-        for descriptor in (self._handle, self._lifeline, *(fd for _, fd in self._adapters)):
+        for descriptor in (self._handle, *(fd for _, fd in self._adapters)):
             os.close(descriptor)
 
     async def _text(self, method: str, path: str, body: object = None) -> str:
