@@ -1,7 +1,7 @@
 """Reads rows from CSV and TSV with the standard parser. Every cell stays a string.
 
-The delimiter is the one under which the most rows are as wide as their header. Sniffers do not know
-the header, and so choose a wrong one for many tables whose cells hold sentences.
+The delimiter is the one under which the most rows are as wide as their header. `csv.Sniffer` does
+not know the header, so it finds no delimiter or a wrong one in some tables, and one in some prose.
 """
 
 import csv
