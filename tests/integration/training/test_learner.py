@@ -25,6 +25,7 @@ from p2pdiloco.optim.fragments import fragments_of
 from p2pdiloco.optim.paging import pieces
 from p2pdiloco.protocol.blocks import unpacked
 from p2pdiloco.spec import DataSpec, InnerSpec, ModelSpec, RunSpec, SyncSpec
+from p2pdiloco.spec.files import RunFiles
 from p2pdiloco_daemon.storage.layout import INNER_CHECKPOINT_FILE
 from p2pdiloco_daemon.system.kernel import NICENESS
 from p2pdiloco_daemon.system.libraries import KERNELS_NAME
@@ -335,7 +336,8 @@ def test_a_stop_leaves_only_the_checkpoint(
     elsewhere = tmp_path_factory.mktemp("elsewhere")
     monkeypatch.setenv("TMPDIR", str(elsewhere))
     asyncio.run(train_and_stop(tmp_path, is_forked=False))
-    assert [path.name for path in tmp_path.iterdir()] == [INNER_CHECKPOINT_FILE]
+    shards = RunFiles.in_directory(tmp_path).root  # The stage has written these.
+    assert set(tmp_path.iterdir()) == {shards, tmp_path / INNER_CHECKPOINT_FILE}
     assert not list(elsewhere.iterdir())
 
 
