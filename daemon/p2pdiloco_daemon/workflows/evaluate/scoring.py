@@ -28,8 +28,9 @@ from p2pdiloco_daemon.workflows.evaluate.rows import Rows, TokenizedRows
 
 PIECE_EXAMPLES = 128
 """The examples between two reports of progress. Only those of one piece share passes."""
-BATCH_PROMPTS = 16
-"""The answers that are generated together. Their keys and values then fit beside the model."""
+BATCH_TOKENS = 8192
+"""The tokens of the prompts and answers that are generated together. Their keys and values then fit
+beside the model. Each step reads all weights, so 64 answers cost a CPU only twice as much as 4."""
 WORST_ROWS = 20
 """Where answers are long, the rows with the highest loss that count as missed. A CPU needs about
 a minute to answer this many."""
@@ -157,10 +158,9 @@ def _answers(
     """Returns each turn's expected answer beside the greedy one, of at most `room` tokens."""
     tokenizer = candidate.tokenizer
     ends = end_tokens_of(tokenizer, model.generation_config)
-    by_length = sorted(range(len(turns)), key=lambda index: len(turns[index].prompt))
     found: dict[int, Miss] = {}
     with progress_bar(f"writing the answers of {candidate.name}", EXAMPLE) as progress:
-        for batch in batched(by_length, BATCH_PROMPTS, strict=False):
+        for batch in _batches(turns, room):
             progress(len(found), len(turns))
             prompts = [turns[index].prompt for index in batch]
             limits = [min(room, length + 1 - len(prompt)) for prompt in prompts]
@@ -171,6 +171,18 @@ def _answers(
                 answer = _text_after(turn.prompt, tokens, tokenizer) + (CUT_MARK if is_cut else "")
                 found[index] = Miss(_text_after(turn.prompt, expected, tokenizer), answer)
     return [found[index] for index in range(len(turns))]
+
+
+def _batches(turns: Sequence[Turn], room: int) -> list[list[int]]:
+    """Groups the indexes of turns with similar prompts, each of which is padded to the longest."""
+    batches: list[list[int]] = []
+    for index in sorted(range(len(turns)), key=lambda index: len(turns[index].prompt)):
+        width = len(turns[index].prompt) + room
+        if batches and (len(batches[-1]) + 1) * width <= BATCH_TOKENS:
+            batches[-1].append(index)
+        else:
+            batches.append([index])
+    return batches
 
 
 def _text_after(prompt: list[int], tokens: list[int], tokenizer: PreTrainedTokenizerBase) -> str:

@@ -24,7 +24,7 @@ from p2pdiloco_daemon.storage import directories
 from p2pdiloco_daemon.storage.join_options import remember_options
 from p2pdiloco_daemon.storage.local_runs import LocalRun
 from p2pdiloco_daemon.storage.store import Store
-from p2pdiloco_daemon.workflows.evaluate import candidates
+from p2pdiloco_daemon.workflows.evaluate import candidates, scoring
 
 pytestmark = pytest.mark.slow
 
@@ -166,6 +166,29 @@ def test_the_missed_rows_and_their_answers_are_those_of_generate(
     assert model["num_right"] == len(TEST) - len(missed) == len(UNSEEN)
     commonest = {"expected": "tree", "answer": "pet", "count": 2, "is_unknown": False}
     assert model["confusions"][0] == commonest
+
+
+def test_answers_share_their_steps_as_far_as_their_tokens_fit(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = write_table(tmp_path / "missed.csv", [(text, "bird") for text, _ in TRAIN])
+    shapes = []
+    generate = scoring.greedy_tokens
+
+    def recording(model: Any, prompts: Any, limits: Any, *others: Any) -> Any:
+        shapes.append((len(prompts), max(map(len, prompts)) + max(limits)))
+        return generate(model, prompts, limits, *others)
+
+    monkeypatch.setattr(scoring, "greedy_tokens", recording)
+    together = report("base", "--data", data)
+    [(num_rows, width)] = shapes
+    assert num_rows == len(TRAIN)
+
+    shapes.clear()
+    monkeypatch.setattr(scoring, "BATCH_TOKENS", 15 * width)
+    assert report("base", "--data", data) == together
+    assert len(shapes) == 3
+    assert all(rows * tokens <= scoring.BATCH_TOKENS for rows, tokens in shapes)
 
 
 def test_a_run_scores_like_its_export_and_its_adapter(home: Path, tmp_path: Path) -> None:
