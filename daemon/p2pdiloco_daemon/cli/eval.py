@@ -23,6 +23,7 @@ from p2pdiloco_daemon.storage.local_runs import (
     choose_run,
     run_of,
 )
+from p2pdiloco_daemon.system.imports import lasting_imports
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.workflows.evaluate.ancestry import run_exported_to
 from p2pdiloco_daemon.workflows.evaluate.options import EvalOptions, NamedModel, NamedRun
@@ -47,10 +48,11 @@ def run(options: EvalOptions) -> int:
     options = _checked(options)
     models = [_named(name) for name in dict.fromkeys(options.models)]
     models = models or [_of_run(None, choose_run(None, Need.ANY, Purpose.READ))]
-    quiet_libraries()
     # Imported late, because torch takes seconds and mistakes should be reported at once.
-    from p2pdiloco_daemon.workflows.evaluate.job import evaluate
-    from p2pdiloco_daemon.workflows.evaluate.report import paragraphs_of
+    with lasting_imports():
+        quiet_libraries()
+        from p2pdiloco_daemon.workflows.evaluate.job import evaluate
+        from p2pdiloco_daemon.workflows.evaluate.report import paragraphs_of
 
     with redirect_stdout(sys.stderr):  # Remarks and questions are no part of the result.
         report = evaluate(options, models, tell=lambda line: print(printable(line)))

@@ -45,6 +45,7 @@ from p2pdiloco_daemon.storage.local_runs import (
     choose_run,
     run_of,
 )
+from p2pdiloco_daemon.system.imports import lasting_imports
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.system.signals import interruptible
 from p2pdiloco_daemon.workflows.export import ollama
@@ -270,9 +271,10 @@ def _write(folder: Path, model: ChosenModel, gguf: str | None, options: ExportOp
     if sys.stderr.isatty():
         _tell("writing the model; a large one takes minutes ...")
     # Imported late, because torch takes seconds and mistakes should be reported at once.
-    from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
+    with lasting_imports():
+        quiet_libraries()
+        from p2pdiloco_daemon.workflows.export.checkpoint import export_checkpoint
 
-    quiet_libraries()
     not_final = why_not_final(model.peer, model.run)  # The peer may finish during the export.
     exported = export_checkpoint(
         model.peer.directory,

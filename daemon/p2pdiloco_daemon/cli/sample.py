@@ -13,6 +13,7 @@ from p2pdiloco.errors import UserError
 from p2pdiloco_daemon.options.flags import Flag, Operand, Options
 from p2pdiloco_daemon.options.numbers import count_of
 from p2pdiloco_daemon.options.shared import DEVICE
+from p2pdiloco_daemon.system.imports import lasting_imports
 from p2pdiloco_daemon.system.libraries import quiet_libraries
 from p2pdiloco_daemon.workflows.export.hints import classifies_images
 
@@ -102,10 +103,9 @@ def run(options: SampleOptions) -> int:
             f"{path} {'is' if is_gguf else 'has'} a GGUF file, which llama.cpp and Ollama run; "
             "for `sample`, export without --gguf"
         )
-    quiet_libraries()
-    from p2pdiloco_daemon.workflows.export.generate import (
-        Sampler,  # imported late: torch takes seconds
-    )
+    with lasting_imports():  # They come late, because torch takes seconds.
+        quiet_libraries()
+        from p2pdiloco_daemon.workflows.export.generate import Sampler
 
     sampler = Sampler(
         options.directory,
@@ -178,10 +178,9 @@ def _classify(options: SampleOptions) -> int:
         raise UserError(
             f"{directory} classifies images and takes no text; name one with --image FILE"
         )
-    quiet_libraries()
-    from p2pdiloco_daemon.workflows.export.classify import (
-        Classifier,  # imported late: torch takes seconds
-    )
+    with lasting_imports():  # They come late, because torch takes seconds.
+        quiet_libraries()
+        from p2pdiloco_daemon.workflows.export.classify import Classifier
 
     classifier = Classifier(directory)
     for path in options.image:

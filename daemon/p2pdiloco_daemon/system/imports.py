@@ -12,6 +12,8 @@ import runpy
 import shlex
 import sys
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib.metadata import requires
 from pathlib import Path
 from types import ModuleType
@@ -32,20 +34,28 @@ _DISTRIBUTIONS = {
 """The distributions whose names differ from those of their packages."""
 
 
-def import_lasting(module: str) -> ModuleType:
-    """Imports the module without the garbage collector, and exempts all objects from it for good.
+@contextmanager
+def lasting_imports() -> Iterator[None]:
+    """Stops the garbage collector for a block of imports, and then hides all objects from it.
 
     For torch and transformers, that saves a sixth of the import's time. It also keeps their pages
-    shared with forked children, because a collection writes to each object that it visits.
+    shared with forked children, because a collection writes to each object that it visits. Nothing
+    is hidden if the block finds its modules imported already.
     """
-    if module in sys.modules:
-        return sys.modules[module]
+    num_modules = len(sys.modules)
     gc.disable()
     try:
-        return importlib.import_module(module)
+        yield
     finally:
-        freeze_objects()
+        if len(sys.modules) > num_modules:
+            freeze_objects()
         gc.enable()
+
+
+def import_lasting(module: str) -> ModuleType:
+    """Imports one module within `lasting_imports`."""
+    with lasting_imports():
+        return importlib.import_module(module)
 
 
 def freeze_objects() -> None:

@@ -86,6 +86,7 @@ from p2pdiloco_daemon.owner.preflight.signing import keep_unsigned_keys
 from p2pdiloco_daemon.owner.preflight.workloads.interface import WorkloadChecks
 from p2pdiloco_daemon.storage.directories import make_private
 from p2pdiloco_daemon.storage.genesis_states import genesis_anchors
+from p2pdiloco_daemon.system.imports import freeze_objects
 from p2pdiloco_daemon.system.libraries import quiet_libraries, trim_heap
 from p2pdiloco_daemon.system.processes.call import serve
 from p2pdiloco_daemon.system.progress import timer
@@ -392,6 +393,7 @@ def _as_user_errors(directory: Path) -> Iterator[None]:
 def _main() -> None:
     """Answers the call, and then becomes the learner if the check has kept its model."""
     quiet_libraries()
+    freeze_objects()  # Rows cause many collections, each of which would visit the libraries.
     torch.set_num_threads(1)
     control_fd = os.dup(int(sys.argv[1]))  # `serve` closes its own.
     kept: list[Preloaded] = []
