@@ -68,7 +68,7 @@ class TaskUse:
 _USUAL = TaskUse()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _TaskRecord(Conversation):
     """What the model is asked, with the row that the run stores."""
 

@@ -6,6 +6,9 @@ gets.
 
 Every stage notes what it read, skipped or changed in a `DataReport`, which is shown to the run's
 owner. An `origin` or a `place` names a file, and perhaps a row, for such a note.
+
+Records and examples are pickled on their way to and from the processes that tokenize. They have no
+slots, because a frozen dataclass with slots is pickled by Python code, which is far slower.
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
@@ -62,7 +65,7 @@ PLACES_MAX = 5
 """The most places that a report names for each kind of note."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Document:
     """A text, or a piece of one that is too long to hold at once."""
 
@@ -76,12 +79,12 @@ class Document:
     """The other side of a preference pair. See `Conversation.rejected`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ChatText(Document):
     """A text that is in the chat template, which has written its special tokens."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Conversation:
     """A chat, whose assistant turns are learnt."""
 
@@ -114,7 +117,7 @@ class Fork(NamedTuple):
     """The tokens that it shares with the start of the previous sequence. None is its target."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Example:
     """One sequence as the model sees it, or several that are learnt together.
 
@@ -198,7 +201,7 @@ def common_length(one: npt.NDArray[np.int64], other: npt.NDArray[np.int64]) -> i
     return int(differing[0]) if len(differing) else length
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ChatPiece(Example):
     """One of the examples into which a chat is split. They follow each other."""
 
@@ -206,7 +209,7 @@ class ChatPiece(Example):
     """In a chat's first piece: the whole chat's tokens, cut to the sequence length."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PictureExample(Example):
     """A chat whose tokens have slots for its pictures."""
 

@@ -58,7 +58,7 @@ class Picture:
         return hashlib.sha256(self.jpeg).digest()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PictureChat(Conversation):
     """A conversation whose user messages hold one `PICTURE_MARK` for each of its pictures.
 

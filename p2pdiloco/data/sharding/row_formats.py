@@ -113,8 +113,6 @@ class RowFormat:
 class Continued(Example):
     """A piece of a document that continues in the next example."""
 
-    __slots__ = ()
-
 
 class TreeRowFormat(RowFormat):
     """Rows of tokens with a mask, and their forks."""

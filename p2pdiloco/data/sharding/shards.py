@@ -362,27 +362,23 @@ def _write_shard_files(
     if not held_out:
         evaluation_rows = data.examples_of(distinct(data.spool, DISTINCT_MIN))[:DISTINCT_MIN]
         (folder / ALL_TRAINED_FILE).write_text(ALL_TRAINED)
-    _write_shard(folder / HELD_OUT_SHARD, form, evaluation_rows)
+    held_out_shard = _write_shard(folder / HELD_OUT_SHARD, form, evaluation_rows)
     num_samples = min(SHARDS_MAX, _num_shards(data.num_bytes, form))
-    # Each entry holds the examples, tokens and targets of one shard.
-    counts = list[tuple[int, int, int]]()
-    tokens_max = max(map(form.longest_pass, evaluation_rows))
+    shards: list[_ShardCounts] = []
     num_rows = 0
     samples = data.samples(num_samples, lambda row: row in spared or copies.repeated_by(row))
     for rows, num_sample_rows in samples:
         num_rows += num_sample_rows
         if rows:
-            _write_shard(folder / shard_name(len(counts)), form, rows)
-            counts.append((len(rows), *form.count(rows)))
-            tokens_max = max(tokens_max, *map(form.longest_pass, rows))
-    num_examples, num_tokens, num_targets = map(sum, zip(*counts, strict=True))
+            shards.append(_write_shard(folder / shard_name(len(shards)), form, rows))
+    num_examples = sum(each.num_examples for each in shards)
     return ShardSummary(
-        num_shards=len(counts),
+        num_shards=len(shards),
         num_examples=num_examples,
         num_held_out=len(held_out),
-        num_tokens=num_tokens,
-        num_targets=num_targets,
-        example_tokens_max=tokens_max,
+        num_tokens=sum(each.num_tokens for each in shards),
+        num_targets=sum(each.num_targets for each in shards),
+        example_tokens_max=max(each.longest_pass for each in (held_out_shard, *shards)),
         num_validation=validation.num_examples_in_all if validation else 0,
         num_copies=0 if validation else data.num_examples - num_examples - len(held_out),
         num_rows=num_rows,
@@ -391,7 +387,16 @@ def _write_shard_files(
     )
 
 
-def _write_shard(path: Path, form: RowFormat, rows: list[bytes]) -> None:
-    """Writes the rows in the smallest format that can hold them."""
+@dataclass(frozen=True, slots=True)
+class _ShardCounts:
+    num_examples: int
+    num_tokens: int
+    num_targets: int
+    longest_pass: int
+
+
+def _write_shard(path: Path, form: RowFormat, rows: list[bytes]) -> _ShardCounts:
+    """Writes and counts the rows in the smallest format that can hold them."""
     form, rows = form.simplest(rows)
     Shard.write(path, form.header, rows)
+    return _ShardCounts(len(rows), *form.count(rows), max(map(form.longest_pass, rows)))

@@ -13,6 +13,7 @@ from token_builders import small_tokenizer
 
 from p2pdiloco.data.records import DataReport, Document, Example
 from p2pdiloco.data.sharding.held_out import ALL_TRAINED_FILE
+from p2pdiloco.data.sharding.row_formats import TreeRowFormat
 from p2pdiloco.data.sharding.shards import Shard, ShardSummary, write_shards
 from p2pdiloco.data.sharding.stream import ShardStream
 from p2pdiloco.data.tokenizing.examples import to_examples
@@ -55,6 +56,11 @@ def test_every_chat_comes_back_once_with_its_mask(tmp_path: Path) -> None:
         assert np.array_equal(example.is_target, original.is_target)
     totals = sum(len(e.tokens) for e in examples), sum(e.num_targets for e in examples)
     assert summary == ShardSummary(4, 980, 20, *totals, 18, num_rows=980, num_held_out_rows=20)
+
+
+def test_chats_without_forks_are_never_decoded_as_trees(tmp_path: Path) -> None:
+    with patch.object(TreeRowFormat, "split", side_effect=AssertionError):
+        assert write(tmp_path).num_examples == 980
 
 
 def test_shards_and_held_out_prefixes_are_spread_over_sorted_data(tmp_path: Path) -> None:
